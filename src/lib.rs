@@ -56,6 +56,7 @@
 //! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/cluster_policy.rs` calls. |
 //! | What outlasts a lost database, and what undoes a change? | `store/guards.rs`, and `store/undo` with its driver `node/apply/confirm.rs`. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
+//! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/reachability/contacts.rs` tells the links and the sessions. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `kcp/multiplexer/scheduler.rs` spreads streams over them. |
 //! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |

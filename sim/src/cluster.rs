@@ -121,7 +121,7 @@ impl Cluster {
             issued_at,
             expires_at,
             max_nodes,
-            max_services: 100,
+            max_services: (max_nodes * max_nodes).max(100),
             features: Features::every(),
         };
         LicenseDocument::issue(&self.vendor, terms).expect("well-formed terms").as_value().clone()

@@ -4,6 +4,7 @@
 mod chaos;
 mod cluster;
 mod endpoints;
+mod fleet;
 mod guards;
 mod lock;
 mod membership;

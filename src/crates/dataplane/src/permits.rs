@@ -36,6 +36,18 @@ impl<K: Ord + Copy> Permits<K> {
         Some(Permit { permits: self.clone(), key })
     }
 
+    pub fn count(&self, key: &K) -> usize {
+        lock(&self.taken).1.get(key).copied().unwrap_or(0)
+    }
+
+    pub fn sum(&self, counts: impl Fn(&K, usize) -> bool) -> usize {
+        lock(&self.taken).1.iter().filter(|(key, count)| counts(key, **count)).map(|(_, count)| count).sum()
+    }
+
+    pub fn largest(&self) -> Option<(K, usize)> {
+        lock(&self.taken).1.iter().map(|(key, count)| (*key, *count)).max_by_key(|(_, count)| *count)
+    }
+
     pub fn holds(&self, key: &K) -> bool {
         lock(&self.taken).1.contains_key(key)
     }

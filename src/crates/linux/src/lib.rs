@@ -9,6 +9,7 @@ pub mod conntrack;
 pub mod datagram;
 mod dns;
 pub mod egress;
+pub mod heap;
 mod host_routes;
 mod interface;
 mod link;

@@ -239,6 +239,9 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 gossipDatagrams "Upgrade this connection to carry data plane datagrams." [101 Nothing];
             POST PERF_PATH, Gossip, Peer, perf::serve_peer;
                 gossipPerf "Upgrade this connection to run a throughput test." [101 Nothing] codes: &[Conflict];
+            POST arctic_cluster::gossip::Roster::PATH, Gossip, Peer, gossip::roster;
+                gossipRoster "List the peers from which this agent gets heartbeats." [200 Json("Anything")]
+                codes: GOSSIP_CODES;
             POST Reports::PATH, Gossip, Peer, hosts::serve_peer;
                 gossipReport "Report the caller's problems and uplinks to an administrator." [204 Nothing]
                 is_cluster_wide: true;

@@ -30,17 +30,28 @@ pub(super) async fn handshake_finish(r: Request) -> ApiResult {
 pub(super) async fn heartbeat(r: Request) -> ApiResult {
     let caller = r.peer()?;
     if r.channel_key.is_some() {
-        let Some(fingerprints) = r.headers.get(HEADER_UNCHANGED) else { return gossip(r, Op::Heartbeat).await };
-        let (fingerprints, time) = (fingerprints.to_str().unwrap_or_default(), Claim::read(&r.headers)?.timestamp);
-        return Ok(match r.node().unchanged_heartbeat(caller, fingerprints, time).await? {
+        let gossip = r.node().gossip();
+        let changed = match r.headers.get(HEADER_UNCHANGED).map(|text| text.to_str().unwrap_or_default()) {
+            Some(fingerprints) => {
+                gossip.unchanged_heartbeat(caller, fingerprints, Claim::read(&r.headers)?.timestamp).await?
+            }
+            None => Some(gossip.gossip_message(caller, Op::Heartbeat, &r.body).await?),
+        };
+        let answer = match changed {
             Some(changed) => ApiAnswer::encoded(changed),
             None => ApiAnswer::no_content().with(HeaderName::from_static(HEADER_TIMESTAMP), r.now().as_ms().into()),
-        });
+        };
+        gossip.take_roster_note(caller, &r.headers);
+        return Ok(gossip.roster_note(caller).into_iter().fold(answer, |answer, (name, note)| answer.with(name, note)));
     }
     let answer = r.node().gossip_message(caller, Op::Heartbeat, &r.body).await?;
     let signature = heartbeat_answer_transcript(caller, &r.body, &answer).sign(&r.identity()?.key);
     let signature = HeaderValue::try_from(signature.to_string()).map_err(Refused::internal)?;
     Ok(ApiAnswer::encoded(answer).with(HeaderName::from_static(HEADER_SIGNATURE), signature))
+}
+
+pub(super) async fn roster(r: Request) -> ApiResult {
+    Ok(ApiAnswer::encoded(r.node().gossip().serve_roster(r.peer()?, &r.body)?))
 }
 
 pub(super) async fn reconcile(r: Request) -> ApiResult {

@@ -388,13 +388,8 @@ impl Node {
         self.inner.cluster.gossip.gossip_message(from, op, body).await
     }
 
-    pub(crate) async fn unchanged_heartbeat(
-        &self,
-        from: PeerId,
-        fingerprints: &str,
-        time: UnixTime,
-    ) -> Result<Option<Vec<u8>>, Refused> {
-        self.inner.cluster.gossip.unchanged_heartbeat(from, fingerprints, time).await
+    pub(crate) fn gossip(&self) -> &super::cluster::gossip::GossipDriver {
+        &self.inner.cluster.gossip
     }
 
     pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {

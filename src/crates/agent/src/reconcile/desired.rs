@@ -264,7 +264,7 @@ impl Source for StoreSource {
             });
         };
         let (services, rows, contested, policy, own_networks) = self.store.read(|v| {
-            let mut services = v.services()?.to_vec();
+            let mut services = Onward::concerning(local, &v.services()?);
             self.classes = ClassTable::new(services.iter().filter(|s| s.body.has_end(local)), v.classes()?);
             let (site, policy) = (v.own_site()?, v.policy_in_force(local)?);
             v.yield_to_wider_offers(local, &mut services, &paths)?;

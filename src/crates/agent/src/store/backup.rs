@@ -6,7 +6,7 @@ use super::{
     files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
     log, migrate,
-    services::ParsedServices,
+    read_cache::ParsedRecords,
 };
 use arctic_cluster::license::LicenseDocument;
 use arctic_core::model::{SigningKey, UnixTime};
@@ -135,7 +135,7 @@ impl Backup {
     }
 
     pub fn read<T>(&self, f: impl FnOnce(&View<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        f(&View { connection: &self.content, parsed: &ParsedServices::default(), kept: None })
+        f(&View { connection: &self.content, parsed: &ParsedRecords::default(), kept: None })
     }
 
     pub fn files(&self) -> &HostFiles {
@@ -148,7 +148,10 @@ impl Backup {
 
     /// Runs `f` to change the in-memory copy of the backup's database. The backup file is not modified.
     pub fn write<T>(&self, f: impl FnOnce(&Tx<'_>) -> Result<T, StoreError>) -> Result<T, StoreError> {
-        f(&Tx { view: View { connection: &self.content, parsed: &ParsedServices::default(), kept: None } })
+        f(&Tx {
+            view: View { connection: &self.content, parsed: &ParsedRecords::default(), kept: None },
+            can_wait: Default::default(),
+        })
     }
 
     /// Writes the backup's database, without the identity and host files, to `path` and syncs it to disk.
@@ -172,7 +175,7 @@ fn host_files(backup: &Connection) -> rusqlite::Result<HostFiles> {
 }
 
 fn license_in(connection: &Connection) -> Result<Option<LicenseDocument>, StoreError> {
-    let stored = View { connection, parsed: &ParsedServices::default(), kept: None }.license()?;
+    let stored = View { connection, parsed: &ParsedRecords::default(), kept: None }.license()?;
     stored.map(|value| LicenseDocument::from_value(&value).map_err(|e| StoreError::corrupt("license", e))).transpose()
 }
 

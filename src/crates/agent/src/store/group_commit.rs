@@ -5,13 +5,16 @@
 //! waiting. A leader therefore runs one commit, which includes its own write, and gets its result no matter how many
 //! writes arrive later. Without contention, writes run in order on their callers' threads.
 
-use super::{Revision, Store, StoreError, Tx, View, disk::Disk, services::ParsedServices};
+use super::{Revision, Store, StoreError, Tx, View, disk::Disk, read_cache::ParsedRecords};
 use arctic_core::model::lock;
 use rusqlite::{Connection, TransactionBehavior};
 use std::{
     collections::VecDeque,
     panic::{AssertUnwindSafe, catch_unwind},
-    sync::{Arc, Mutex, MutexGuard},
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, Ordering::SeqCst},
+    },
 };
 use tokio::sync::{oneshot, watch};
 
@@ -28,9 +31,11 @@ type Job = Box<dyn FnOnce(Option<&Tx<'_>>) -> (bool, Notify) + Send>;
 
 pub(super) struct GroupCommit {
     disk: Mutex<Disk>,
-    pub parsed: ParsedServices,
+    pub parsed: ParsedRecords,
     queue: Mutex<Queue>,
     pub revision: watch::Sender<Revision>,
+    /// Whether the revision has changed without waking its watchers.
+    is_unannounced: AtomicBool,
 }
 
 #[derive(Default)]
@@ -71,7 +76,19 @@ impl Drop for Lead {
     }
 }
 
+impl Tx<'_> {
+    /// Lets the watchers of the revision sleep until [`Store::announce`] or another write. Readers see the change at once.
+    pub(crate) fn announce_later(&self) {
+        self.can_wait.set(true);
+    }
+}
+
 impl Store {
+    /// Wakes the watchers of the revision if a write has not, and returns whether that was so.
+    pub(crate) fn announce(&self) -> bool {
+        self.writer.revision.send_if_modified(|_| self.writer.is_unannounced.swap(false, SeqCst))
+    }
+
     /// Runs `f` in a database transaction that is durable when this function returns. If `f` returns an error, its
     /// changes are rolled back. Writes that arrive during a commit share the next commit.
     pub async fn write<T, E, F>(&self, f: F) -> Result<T, E>
@@ -117,7 +134,13 @@ impl Store {
 impl GroupCommit {
     pub fn new(disk: Disk) -> Self {
         let (queue, revision) = (Mutex::default(), watch::Sender::default());
-        Self { disk: Mutex::new(disk), parsed: ParsedServices::default(), queue, revision }
+        Self {
+            disk: Mutex::new(disk),
+            parsed: ParsedRecords::default(),
+            queue,
+            revision,
+            is_unannounced: AtomicBool::default(),
+        }
     }
 
     /// Queues a database write for the group commit. Returns the leader role if there is no leader, in which case the
@@ -162,11 +185,16 @@ impl GroupCommit {
     /// Runs one batch of database writes, commits it and notifies the callers that submitted them.
     fn run(&self, disk: &mut Disk, batch: Vec<Job>) {
         let mut notifiers = Vec::with_capacity(batch.len());
-        let mut jobs = batch.into_iter();
-        let committed = disk.write(|connection| commit(connection, &self.parsed, &mut jobs, &mut notifiers));
+        let (mut jobs, mut is_urgent) = (batch.into_iter(), false);
+        let committed =
+            disk.write(|connection| commit(connection, &self.parsed, &mut jobs, &mut notifiers, &mut is_urgent));
         let outcome = committed.map_err(Arc::new);
         if let Ok(true) = outcome {
-            self.revision.send_modify(|r| r.0 += 1);
+            self.revision.send_if_modified(|revision| {
+                revision.0 += 1;
+                self.is_unannounced.store(!is_urgent, SeqCst);
+                is_urgent
+            });
         }
         // After an error, the remaining writes of the batch are not run, but their submitters are still notified.
         notifiers.extend(jobs.map(|job| job(None).1));
@@ -196,9 +224,10 @@ pub(crate) fn allowed_to_block<T>(f: impl FnOnce() -> T) -> T {
 
 fn commit(
     connection: &mut Connection,
-    parsed: &ParsedServices,
+    parsed: &ParsedRecords,
     jobs: &mut impl Iterator<Item = Job>,
     notifiers: &mut Vec<Notify>,
+    is_urgent: &mut bool,
 ) -> rusqlite::Result<bool> {
     let mut transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
     let mut changed = false;
@@ -207,12 +236,14 @@ fn commit(
         let Some(job) = jobs.next() else { break };
         let before = savepoint.total_changes();
         let view = View { connection: &savepoint, parsed, kept: None };
-        let done = catch_unwind(AssertUnwindSafe(|| job(Some(&Tx { view }))));
+        let tx = Tx { view, can_wait: Default::default() };
+        let done = catch_unwind(AssertUnwindSafe(|| job(Some(&tx))));
         let stays = done.as_ref().is_ok_and(|(stays, _)| *stays);
         notifiers.extend(done.into_iter().map(|(_, notify)| notify));
         // A savepoint that is dropped without a commit is rolled back.
         if stays {
             changed |= savepoint.total_changes() != before;
+            *is_urgent |= savepoint.total_changes() != before && !tx.can_wait.get();
             savepoint.commit()?;
         }
     }

@@ -4,7 +4,7 @@ use super::{
     StoreError, View,
     files::{remove_if_present, with_suffix},
     ledger,
-    services::ParsedServices,
+    read_cache::ParsedRecords,
 };
 use rusqlite::{
     Connection, ErrorCode,
@@ -66,7 +66,7 @@ fn verify(connection: &Connection) -> Result<(), Flaw> {
     if found != "ok" {
         return Err(Flaw::Damaged(found.replace('\n', " ")));
     }
-    let view = View { connection, parsed: &ParsedServices::default(), kept: None };
+    let view = View { connection, parsed: &ParsedRecords::default(), kept: None };
     view.check_facts()?;
     view.peers()?;
     Ok(ledger::check_hashes(&view)?)

@@ -7,7 +7,7 @@ use super::{
     files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
     log,
-    services::ParsedServices,
+    read_cache::ParsedRecords,
 };
 use rusqlite::{Connection, OpenFlags, config::DbConfig};
 use std::{path::Path, time::Duration};
@@ -82,7 +82,7 @@ impl Store {
         };
         configure(&connection)?;
         known_schema_of(&connection, path)?;
-        f(&View { connection: &connection, parsed: &ParsedServices::default(), kept: None })
+        f(&View { connection: &connection, parsed: &ParsedRecords::default(), kept: None })
     }
 }
 

@@ -39,9 +39,9 @@ use arctic_cluster::membership::IdentityConflict;
 use arctic_core::model::{Code, Findings, Refused, UnixTime, lock};
 use disk::Disk;
 use group_commit::GroupCommit;
+use read_cache::ParsedRecords;
 use read_cache::ReadCache;
 use rusqlite::{Connection, ErrorCode};
-use services::ParsedServices;
 use std::{
     ops::Deref,
     path::{Path, PathBuf},
@@ -200,7 +200,7 @@ impl From<Connection> for Reader {
 /// Read access to one consistent snapshot of the store.
 pub struct View<'a> {
     connection: &'a Connection,
-    parsed: &'a ParsedServices,
+    parsed: &'a ParsedRecords,
     /// The read cache, which is `None` inside a write transaction.
     kept: Option<&'a ReadCache>,
 }
@@ -208,6 +208,7 @@ pub struct View<'a> {
 /// Write access to the store within one transaction. Reads see the transaction's earlier writes.
 pub struct Tx<'a> {
     view: View<'a>,
+    can_wait: std::cell::Cell<bool>,
 }
 
 impl<'a> Deref for Tx<'a> {

@@ -2,7 +2,7 @@
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{PeerId, UnixTime};
+use arctic_core::model::{PeerId, UnixTime, lock};
 use rusqlite::{Params, Row, params};
 
 const COLUMNS: &str = "peer_id, public_key, trusted, endpoints, license_id, local_name, qos_enabled, created_at";
@@ -26,8 +26,14 @@ impl View<'_> {
         let rows: Vec<_> = statement.query_map(parameters, |row| Ok(read_peer(row)))?.collect::<Result<_, _>>()?;
         let with_body = |row: Result<PeerRow, StoreError>| {
             let row = row?;
+            let head = self.record_head(&row.record_key())?;
+            if let Some((_, body)) = lock(&self.parsed.peers).get(&row.peer_id).filter(|(of, _)| Some(*of) == head) {
+                return Ok(PeerRow { body: body.clone(), ..row });
+            }
             let record = self.record(&row.record_key())?;
-            Ok(row.with_record(record.as_ref()))
+            let row = row.with_record(record.as_ref());
+            lock(&self.parsed.peers).extend(head.map(|head| (row.peer_id, (head, row.body.clone()))));
+            Ok(row)
         };
         rows.into_iter().map(with_body).collect()
     }

@@ -3,8 +3,24 @@
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{Service, ServiceClasses, ServiceId};
-use std::{cell::RefCell, sync::Arc};
+use arctic_core::{
+    model::{PeerId, Service, ServiceClasses, ServiceId},
+    wire::record::{PeerBody, RecordHead},
+};
+use std::{
+    cell::RefCell,
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+};
+
+/// The parsed bodies of records. A record is parsed again whenever its version or hash has changed, so every reader, inside or
+/// outside a transaction, sees what the database contains.
+#[derive(Default)]
+pub(super) struct ParsedRecords {
+    /// They are ordered by id and owner.
+    pub services: Mutex<Vec<super::services::Parsed>>,
+    pub peers: Mutex<BTreeMap<PeerId, (RecordHead, Option<PeerBody>)>>,
+}
 
 #[derive(Default)]
 pub(super) struct ReadCache(RefCell<Lists>);
@@ -13,6 +29,7 @@ pub(super) struct ReadCache(RefCell<Lists>);
 pub(super) struct Lists {
     state: i64,
     pub services: Option<Arc<[Service]>>,
+    pub counted: Option<Arc<[super::services::Classified]>>,
     pub classes: Option<Arc<[(ServiceId, ServiceClasses)]>>,
     pub peers: Option<Arc<[PeerRow]>>,
 }

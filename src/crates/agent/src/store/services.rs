@@ -6,17 +6,13 @@ use arctic_core::{
     model::{ClassesByService, PeerId, Service, ServiceBody, ServiceClasses, ServiceId, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
-};
+use std::{collections::BTreeSet, sync::Arc};
 
-/// A cache of parsed services. A record is parsed again whenever its version or hash has changed, so every reader,
-/// inside or outside a transaction, sees what the database contains.
-#[derive(Default)]
-pub(super) struct ParsedServices(Mutex<BTreeMap<RecordKey, Parsed>>);
+pub(super) type Classified = (Arc<Service>, ServiceClasses);
 
-struct Parsed {
+pub(super) struct Parsed {
+    id: String,
+    owner: String,
     head: RecordHead,
     /// The parsed service, or `None` if the record is not a valid service of its owner.
     service: Option<Arc<Service>>,
@@ -27,17 +23,26 @@ impl View<'_> {
     /// Returns the existing services, ordered by id. A record is ignored if its owner is not trusted or is not the
     /// service's source peer.
     pub fn services(&self) -> Result<Arc<[Service]>, StoreError> {
-        self.cached_or_read(|lists| &mut lists.services, || self.read_services())
+        self.cached_or_read(
+            |lists| &mut lists.services,
+            || Ok(self.counted_services()?.iter().map(|(s, _)| Service::clone(s)).collect()),
+        )
+    }
+
+    /// Does [`Self::services`] without copying them.
+    pub(crate) fn shared_services(&self) -> Result<Vec<Arc<Service>>, StoreError> {
+        Ok(self.counted_services()?.iter().map(|(s, _)| s.clone()).collect())
     }
 
     /// Returns the classes of the services that have any.
     pub(crate) fn classes(&self) -> Result<ClassesByService, StoreError> {
         let read = || {
-            let mut found = self
-                .parse_services(|service, classes| (!classes.is_empty()).then(|| (service.clone(), classes.clone())))?;
-            let counted = self.owners_that_count(found.iter().map(|(s, _)| s.body.source_peer_id))?;
-            found.retain(|(s, _)| counted.contains(&s.body.source_peer_id));
-            Ok(found.into_iter().map(|(service, classes)| (service.id, classes)).collect())
+            let counted = self.counted_services()?;
+            Ok(counted
+                .iter()
+                .filter(|(_, classes)| !classes.is_empty())
+                .map(|(service, classes)| (service.id, classes.clone()))
+                .collect())
         };
         Ok(self.cached_or_read(|lists| &mut lists.classes, read)?.iter().cloned().collect())
     }
@@ -46,40 +51,54 @@ impl View<'_> {
         stored_classes(self, service.body.source_peer_id, service.id)
     }
 
-    /// Brings the cache up to date, and returns what `pick` takes from each service in it.
-    fn parse_services<T>(
-        &self,
-        pick: impl Fn(&Arc<Service>, &ServiceClasses) -> Option<T>,
-    ) -> Result<Vec<T>, StoreError> {
-        let mut known = lock(&self.parsed.0);
-        let mut now = BTreeMap::new();
-        let mut found = Vec::new();
-        for (key, head) in self.live_heads(kind::SERVICE)? {
-            let parsed = match known.remove(&key).filter(|parsed| parsed.head == head) {
+    /// Brings the cache up to date, and returns the services in it.
+    fn parse_services(&self) -> Result<Vec<Classified>, StoreError> {
+        let mut cache = lock(&self.parsed.services);
+        let mut known = std::mem::take(&mut *cache).into_iter().peekable();
+        let mut statement = self.connection.prepare_cached(
+            "SELECT id, owner, version, hash FROM records WHERE kind = ?1 AND deleted = 0 ORDER BY id, owner",
+        )?;
+        let mut rows = statement.query([kind::SERVICE])?;
+        cache.reserve(known.len());
+        while let Some(row) = rows.next()? {
+            let text = |column| Ok::<_, rusqlite::Error>(row.get_ref(column)?.as_str()?);
+            let (id, owner) = (text(0)?, text(1)?);
+            let head = RecordHead { version: row.get::<_, i64>(2)?.unsigned_abs(), hash: row.get(3)? };
+            while known.next_if(|old| (&*old.id, &*old.owner) < (id, owner)).is_some() {}
+            cache.push(match known.next_if(|old| (&*old.id, &*old.owner, old.head) == (id, owner, head)) {
                 Some(parsed) => parsed,
                 None => {
-                    let record = self.record(&key)?;
+                    let source = owner.parse().map_err(|e| StoreError::corrupt("record owner", e))?;
+                    let record =
+                        self.record(&RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: source })?;
                     let classes = record.as_ref().map(read_classes).unwrap_or_default();
-                    Parsed { head, classes, service: record.as_ref().and_then(read_service).map(Arc::new) }
+                    Parsed {
+                        id: id.into(),
+                        owner: owner.into(),
+                        head,
+                        classes,
+                        service: record.as_ref().and_then(read_service).map(Arc::new),
+                    }
                 }
-            };
-            found.extend(parsed.service.as_ref().and_then(|service| pick(service, &parsed.classes)));
-            now.insert(key, parsed);
+            });
         }
-        *known = now;
-        Ok(found)
+        Ok(cache.iter().filter_map(|parsed| Some((parsed.service.clone()?, parsed.classes.clone()))).collect())
     }
 
-    fn read_services(&self) -> Result<Arc<[Service]>, StoreError> {
-        let mut found = self.parse_services(|service, _| Some(service.clone()))?;
-        let counted = self.owners_that_count(found.iter().map(|s| s.body.source_peer_id))?;
-        found.retain(|s| counted.contains(&s.body.source_peer_id));
+    fn counted_services(&self) -> Result<Arc<[Classified]>, StoreError> {
+        self.cached_or_read(|lists| &mut lists.counted, || self.read_services())
+    }
+
+    fn read_services(&self) -> Result<Arc<[Classified]>, StoreError> {
+        let mut found = self.parse_services()?;
+        let counted = self.owners_that_count(found.iter().map(|(s, _)| s.body.source_peer_id))?;
+        found.retain(|(s, _)| counted.contains(&s.body.source_peer_id));
         // The automatic services of a peer that has left hold nothing that an operator might want to keep.
-        if found.iter().any(|s| s.body.automatic) {
+        if found.iter().any(|(s, _)| s.body.automatic) {
             let members: BTreeSet<PeerId> = self.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
-            found.retain(|s| !s.body.automatic || members.contains(&s.body.source_peer_id));
+            found.retain(|(s, _)| !s.body.automatic || members.contains(&s.body.source_peer_id));
         }
-        Ok(found.iter().map(|s| Service::clone(s)).collect())
+        Ok(found.into())
     }
 }
 

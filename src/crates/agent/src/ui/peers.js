@@ -40,7 +40,8 @@ export function pathOf(peer) {
     if (peer.session_path === "udp") return `direct${by}`;
     if (peer.session_path === "tcp") return `${relayOf(peer) ? `via relay ${relayOf(peer)}, ` : ""}TCP fallback`;
     if (relayOf(peer)) return `via relay ${relayOf(peer)}`;
-    return { endpoint: "direct", reverse: "reverse connection" }[peer.reached_by] ?? peer.reached_by ?? "none";
+    if (!peer.reached_by) return peer.status === "healthy" && !peer.is_local ? "on demand" : "none";
+    return { endpoint: "direct", reverse: "reverse connection" }[peer.reached_by] ?? peer.reached_by;
 }
 
 function status(peer, cluster) {

@@ -179,7 +179,7 @@ impl Gossip {
             return Err(Refusal::NotPermitted);
         }
         if held.is_none() && self.is_below_floor(record) {
-            self.comparisons.decline(&record.key, entry.head);
+            self.comparisons.decline(&record.key, entry.head, None);
             return Err(Refusal::Stale);
         }
         if !self.quotas.has_capacity(from, owner, entry.wire_bytes, self.now) {
@@ -192,11 +192,11 @@ impl Gossip {
                 keys
             }
             Authority::Revoked => {
-                self.comparisons.decline(&record.key, entry.head);
+                self.comparisons.decline(&record.key, entry.head, None);
                 return Err(Refusal::RevokedOwner);
             }
             Authority::Untrusted => {
-                self.comparisons.decline(&record.key, entry.head);
+                self.comparisons.decline(&record.key, entry.head, (record.key.kind == kind::SERVICE).then_some(owner));
                 self.keep_orphan(record);
                 return self.discover_untrusted(from, &entry).map(|()| false);
             }
@@ -215,7 +215,7 @@ impl Gossip {
             let load = entry.load();
             let more = self.index.get(&record.key).map_or(load, |held| load.without(held.load()));
             if !self.has_capacity_for(owner, more) {
-                self.comparisons.decline(&record.key, entry.head);
+                self.comparisons.decline(&record.key, entry.head, None);
                 return Err(Refusal::OverOwnerLimit);
             }
             self.quotas.charge(owner, entry.wire_bytes, self.now);

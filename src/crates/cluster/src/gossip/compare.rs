@@ -64,6 +64,8 @@ pub(super) struct Comparison {
     steps: u32,
     idle_steps: u32,
     moved: bool,
+    /// Whether the services are left out.
+    is_partial: bool,
 }
 
 /// The record ranges (subtrees of a registry's Merkle trie) that the pending request of this gossip comparison asks
@@ -118,7 +120,8 @@ pub(super) struct Comparisons {
     served: BTreeMap<PeerId, Mono>,
     /// The versions and content hashes of rejected records, such as those whose owner is untrusted, revoked or over its
     /// storage limit. They are remembered so that gossip comparisons do not fetch them again.
-    declined: BTreeMap<(Registry, TriePath), RecordHead>,
+    /// One that only awaits trust in its owner also has that owner.
+    declined: BTreeMap<(Registry, TriePath), (RecordHead, Option<PeerId>)>,
 }
 
 impl Comparisons {
@@ -132,9 +135,9 @@ impl Comparisons {
         self.waiting.retain(|p| *p != peer);
     }
 
-    pub fn decline(&mut self, key: &RecordKey, head: RecordHead) {
+    pub fn decline(&mut self, key: &RecordKey, head: RecordHead, awaited: Option<PeerId>) {
         if self.declined.len() < DECLINED_MAX_RECORDS {
-            self.declined.insert((Registry::of(&key.kind), TriePath::of(key)), head);
+            self.declined.insert((Registry::of(&key.kind), TriePath::of(key)), (head, awaited));
         }
     }
 
@@ -142,6 +145,11 @@ impl Comparisons {
     /// change, because the records may be acceptable now.
     pub fn reconsider(&mut self) {
         self.declined.clear();
+    }
+
+    /// Does [`Self::reconsider`], except for the records whose owners are still not trusted.
+    pub fn reconsider_with(&mut self, is_trusted: impl Fn(PeerId) -> bool) {
+        self.declined.retain(|_, (_, awaited)| awaited.is_some_and(|owner| !is_trusted(owner)));
     }
 
     fn declines(&self, registry: Registry, prefix: &Prefix, salt: &Salt, head: &ShortHead) -> bool {
@@ -152,7 +160,7 @@ impl Comparisons {
         let from = self.declined.range((registry, *prefix.path())..);
         let prefix = *prefix;
         let within = from.take_while(move |((r, path), _)| *r == registry && prefix.holds(path));
-        within.map(|((_, path), head)| (path, head))
+        within.map(|((_, path), (head, _))| (path, head))
     }
 }
 
@@ -184,13 +192,20 @@ impl Gossip {
     /// digests as its own.
     pub fn has_caught_up_with(&self, peer: PeerId) -> bool {
         let ours = self.index.shared_digests();
-        self.links.get(&peer).is_some_and(|link| link.was_compared() || link.digests() == Some(&ours))
+        let is_reported =
+            self.hearsay(peer).is_some_and(|report| !report.anchor.is_restricted() && report.digests == *ours);
+        self.links.get(&peer).is_some_and(|link| link.was_compared() || link.digests() == Some(&ours) || is_reported)
     }
 
     /// Starts or queues a gossip comparison of records with `peer` if the registry digests in its heartbeat response
     /// differ from the local digests.
     pub(super) fn begin_comparison(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
-        let differing = self.index.digests().differing(theirs);
+        let (mut differing, is_left) = (self.index.digests().differing(theirs), self.leaves_comparisons_to(peer));
+        // Most services would be refused until their owners are trusted, and then be fetched again.
+        let is_partial = self.is_meeting_peers() && differing.len() > 1 && self.now >= self.roster.compares_until;
+        differing.retain(|registry| !is_partial || *registry != Registry::Services);
+        // The services of a fleet far outnumber its other records, which must not wait behind them.
+        differing.sort_by_key(|registry| *registry == Registry::Services && self.fleet_size().is_some());
         let Some(link) = self.links.get_mut(&peer) else { return };
         let work = link.work_mut();
         if differing.is_empty() {
@@ -200,7 +215,7 @@ impl Gossip {
         }
         let skipped = work.skip > 0;
         work.skip = work.skip.saturating_sub(1);
-        if work.comparison.is_some() || skipped {
+        if work.comparison.is_some() || skipped || is_left {
             return;
         }
         if self.comparisons.served.get(&peer).is_some_and(|at| now < *at + STALLED_AFTER) {
@@ -221,6 +236,7 @@ impl Gossip {
             steps: 0,
             idle_steps: 0,
             moved: false,
+            is_partial,
         }));
         self.comparisons.running.insert(peer, now);
     }
@@ -304,6 +320,16 @@ impl Gossip {
         let mut parts = Vec::new();
         for part in &request.parts {
             self.answer(request, part, &mut batch, &mut parts);
+        }
+        if self.fleet_size().is_some()
+            && let Some(work) = self.links.get_mut(&from).and_then(|link| link.busy_mut())
+        {
+            batch
+                .records
+                .iter()
+                .filter(|record| record.body["automatic"] == true)
+                .for_each(|record| _ = work.pending.remove(&record.key));
+            self.touch(from);
         }
         let digest = parts.is_empty().then(|| self.index.digests().get(request.registry));
         ReconcileReply { parts, records: Records::shared(batch.records), digest }
@@ -433,7 +459,9 @@ impl Gossip {
             comparison.registries.pop_front();
             comparison.todo.push(Prefix::ROOT);
         }
-        if let Some(link) = self.links.get_mut(&from).filter(|_| comparison.registries.is_empty()) {
+        if let Some(link) =
+            self.links.get_mut(&from).filter(|_| comparison.registries.is_empty() && !comparison.is_partial)
+        {
             link.set_compared();
         }
         let is_over = comparison.registries.is_empty()

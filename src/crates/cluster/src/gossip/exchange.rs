@@ -1,6 +1,8 @@
 //! Builds gossip heartbeats and the messages that push changed records to peers, and handles the responses to both.
 
-use super::{Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, link::PendingCall};
+use super::{
+    Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, contacts::targets_of, link::PendingCall,
+};
 use arctic_core::{
     model::{Mono, PeerId},
     wire::{
@@ -12,6 +14,9 @@ use arctic_core::{
     },
 };
 use std::sync::Arc;
+
+/// A record may pass its owner's anchor and its receiver's.
+const HOPS_BY_ANCHORS: u8 = 2;
 
 /// Builds the last gossip message to a removed peer, which sends the peer its own revocation.
 pub(super) fn removal_notice(to: PeerId, revocation: Arc<Record>, instance: String, digests: Digests) -> Transmit {
@@ -31,6 +36,10 @@ impl Gossip {
     pub(super) fn due_heartbeat(&mut self, peer: PeerId, now: Mono) -> Option<Transmit> {
         let work = self.links.get(&peer)?.work()?;
         if work.heartbeat.is_some() || work.heartbeat_at.is_none_or(|at| now < at) {
+            return None;
+        }
+        if !std::mem::take(&mut self.links.get_mut(&peer)?.work_mut().is_asked) && !self.keeps_in_touch(peer) {
+            self.links.get_mut(&peer)?.work_mut().heartbeat_at = self.next_heartbeat(now);
             return None;
         }
         let lives = self.outgoing_lives(peer);
@@ -75,9 +84,28 @@ impl Gossip {
             && !new_keys.is_empty()
         {
             let (to, _) = self.push_targets(Some(from));
-            to.into_iter().for_each(|peer| self.enqueue(peer, &new_keys, hops, self.now));
+            to.into_iter().for_each(|peer| self.forward(peer, &new_keys, hops));
         }
         PushReply { dropped, digests: *ours }
+    }
+
+    /// Passes records on to a peer. A new site makes every other one write an automatic service, and those between third parties
+    /// travel together. A peer that does not know all members yet fetches them once it does.
+    fn forward(&mut self, peer: PeerId, keys: &[RecordKey], hops: u8) {
+        let Some(link) = self.links.get(&peer).filter(|_| self.fleet_size().is_some()) else {
+            return self.enqueue(peer, keys, hops, self.now);
+        };
+        let can_wait =
+            |record: &Record| record.body["automatic"] == true && targets_of(record).all(|target| target != peer);
+        let (later, urgent): (Vec<_>, Vec<_>) =
+            keys.iter().cloned().partition(|key| self.record(key).is_some_and(can_wait));
+        if link.digests().is_some_and(|theirs| theirs.peers == self.index.digests().peers) {
+            let waiting = link.work().filter(|work| !work.pending.is_empty());
+            self.enqueue(peer, &later, hops, waiting.map_or(self.now + self.batch_time(), |work| work.push_at));
+        }
+        if !urgent.is_empty() {
+            self.enqueue(peer, &urgent, hops, self.now);
+        }
     }
 
     pub(super) fn enqueue(&mut self, peer: PeerId, keys: &[RecordKey], hops: u8, at: Mono) {
@@ -88,10 +116,17 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Returns the peers to push a changed record to, and how many more times the record may be forwarded. In a cluster
-    /// of up to 16 peers, the record goes to every peer and is not forwarded. In a larger cluster it goes to a few
+    /// Returns the peers to push a changed record to, and how many more times the record may be forwarded. Without anchors and with
+    /// up to 16 peers, the record goes to every peer and is not forwarded. In a larger cluster it goes to a few
     /// random peers, and each forwards the record if it did not have it yet.
     pub(super) fn push_targets(&mut self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
+        if self.relies_on_anchors() {
+            let is_last_hop =
+                except.is_some_and(|from| self.roster.followers.is_empty() && !self.contacts.older.contains(&from));
+            let to =
+                self.links.keys().filter(|peer| Some(*peer) != except && !is_last_hop && self.keeps_in_touch(*peer));
+            return (to.collect(), HOPS_BY_ANCHORS);
+        }
         if self.links.len() < PUSH_ALL_PEERS {
             return (self.links.keys().filter(|peer| Some(*peer) != except).collect(), 0);
         }

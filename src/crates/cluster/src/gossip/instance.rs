@@ -72,6 +72,14 @@ impl Gossip {
     pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
+        // A clone that the anchors refuse must not find acceptance with the peers that do not hear the original.
+        if self.links.get(&from).is_some_and(|link| !link.has_stopped())
+            && self
+                .hearsay(from)
+                .is_some_and(|report| !report.anchor.is_restricted() && report.sighting.facts.instance != instance)
+        {
+            return Err(Reject::Unsettled);
+        }
         let Some(link) = self.links.get_mut(&from) else { return Ok(()) };
         let has_stopped = link.has_stopped();
         let Some(accepted) = link.heard_mut() else { return Ok(()) };
@@ -101,7 +109,8 @@ impl Gossip {
 
     pub(super) fn schedule_heartbeat_now(&mut self, peer: PeerId, now: Mono) {
         if let Some(link) = self.links.get_mut(&peer) {
-            link.work_mut().heartbeat_at = Some(now);
+            let work = link.work_mut();
+            (work.heartbeat_at, work.is_asked) = (Some(now), true);
             self.touch(peer);
         }
     }
@@ -166,7 +175,11 @@ impl Gossip {
         }
         let refuses = |peer: PeerId| self.copies.refuses_persistently(peer);
         let refusing = self.links.keys().filter(|peer| refuses(*peer)).count();
-        let hearing = self.links.values().filter(|link| link.is_healthy() && !refuses(link.peer())).count();
+        let hearing = self
+            .links
+            .values()
+            .filter(|link| link.is_healthy() && !refuses(link.peer()) && self.hearsay(link.peer()).is_none())
+            .count();
         let contested = refusing > hearing;
         if contested != self.copies.contested {
             self.copies.contested = contested;

@@ -30,9 +30,15 @@ const REDUNDANCY: u32 = 4;
 pub(super) struct LivenessQueue(VecDeque<(PeerId, u8)>);
 
 impl Gossip {
-    /// Returns whether the cluster is too large to send heartbeats to every peer.
+    /// Returns whether some member sends its heartbeats to random peers, and so depends on liveness updates.
+    fn forwards_lives(&self) -> bool {
+        self.is_large() || (self.links.len() > HEARTBEAT_ALL_PEERS && !self.contacts.older.is_empty())
+    }
+
+    /// Returns whether too many peers know no anchors for each of them to get heartbeats.
     pub(super) fn is_large(&self) -> bool {
         self.links.len() > HEARTBEAT_ALL_PEERS
+            && (self.contacts.since.is_none() || self.contacts.older.len() > HEARTBEAT_ALL_PEERS)
     }
 
     /// Returns how long a peer may go without a heartbeat or liveness update before it is unhealthy. This is 30 s, or
@@ -88,13 +94,13 @@ impl Gossip {
     }
 
     fn noticed(&mut self, peer: PeerId, at: Mono, hops: u8) {
-        let (limit, is_large) = (self.silence_limit(), self.is_large());
+        let (limit, forwards) = (self.silence_limit(), self.forwards_lives());
         let Some(link) = self.links.get_mut(&peer) else { return };
         let before = link.last_seen();
         if before.is_none_or(|seen| at > seen) {
             link.saw(at, hops);
         }
-        if is_large
+        if forwards
             && hops < HOPS_MAX
             && !link.is_queued_for_forwarding()
             && before.is_none_or(|seen| at >= seen + UPDATE_GAIN_MIN)
@@ -122,7 +128,7 @@ impl Gossip {
     /// Returns the liveness updates about other peers to include in a heartbeat to `to`.
     pub(super) fn outgoing_lives(&mut self, to: PeerId) -> Lives {
         let mut lives = Vec::new();
-        if !self.is_large() {
+        if !self.is_large() && !self.contacts.older.contains(&to) {
             return Lives(lives);
         }
         let limit = self.silence_limit().min(AGE_MAX);

@@ -83,6 +83,8 @@ pub(super) struct Work {
     /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is randomly selected
     /// for a heartbeat.
     pub heartbeat_at: Option<Mono>,
+    /// Whether that heartbeat is sent even to a peer that gets no regular ones.
+    pub is_asked: bool,
     pub heartbeat: Option<PendingCall<()>>,
     pub comparison: Option<Box<Comparison>>,
     pub step: Option<PendingCall<Box<Step>>>,

@@ -16,7 +16,9 @@
 //! - No ordering depends on a wall clock.
 
 mod admit;
+mod anchors;
 mod compare;
+mod contacts;
 mod exchange;
 mod former;
 mod index;
@@ -25,6 +27,7 @@ mod life;
 mod link;
 mod quota;
 mod revocation;
+mod roster;
 #[cfg(test)]
 mod tests;
 mod timers;
@@ -32,8 +35,10 @@ mod tombstones;
 mod trie;
 
 pub use admit::{Drops, Refusal};
+pub use contacts::Contact;
 pub use index::RegistryState;
 pub use revocation::{RevocationStatus, Revocations};
+pub use roster::{Roster, RosterNote};
 
 pub use arctic_core::wire::gossip::Facts;
 
@@ -203,6 +208,9 @@ pub struct Gossip {
     orphans: Vec<Arc<Record>>,
     links: Links,
     timers: Timers,
+    contacts: contacts::Contacts,
+    anchors: anchors::Anchors,
+    roster: roster::OwnRoster,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
     silence_at: Option<Mono>,
     liveness_queue: LivenessQueue,
@@ -263,6 +271,9 @@ impl Gossip {
             orphans: Vec::new(),
             links,
             timers: Timers::starting(is_large.then_some(now)),
+            contacts: Default::default(),
+            anchors: Default::default(),
+            roster: Default::default(),
             silence_at: None,
             liveness_queue: LivenessQueue::default(),
             comparisons: Comparisons::default(),
@@ -413,7 +424,7 @@ impl Gossip {
             self.forget_untrusted(peer);
         });
         self.withheld.retain(|peer, (key, _)| trusted.get(peer) == Some(key));
-        self.comparisons.reconsider();
+        self.comparisons.reconsider_with(|owner| trusted.contains_key(&owner));
         let local = self.local.peer_id;
         let mut new = BTreeSet::new();
         for (peer, key) in trusted.iter().filter(|(peer, _)| **peer != local) {
@@ -433,6 +444,12 @@ impl Gossip {
         if !new.is_empty() {
             // The new peers' vouchers may have been read while those peers were untrusted, or just before a crash.
             self.recheck_vouchers(|voucher| new.contains(&voucher.owner));
+            self.contacts.met_at = Some(now);
+            // The anchors have the new peers' records, which were refused so far.
+            for anchor in Vec::from_iter(self.anchors.chosen.keys().copied()) {
+                self.links.get_mut(&anchor).into_iter().for_each(|link| link.work_mut().skip = 0);
+                self.advance_heartbeat(anchor, now + PUSH_QUIET + self.batch_time());
+            }
         }
         self.drive(now);
     }
@@ -442,7 +459,9 @@ impl Gossip {
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
         let last = Heartbeat { stopping: true, ..self.heartbeat(Lives::default()) };
-        let hears = |link: &&Link| link.is_healthy() || self.copies.is_refused_by(link.peer());
+        let hears = |link: &&Link| {
+            (link.is_healthy() && self.hearsay(link.peer()).is_none()) || self.copies.is_refused_by(link.peer())
+        };
         let hearing = self.links.values().filter(hears);
         hearing.map(|link| Transmit { to: link.peer(), request: Request::Heartbeat(last.clone()) }).collect()
     }
@@ -457,11 +476,12 @@ impl Gossip {
     /// Starts synchronizing with every trusted peer now: sends each a heartbeat and any queued records, without waiting
     /// for timers or backoffs. The synchronization is over when [`Gossip::is_idle`] returns true.
     pub fn handle_sync(&mut self, now: Mono) {
+        self.roster.compares_until = now + HEARTBEAT_INTERVAL;
         self.now = now;
         for peer in self.links.keys().collect::<Vec<_>>() {
             if let Some(link) = self.links.get_mut(&peer) {
                 let work = link.work_mut();
-                work.heartbeat_at = Some(now);
+                (work.heartbeat_at, work.is_asked) = (Some(now), true);
                 work.push_at = now;
                 (work.empty_comparisons, work.skip) = (0, 0);
             }
@@ -512,19 +532,21 @@ impl Gossip {
 
     /// Returns what is known about `peer`, or `None` if the peer is not trusted.
     pub fn peer_view(&self, peer: PeerId) -> Option<PeerView> {
+        let hearsay = self.hearsay(peer);
         self.links.get(&peer).map(|link| PeerView {
             status: status_of(link),
             last_seen: link.last_seen(),
-            registries: link.digests().map(|digests| **digests),
-            heard: link.heard().map(|heard| heard.facts.clone()),
-            has_two_copies: self.copies.are_two(peer, self.now),
+            registries: self.digests_of(link).copied(),
+            heard: hearsay.map(|report| &report.sighting.facts).or(link.heard().map(|heard| &heard.facts)).cloned(),
+            has_two_copies: self.copies.are_two(peer, self.now)
+                || hearsay.is_some_and(|report| report.sighting.has_two_copies),
             has_stopped: link.has_stopped(),
         })
     }
 
     /// Returns the current wall-clock time of each healthy peer, extrapolated from its last heartbeat.
     pub fn peer_times(&self, now: Mono) -> impl Iterator<Item = UnixTime> {
-        let healthy = self.links.values().filter(|link| link.is_healthy());
+        let healthy = self.links.values().filter(|link| link.is_healthy() && self.hearsay(link.peer()).is_none());
         healthy.filter_map(Link::heard).map(move |heard| heard.facts.time.plus(now - heard.facts_at))
     }
 
@@ -532,7 +554,15 @@ impl Gossip {
     /// registry digests as this agent has.
     pub fn converged(&self) -> bool {
         let ours = self.index.shared_digests();
-        self.links.values().filter(|link| link.is_healthy()).all(|link| link.digests() == Some(&ours))
+        self.links.values().filter(|link| link.is_healthy()).all(|link| self.digests_of(link) == Some(&ours))
+    }
+
+    /// Returns the digests that a peer has last shown to this agent or to an anchor.
+    fn digests_of<'a>(&'a self, link: &'a Link) -> Option<&'a Digests> {
+        let report = self.anchors.reports.get(&link.peer()).filter(|report| {
+            !self.keeps_in_touch(link.peer()) && link.heard().is_none_or(|heard| heard.at < report.at)
+        });
+        report.map(|report| &report.digests).or(link.digests().map(Arc::as_ref))
     }
 
     /// Returns whether no gossip request is pending and no gossip message is waiting to be sent.
@@ -623,6 +653,7 @@ impl Gossip {
         self.unqueue(peer);
         self.comparisons.forget(peer);
         self.copies.forget(peer);
+        self.anchors.forget(peer);
         let was_linked = self.links.remove(&peer).is_some();
         if self.links.len() == 0 {
             self.silence_at = None;

@@ -67,6 +67,14 @@ impl Gossip {
         }
     }
 
+    /// Makes a peer's next regular heartbeat due no later than `at`.
+    pub(super) fn advance_heartbeat(&mut self, peer: PeerId, at: Mono) {
+        if let Some(due) = self.links.get_mut(&peer).and_then(|link| link.busy_mut()?.heartbeat_at.as_mut()) {
+            *due = at.min(*due);
+            self.touch(peer);
+        }
+    }
+
     /// Removes a peer from the gossip timer queue. Call it before the peer's gossip state is dropped.
     pub(super) fn unqueue(&mut self, peer: PeerId) {
         let queued = self.links.get(&peer).and_then(|link| link.work()?.queued);
@@ -102,7 +110,7 @@ impl Gossip {
 
     /// Switches the heartbeat schedule when the cluster becomes, or stops being, too large for heartbeats to every
     /// peer. A small cluster has one timer per peer, and a large cluster draws peers at random.
-    fn update_schedule(&mut self, now: Mono) {
+    pub(super) fn update_schedule(&mut self, now: Mono) {
         if self.is_large() == self.timers.beat_at.is_some() {
             return;
         }

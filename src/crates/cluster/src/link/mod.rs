@@ -5,6 +5,7 @@
 //! waits, and chooses the best one that works. Its driver carries out each [`Action`] and reports what happens.
 
 mod health;
+mod idle;
 mod round_trips;
 mod search;
 mod session;
@@ -13,6 +14,7 @@ mod tests;
 
 pub use session::SessionState;
 
+use crate::gossip::Contact;
 use arctic_core::{
     model::{Endpoint, Mono, PeerId},
     routing::PathState,
@@ -167,6 +169,11 @@ pub struct Link {
     peer_can_dial: Option<bool>,
     /// Whether the peer is the target of a service.
     is_target: bool,
+    contact: Contact,
+    /// Whether neither gossip nor traffic needs the link, which then dials only for calls.
+    is_idle: bool,
+    /// When a service last had traffic for the peer, or an open connection.
+    used_at: Option<Mono>,
     /// When the last call began that may use a relay, and the last call of any kind.
     called_at: Option<Mono>,
     called_direct_at: Option<Mono>,
@@ -200,6 +207,9 @@ impl Link {
             can_dial: None,
             peer_can_dial: None,
             is_target: false,
+            contact: Contact::Kept,
+            is_idle: false,
+            used_at: None,
             called_at: None,
             called_direct_at: None,
             traffic_at: None,
@@ -231,7 +241,7 @@ impl Link {
         self.advance(now);
     }
 
-    /// Says whether the peer is the target of a service. The link to a target always keeps a channel open.
+    /// Says whether the peer is the target of a service. The link to a target keeps a channel open unless it is idle.
     pub fn set_target(&mut self, is_target: bool, now: Mono) {
         self.is_target = is_target;
         self.advance(now);
@@ -260,7 +270,7 @@ impl Link {
 
     /// Reports that a service has sent traffic to the peer, or tries to. A session that responds tests its own paths.
     pub fn handle_traffic(&mut self, now: Mono) {
-        self.traffic_at = Some(now);
+        (self.traffic_at, self.used_at) = (Some(now), Some(now));
         if !self.session.responds() {
             self.probe_wanted_at = Some(now);
         }
@@ -442,6 +452,11 @@ impl Link {
         self.peer_can_dial == Some(false)
     }
 
+    /// Returns whether this host can connect to the peer, if that is known.
+    pub fn can_dial(&self) -> Option<bool> {
+        self.can_dial
+    }
+
     pub fn round_trip(&self) -> Option<Duration> {
         self.round_trips.latest
     }
@@ -485,7 +500,7 @@ impl Link {
     /// Returns whether the link keeps a channel open although no call needs one. A relayed channel is not kept for the
     /// peer's sake, because the peer can dial one too.
     fn is_kept(&self) -> bool {
-        self.is_target || (self.is_closed_to_peer() && self.endpoint.is_some())
+        !self.is_idle && (self.is_target || (self.is_closed_to_peer() && self.endpoint.is_some()))
     }
 
     fn advance(&mut self, now: Mono) {
@@ -494,6 +509,7 @@ impl Link {
             waits.chain([&mut self.health.silent_since]).flatten().for_each(|since| *since = now);
         }
         let mut deadline = Deadline { now, next: None };
+        self.judge_idleness(&mut deadline);
         self.notice_silence(&mut deadline);
         self.choose(&mut deadline);
         self.dial(&mut deadline);
@@ -502,7 +518,9 @@ impl Link {
         self.send_probes(&mut deadline);
         // A probe that has just been sent has a timeout too.
         self.notice_silence(&mut deadline);
-        if self.is_target {
+        if self.is_target && self.is_idle {
+            self.follow_gossip(&mut deadline);
+        } else if self.is_target {
             self.judge_health(&mut deadline);
         } else {
             self.health = Health::new(now);

@@ -1,7 +1,7 @@
 //! Decides when a link dials which path.
 
 use super::{Action, Channel, ChannelPath, ChannelState, Deadline, Link, Need};
-use crate::gossip::HEARTBEAT_INTERVAL;
+use crate::gossip::{Contact, HEARTBEAT_INTERVAL};
 use arctic_core::model::{Endpoint, Mono};
 use std::time::Duration;
 
@@ -113,7 +113,9 @@ impl Link {
             let rank = self.rank(&path);
             if self.dialling_since(&path).is_none() && in_use.is_none_or(|in_use| rank < in_use) {
                 let turn = previous.filter(|(kind, _)| *kind == rank.0).map(|(_, since)| since + HEAD_START);
-                let direct = self.end_of_direct_head_start().filter(|_| matches!(path, ChannelPath::Relay(_)));
+                let direct = self.end_of_direct_head_start().filter(|_| {
+                    matches!(path, ChannelPath::Relay(_)) && self.contact != Contact::Reported { is_closed: true }
+                });
                 let due = self.next_attempt(&self.candidates[at], in_use.is_some(), deadline.now);
                 if due.is_some_and(|due| deadline.has_passed([turn, direct].into_iter().flatten().fold(due, Mono::max)))
                 {
@@ -148,7 +150,9 @@ impl Link {
     /// Returns whether the peer is in use, but has not said yet that it can dial this host. It may then depend on this
     /// agent to dial, as when a host behind NAT boots before its line is up.
     fn may_be_closed_to_peer(&self, now: Mono) -> bool {
-        self.peer_can_dial.is_none() && self.called_at.is_some_and(|at| now - at < 2 * HEARTBEAT_INTERVAL)
+        !self.is_idle
+            && self.peer_can_dial.is_none()
+            && self.called_at.is_some_and(|at| now - at < 2 * HEARTBEAT_INTERVAL)
     }
 
     /// Updates whether this host can connect to the peer.

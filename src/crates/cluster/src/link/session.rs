@@ -71,7 +71,9 @@ impl Link {
 
     /// Returns whether the peer responds in its session, while TCP has failed for longer than the link's patience.
     pub fn has_only_session(&self, now: Mono) -> bool {
-        self.session.responds() && self.searching_since.is_some_and(|since| now - since >= self.round_trips.patience())
+        !self.is_idle
+            && self.session.responds()
+            && self.searching_since.is_some_and(|since| now - since >= self.round_trips.patience())
     }
 
     /// A TCP connection cannot follow a failover between uplinks, and a relayed one cannot find a direct path.
@@ -93,7 +95,9 @@ impl Link {
     /// Keeps one channel open in the session while calls prefer it.
     pub(super) fn tend_session_channel(&mut self, deadline: &mut Deadline) {
         // Heartbeats keep a bonded session's channel open, so that a call during a failover need not wait for one.
-        let requested_at = self.requested_at.max(self.heartbeat_at.filter(|_| self.is_bonded || self.chosen.is_none()));
+        let requested_at = self.requested_at.max(self.heartbeat_at.filter(|_| {
+            (self.is_bonded || self.chosen.is_none()) && (self.contact.is_kept() || self.session.responds())
+        }));
         let is_wanted = self.session != SessionState::Unavailable
             && self.prefers_session()
             && requested_at.is_some_and(|at| !deadline.has_passed(at + IDLE_LIMIT));

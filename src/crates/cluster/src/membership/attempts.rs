@@ -27,11 +27,13 @@ struct PeerSchedule {
     /// Whether the current handshake is only a retry of a failed one, rather than being triggered by new information
     /// about the peer. During such a retry, the peer's status stays `unreachable`.
     is_repetition: bool,
+    /// Since when the handshake has been due but held back.
+    held_since: Option<Mono>,
 }
 
 impl PeerSchedule {
     fn new(attempt: Attempt) -> Self {
-        Self { attempt, pause: RENEWAL_PAUSE, is_repetition: false }
+        Self { attempt, pause: RENEWAL_PAUSE, is_repetition: false, held_since: None }
     }
 
     /// Schedules another handshake with the peer if the backoff has elapsed, and returns whether it did.
@@ -178,20 +180,28 @@ impl Attempts {
 
     /// Returns at most `room` peers whose handshake is due, and marks those handshakes as running.
     pub fn take_due(&mut self, room: usize, now: Mono) -> Vec<(PeerId, Vec<Endpoint>)> {
-        let mut due = Vec::new();
-        for (peer, schedule) in &mut self.by_peer {
-            if due.len() == room {
-                break;
-            }
-            schedule.try_again(now);
-            let attempt = &mut schedule.attempt;
-            if let Attempt::Due(endpoints) = attempt {
-                let called = std::mem::take(endpoints);
-                due.push((*peer, called.clone()));
-                *attempt = Attempt::Running { called, then: None };
-            }
-        }
-        due
+        self.waiting(now).into_iter().take(room).filter_map(|(peer, _)| self.start(peer)).collect()
+    }
+
+    pub(super) fn running(&self) -> impl Iterator<Item = PeerId> {
+        self.by_peer
+            .iter()
+            .filter(|(_, schedule)| matches!(schedule.attempt, Attempt::Running { .. }))
+            .map(|(peer, _)| *peer)
+    }
+
+    /// Returns the peers whose handshake is due, each with the time for which it has been.
+    pub(super) fn waiting(&mut self, now: Mono) -> Vec<(PeerId, Duration)> {
+        self.by_peer.values_mut().for_each(|schedule| schedule.try_again(now));
+        let due = self.by_peer.iter_mut().filter(|(_, schedule)| matches!(schedule.attempt, Attempt::Due(_)));
+        due.map(|(peer, schedule)| (*peer, now - *schedule.held_since.get_or_insert(now))).collect()
+    }
+
+    pub(super) fn start(&mut self, peer: PeerId) -> Option<(PeerId, Vec<Endpoint>)> {
+        let schedule = self.by_peer.get_mut(&peer)?;
+        let Attempt::Due(called) = schedule.attempt.clone() else { return None };
+        (schedule.attempt, schedule.held_since) = (Attempt::Running { called: called.clone(), then: None }, None);
+        Some((peer, called))
     }
 
     /// Returns when the next retry of a failed handshake is due. Handshakes that are already due but exceeded the limit

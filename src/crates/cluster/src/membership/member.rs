@@ -52,7 +52,8 @@ pub enum FollowUp {
 pub struct Member {
     pub gossip: Gossip,
     pub attempts: Attempts,
-    id: PeerId,
+    pub(super) id: PeerId,
+    pub(super) pacing: super::pacing::Pacing,
     /// The gossip event that has been taken from the state machine but not yet committed to the ledger.
     uncommitted: Option<Arc<Event>>,
 }
@@ -215,7 +216,7 @@ impl Member {
         let gossip = Gossip::new(local, facts, ledger.all_records()?, &trusted, rng, now);
         let mut attempts = Attempts::default();
         attempts.resume(&peers);
-        Ok(Self { gossip, attempts, id: author.peer_id, uncommitted: None })
+        Ok(Self { gossip, attempts, id: author.peer_id, pacing: Default::default(), uncommitted: None })
     }
 
     /// Returns the next gossip event. It returns the same event until [`committed`](Self::committed) is called, because

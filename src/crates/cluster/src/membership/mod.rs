@@ -27,6 +27,7 @@ mod ledger;
 mod member;
 mod new_cluster;
 mod own_records;
+mod pacing;
 mod reached;
 mod removal;
 mod renamed;

@@ -54,6 +54,9 @@ pub fn routed_by_administrators(services: &[Service]) -> BTreeSet<(PeerId, Offer
 /// Returns the new automatic services of `host` that exceed the license, because several hosts took its last places at
 /// once. Every host ranks them in the same way, by their ids.
 pub fn surplus_services(host: PeerId, services: &[Service], allowed: usize, now: UnixTime) -> Vec<ServiceId> {
+    if services.len() <= allowed {
+        return vec![];
+    }
     let by_id = BTreeMap::from_iter(services.iter().map(|service| (service.id, &service.body)));
     let is_new = |body: &ServiceBody| body.created_at <= now && now.saturating_since(body.created_at) < CREATION_RACE;
     let surplus = by_id.into_iter().skip(allowed);

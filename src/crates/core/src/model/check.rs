@@ -74,6 +74,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("kernel.buffers", Warn, "the agent may set large socket buffers"),
     ("kernel.cc", Warn, "the kernel supports BBR congestion control"),
     ("answers.unheard", Warn, "clients can tell when a destination port is closed"),
+    ("flows.budget", Warn, "the agent has room for new connections"),
     ("address.in_use", Fail, "no other host uses the address of a service interface"),
     ("network.one_mac", Fail, "the network delivers packets to the interfaces of services"),
     ("setting.read_only", Fail, "the agent can write the settings that it needs in /proc/sys"),

@@ -46,6 +46,22 @@ impl Onward {
         }
     }
 
+    /// Returns the services of the cluster without those automatic ones that neither end at `peer` nor continue a chain.
+    #[doc(hidden)]
+    pub fn concerning(peer: PeerId, cluster: &[Service]) -> Vec<Service> {
+        let mut arrivals = BTreeSet::new();
+        for Service { body, .. } in cluster {
+            arrivals.extend(open_destinations(body).flat_map(|net| body.targets().map(move |target| (target, net))));
+        }
+        let continues =
+            |body: &ServiceBody| open_destinations(body).any(|net| arrivals.contains(&(body.source_peer_id, net)));
+        cluster
+            .iter()
+            .filter(|Service { body, .. }| !body.automatic || body.has_end(peer) || continues(body))
+            .cloned()
+            .collect()
+    }
+
     /// Returns whether the whole network `dest` is covered by a route through which this peer can forward traffic from
     /// other peers. This is cheap enough to call for each packet.
     pub fn covers(&self, dest: IpNet) -> bool {

@@ -152,6 +152,7 @@ impl Engine {
         let wan = UplinkListener::for_data_plane(wan, config.own_mark, exit.sessions.egress.clone());
         lifecycle.spawn_service(exit.clone().serve(wan));
         lifecycle.spawn_background(exit.connections.clone().run());
+        lifecycle.spawn_background(arctic_linux::heap::keep_trimmed());
         lifecycle.spawn_background(exit.return_routes.clone().expire(exit.forwarding.clone()));
         if let Some(intercept) = intercept {
             let answers = synack::listen(config.own_mark, &config.findings);
@@ -368,7 +369,8 @@ fn assemble(
     let counters = sessions.counters.clone();
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
     let protocols = Arc::new(Protocols::new(sessions.clone()));
-    let copier = Arc::new(Copier::new(sessions.budget.clone(), counters.clone(), timing, lifecycle()));
+    let copier =
+        Arc::new(Copier::new(sessions.budget.clone(), counters.clone(), config.findings.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
     let exit = Exit {
         host: host.clone(),
@@ -442,6 +444,7 @@ async fn maintain(source: Arc<Source>) {
     tokio::join!(
         snapshots::for_each(forwarding.clone(), lifecycle.reached(Phase::is_retired), follow),
         lifecycle.run_until(Phase::is_retired, counters.sample_rates()),
+        lifecycle.run_until(Phase::is_retired, source.copier.room.expire()),
     );
 }
 

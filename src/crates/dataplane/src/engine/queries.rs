@@ -83,6 +83,26 @@ impl Questions for Queries {
         self.source.upgrade().inspect(|source| source.protocols.watch(peer));
     }
 
+    fn keep_session(&self, peer: PeerId) {
+        self.source.upgrade().inspect(|source| source.protocols.sessions.keep(peer));
+    }
+
+    fn on_upkeep_changed(&self) {
+        let Some(source) = self.source.upgrade() else { return };
+        source.protocols.sessions.update_peers();
+        if source.protocols.sessions.platform.has_tcp_proxy() {
+            let snapshot = source.forwarding.borrow().clone();
+            source.pools.follow(&snapshot);
+        }
+    }
+
+    fn charge_memory(&self, bytes: usize, is_optional: bool) -> Option<Box<dyn Send>> {
+        // The old process of a reload goes on relaying after its engine has stopped.
+        let Some(source) = self.source.upgrade() else { return Some(Box::new(())) };
+        let budget = &source.copier.budget;
+        (!is_optional || budget.taken_bytes() < budget.total_bytes() / 2).then(|| Box::new(budget.charge(bytes)) as _)
+    }
+
     fn on_detours_changed(&self, peer: PeerId) {
         self.source.upgrade().inspect(|source| source.protocols.sessions.locate(peer));
     }

@@ -10,7 +10,7 @@ use crate::{
     stats::Refusal,
 };
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
-use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu};
+use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu, Upkeep};
 use arctic_transport::{
     iptun::INNER_MTU,
     kcp::{DatagramCounts, DatagramError, Multiplexer, PacketCounts},
@@ -141,6 +141,10 @@ impl Protocols {
     /// Returns whether this host has a session with the peer, or looks for one, in which either end has named uplinks.
     pub fn is_bonded(&self, peer: PeerId) -> bool {
         self.sessions.report(peer).is_some_and(|report| report.is_bonded)
+    }
+
+    pub fn opens_on_demand(&self, peer: PeerId) -> bool {
+        self.sessions.detours.upkeep(peer) == Upkeep::OnDemand
     }
 
     pub fn keeps_queue_short(&self, peer: PeerId) -> bool {

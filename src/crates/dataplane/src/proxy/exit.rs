@@ -5,6 +5,7 @@ use super::{
     carrier::ProxyCarrier,
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
     return_routes::ReturnRoutes,
+    room::Place,
     tickets::SeenTickets,
 };
 use crate::{
@@ -41,7 +42,7 @@ use std::{
 };
 use tokio::{
     net::TcpStream,
-    sync::{OwnedSemaphorePermit, mpsc},
+    sync::mpsc,
     time::{sleep, timeout},
 };
 
@@ -64,7 +65,7 @@ type Dialled = (SocketAddr, SocketAddr);
 
 /// The permits that a connection to a destination server holds while it is open: its entry for loop detection, and its
 /// share of the limit on flows.
-type Taken = (Option<Permit<Dialled>>, OwnedSemaphorePermit);
+type Taken = (Option<Permit<Dialled>>, Place);
 
 /// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
 pub(crate) struct Exit {
@@ -368,7 +369,7 @@ impl Exit {
                 None
             }
             // Boxing keeps this memory out of idle connections that wait for their next stream.
-            carrier = Box::pin(self.copier.carry( carrier, server, start)) => carrier,
+            carrier = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip()))) => carrier,
         }
     }
 
@@ -401,8 +402,11 @@ impl Exit {
         if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
-        let _memory = self.copier.reserve_memory(header.source, header.dest, 0).ok_or(StreamRefusal::Busy)?;
-        let permit = self.copier.take_permit().ok_or(StreamRefusal::Busy)?;
+        let permit = self.copier.room.wait((Some(peer), header.source.ip())).await.map_err(|cause| {
+            self.counters.refuse(Refusal::Busy, format_args!("{} to {}: {cause}", header.source, header.dest));
+            StreamRefusal::Busy
+        })?;
+        let _memory = self.copier.reserve_memory(0);
         let forwarding = self.permitting(peer, header).await?;
         if self.host.forbids(header.dest) {
             return Err(StreamRefusal::ForbiddenDestination);

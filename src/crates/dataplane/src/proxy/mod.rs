@@ -9,7 +9,7 @@
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
 //! only TCP connections support. `tickets` recognises a stream that arrives twice. `return_routes` finds the servers
-//! whose replies miss this host.
+//! whose replies miss this host. On both peers, `room` admits new flows.
 
 mod attempt;
 mod carrier;
@@ -26,6 +26,7 @@ mod opening;
 mod outages;
 mod reachability;
 mod return_routes;
+mod room;
 mod source;
 pub(crate) mod synack;
 mod tickets;

@@ -6,7 +6,7 @@ use super::{
     attempt::{Attempt, Stream, Via},
     carrier::ProxyCarrier,
     choice::Chooser,
-    copy::{Copier, Shape, Start, charge_while_opening, flows_max, start_small},
+    copy::{Copier, Shape, Start, charge_while_opening, start_small},
     cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
@@ -14,6 +14,7 @@ use super::{
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
+    room::Place,
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -116,9 +117,12 @@ impl Source {
         opened: Option<Box<Opened>>,
     ) {
         // A crowd of clients can be accepted before any of their tasks runs.
-        let Some(memory) = self.copier.reserve_memory(source, dest, WINDOW_MIN_BYTES) else { return };
+        let room = match self.copier.room.take((None, source.ip())) {
+            Ok(place) => (place, self.copier.reserve_memory(WINDOW_MIN_BYTES)),
+            Err(cause) => return self.counters.refuse(Refusal::Busy, format_args!("{source} to {dest}: {cause}")),
+        };
         let delivery = self.copier.deliveries.track(source, dest);
-        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, memory));
+        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, room));
     }
 
     /// Aborts a stream that was opened at the target peer but will not be used, for example because its client never
@@ -136,7 +140,7 @@ impl Source {
         dest: SocketAddr,
         opened: Option<Box<Opened>>,
         delivery: Delivery,
-        memory: Share,
+        (_place, memory): (Place, Share),
     ) {
         let forwarding = self.forwarding.borrow().clone();
         let service = opened
@@ -155,33 +159,22 @@ impl Source {
         self.destinations.client_connected(known, dest);
         // This fails only if the connection has failed, which the first read reports.
         let _ = start_small(&client);
-        let permit = self.copier.take_permit();
-        let begun = async {
-            let permit = permit.ok_or_else(|| {
-                let most = flows_max();
-                refused(
-                    Refusal::Busy,
-                    format_args!(
-                        "the limit is {most} flows, because each flow uses two of the agent's file descriptors"
-                    ),
-                )
-            })?;
-            let opened = match opened {
-                Some(opened) => *opened,
-                // Boxing frees the memory of these futures before the flow is forwarded.
-                None => tokio::select! {
-                    biased;
-                    never = Box::pin(charge_while_opening(&client, memory)) => match never {},
-                    opened = Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)) => opened?,
-                },
-            };
-            Ok((permit, opened))
+        let opened = match opened {
+            Some(opened) => {
+                drop(memory);
+                Ok(*opened)
+            }
+            // Boxing frees the memory of these futures before the flow is forwarded.
+            None => tokio::select! {
+                biased;
+                never = Box::pin(charge_while_opening(&client, memory)) => match never {},
+                opened = Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)) => opened,
+            },
         };
-        let (_permit, opened) = match begun.await {
-            Ok(begun) => begun,
+        let opened = match opened {
+            Ok(opened) => opened,
             Err(not_opened) => return self.report(service, known, not_opened, (source, dest)),
         };
-
         // Do not keep an outdated snapshot in memory for the life of the flow.
         drop(forwarding);
         let flow = SourceFlow::new(&self, service, opened.target, opened.target_key);
@@ -235,7 +228,7 @@ impl Source {
         let forwarding = self.forwarding.borrow().clone();
         let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Refused };
         let opened = if self.reachability.confirm(known, probe_limit).await {
-            let Some(_permit) = self.copier.take_permit() else { return Ahead::Refused };
+            let Ok(_place) = self.copier.room.take((None, client.ip())) else { return Ahead::Refused };
             self.open(service, client, dest, None, Divert::Yes).await
         } else {
             Err(refused(
@@ -392,7 +385,7 @@ impl Source {
         match known.transport {
             Transport::Tcp => Ok(Via::Tcp(by_tcp()?)),
             Transport::Kcp => Ok(by_kcp(None)),
-            Transport::Auto if self.chooser.is_bonded(target) => Ok(by_kcp(None)),
+            Transport::Auto if self.chooser.awaits_session(target) => Ok(by_kcp(None)),
             Transport::Auto if self.chooser.transport_for(known, class) == Transport::Kcp => {
                 Ok(by_kcp(Some(by_tcp()?)))
             }
@@ -505,6 +498,6 @@ impl<'a> SourceFlow<'a> {
             shape: Some(Shape { outward: opening.quota, inward: Some(inward) }),
             edge_was_reset: opening.client_was_reset,
         };
-        self.source.copier.carry(carrier, client, start).await
+        self.source.copier.carry(carrier, client, start, (None, source.ip())).await
     }
 }

@@ -6,7 +6,14 @@ use arctic_core::model::{LocalPort, Path, PathChange, PathHealth, PeerId, Way, l
 use arctic_core::wire::test_call::TestPacket;
 use arctic_linux::datagram::Buffers;
 use arctic_transport::session::{Addressee, Reject, Transmit, addressee};
-use std::sync::{Arc, Weak};
+use std::{
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+/// The changes of all paths together get one line of the log in each interval, after a burst of this many.
+const LOG_INTERVAL: Duration = Duration::from_secs(2);
+const LOG_BURST: u32 = 120;
 
 impl Sessions {
     /// Handles what one read of a UDP socket has returned, and returns the number of datagrams that belong to sessions.
@@ -115,10 +122,17 @@ impl Sessions {
         }
     }
 
-    pub(super) fn announce(&self, change: PathChange, is_logged: bool) {
+    fn may_log(&self) -> bool {
+        let (mut logged_until, now) = (lock(&self.logged_until), self.now());
+        let has_credit = *logged_until <= now + LOG_BURST * LOG_INTERVAL;
+        *logged_until = now.max(*logged_until) + LOG_INTERVAL * u32::from(has_credit);
+        has_credit
+    }
+
+    pub(super) fn announce(&self, change: PathChange) {
         let PathChange { peer, path, slot, health, is_preferred, reason } = change;
         let role = if is_preferred { "preferred path" } else { "path" };
-        if is_logged {
+        if self.may_log() {
             tracing::info!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");
         } else {
             tracing::debug!(%peer, uplink_slot = slot, "the {role} over {path} is {health}, because {reason}");

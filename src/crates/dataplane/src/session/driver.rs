@@ -43,9 +43,6 @@ const BATCH_MAX: usize = 44;
 const BATCHES_PER_PASS: usize = 4;
 /// How often somebody who waits for a peer says so again. It is shorter than the time for which [`Peer::watch`] lasts.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
-/// The changes of one peer's paths get one line of the log in each interval, and may be the second time ahead.
-const LOG_INTERVAL: Duration = Duration::from_secs(1);
-const LOG_BURST: Duration = Duration::from_secs(120);
 
 thread_local! {
     /// The buffers of a pass belong to its thread, so that an idle peer has none.
@@ -77,7 +74,6 @@ pub(super) struct State {
     echoes: BTreeMap<u64, oneshot::Sender<Duration>>,
     /// The events that the next pass hands on.
     events: Vec<Event>,
-    logged_until: Mono,
     is_passing: bool,
     /// Whether another pass was asked for during the current one.
     must_repeat: bool,
@@ -94,7 +90,6 @@ impl Driver {
             wakers: BTreeMap::new(),
             echoes: BTreeMap::new(),
             events: vec![],
-            logged_until: Mono::default(),
             is_passing: false,
             must_repeat: false,
             due: None,
@@ -170,8 +165,7 @@ impl Driver {
     }
 
     pub fn report(&self) -> Option<SessionReport> {
-        let (report, is_open) = self.with_peer(|peer| (peer.report(self.now()), peer.has_sessions()));
-        (is_open || report.silent_for.is_some()).then_some(report)
+        self.with_peer(|peer| (peer.has_sessions() || peer.is_searching()).then(|| peer.report(self.now())))
     }
 
     /// Returns the peer's first endpoint, or else the address at which it last responded.
@@ -329,8 +323,7 @@ impl Driver {
             }
             Event::Path(change) => {
                 self.changed.notify_waiters();
-                let is_logged = lock(&self.state).may_log(self.now());
-                sessions.announce(change, is_logged);
+                sessions.announce(change);
             }
             Event::Note { to, note } => {
                 sessions.existing(to).inspect(|other| other.tell(|peer, now| peer.handle_note(now, self.id, note)));
@@ -370,12 +363,6 @@ impl Driver {
 }
 
 impl State {
-    fn may_log(&mut self, now: Mono) -> bool {
-        let has_credit = self.logged_until <= now + LOG_BURST;
-        self.logged_until = self.logged_until.max(now) + LOG_INTERVAL * u32::from(has_credit);
-        has_credit
-    }
-
     /// Returns whether no pass would be made by the given time. A pass that is under way sets the timer at its end.
     fn would_miss(&self, due: Option<Mono>) -> bool {
         !self.is_passing && due.is_some_and(|due| self.due.is_none_or(|set| due < set))

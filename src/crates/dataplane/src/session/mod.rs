@@ -113,6 +113,8 @@ pub(crate) struct Sessions {
     test_calls: Mutex<test_calls::TestCalls>,
     /// Signals that a session has begun or ended, or that another process of this host has come or gone.
     changed: Notify,
+    /// The time up to which changes of paths have used up their share of the log.
+    logged_until: Mutex<Mono>,
 }
 
 impl Sessions {
@@ -144,6 +146,7 @@ impl Sessions {
             saved: remembered::Saved::load(config.known_paths.as_deref(), platform.unix()),
             platform,
             changed: Notify::new(),
+            logged_until: Mutex::default(),
         })
     }
 
@@ -181,6 +184,10 @@ impl Sessions {
     /// Makes the session with a peer test its paths for the next second.
     pub fn watch(&self, peer: PeerId) {
         self.existing(peer).inspect(|driver| driver.watch());
+    }
+
+    pub fn keep(&self, peer: PeerId) {
+        self.existing(peer).inspect(|driver| driver.adjust(|peer, now| peer.keep(now)));
     }
 
     fn collect_usage(&self, used: &mut UsageByPeer) {

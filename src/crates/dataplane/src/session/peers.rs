@@ -6,6 +6,7 @@ use arctic_core::{
     model::{HostUplinks, Mono, PeerId, Rng, lock},
     routing::{Forwarding, PeerPath},
 };
+use arctic_host::env::Upkeep;
 use arctic_transport::{noise::StaticKey, session::Peer};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -99,7 +100,7 @@ impl Sessions {
     }
 
     /// Brings the drivers in line with the latest snapshot and uplinks.
-    pub(super) fn update_peers(self: &Arc<Self>) {
+    pub fn update_peers(self: &Arc<Self>) {
         let mut peers = self.peers.write().unwrap_or_else(PoisonError::into_inner);
         let snapshot = self.forwarding.borrow().clone();
         let Peers { by_id, by_number, .. } = &mut *peers;
@@ -141,13 +142,19 @@ impl Sessions {
         self.lifecycle.spawn_session(driver.run(self.clone()));
     }
 
-    /// Returns the peers that share a service with this host, or else those whose paths show which uplinks work.
+    /// Returns the peers that the services keep ready, or else those whose paths show which uplinks work.
     fn wanted(&self, snapshot: &Forwarding, peers: &Peers) -> BTreeSet<PeerId> {
         let ends = snapshot.services.values().flat_map(|service| match service.source == self.local {
             true => service.targets().collect(),
             false => vec![service.source],
         });
-        let mut wanted: Vec<PeerId> = ends.filter(|peer| peers.by_id.contains_key(peer)).collect();
+        let ends = BTreeSet::from_iter(ends);
+        let is_wanted = |peer: &PeerId| match self.detours.upkeep(*peer) {
+            Upkeep::OnDemand => false,
+            Upkeep::Ready => ends.contains(peer),
+            Upkeep::Relay => !ends.is_empty(),
+        };
+        let mut wanted = Vec::from_iter(peers.by_id.keys().copied().filter(is_wanted));
         if wanted.is_empty() && !peers.uplinks.uplinks.is_empty() {
             wanted.extend(peers.by_id.keys());
             // A restricted member chooses its own id, and must not win this role with a low one.

@@ -15,7 +15,7 @@ use arctic_core::{
     model::{PathChange, PeerId, PublicKey, Rng, SessionReport, Transport, lock},
     routing::{Forwarding, PeerPath},
 };
-use arctic_host::env::{Detours, EgressWatch};
+use arctic_host::env::{Detours, EgressWatch, Upkeep};
 use arctic_linux::sockets;
 use arctic_transport::Instance;
 use rustls::ClientConfig;
@@ -44,6 +44,8 @@ const WARM_MIN: usize = 2;
 /// keep, such as eight at 100 ms. A flow holds its connection for two RTTs, so this serves 40 new flows per second.
 const RTT_PER_WARM: Duration = Duration::from_micros(12_500);
 const WARM_BY_RTT_MAX: usize = 16;
+/// How long after its last flow the pool of an automatic service is refilled.
+const FILLED_FOR: Duration = Duration::from_secs(30);
 /// The number of idle connections that the pool keeps per flow in a burst, so that further flows need not wait. A burst
 /// is the flows that arrive within two RTTs, which is the time that opening a connection takes.
 const WARM_PER_ARRIVAL: usize = 6;
@@ -131,6 +133,9 @@ struct Ready {
     /// The idle connections, oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
+    /// Whether the pool is filled even without flows, and otherwise until when.
+    is_kept: bool,
+    filled_until: Instant,
     /// The number of flows that asked the pool for a connection in the current period of two RTTs, and the start of
     /// that period. The pool grows with this number.
     arrivals: (usize, Instant),
@@ -142,19 +147,35 @@ struct Ready {
 
 impl Ready {
     fn new(now: Instant) -> Self {
-        Self { streams: VecDeque::new(), wanted: WARM_MIN, arrivals: (0, now), round_trip: None, ended: false }
+        Self {
+            streams: VecDeque::new(),
+            wanted: WARM_MIN,
+            is_kept: false,
+            filled_until: now,
+            arrivals: (0, now),
+            round_trip: None,
+            ended: false,
+        }
     }
 
     /// Returns when the oldest idle connection is closed. The smallest pool keeps its connections twice as long, because
     /// their handshakes are most of what an idle link costs.
     fn renewal(&self, warm: Duration) -> Option<Instant> {
         let is_smallest = self.wanted.max(self.streams.len()) <= WARM_MIN;
-        self.streams.front().map(|idle| idle.since + if is_smallest { 2 * warm } else { warm })
+        let lifetime = if !self.is_kept {
+            warm.min(2 * FILLED_FOR)
+        } else if is_smallest {
+            2 * warm
+        } else {
+            warm
+        };
+        self.streams.front().map(|idle| idle.since + lifetime)
     }
 
     /// Records a new flow and raises the pool's target size, so that the pool grows before it runs empty.
     fn on_arrival(&mut self, now: Instant) {
         let round_trip = self.round_trip.unwrap_or_default();
+        self.filled_until = now + FILLED_FOR;
         let (flows, since) = self.arrivals;
         self.arrivals = if now - since < 2 * round_trip { (flows + 1, since) } else { (0, now) };
         self.wanted = self.wanted.max(warm_over(round_trip)).max(self.arrivals.0 * WARM_PER_ARRIVAL).min(WARM_MAX);
@@ -227,21 +248,26 @@ impl Pools {
         }
     }
 
-    /// Keeps a connection pool for the current target peer of each outgoing `tcp` or `auto` service, and closes all
-    /// other pools.
+    /// Closes all pools but those for the current target peers of outgoing `tcp` and `auto` services. An automatic service
+    /// keeps an unused pool filled only if it is set to `tcp`, and its target is kept connected.
     pub fn follow(&self, forwarding: &Forwarding) {
-        let wanted: BTreeSet<PeerId> = forwarding
-            .services
-            .values()
-            .filter(|s| s.source == self.host.id && s.transport != Transport::Kcp)
-            .map(|s| s.target)
-            .collect();
-        lock(&self.targets).retain(|peer, _| wanted.contains(peer));
-        for peer in wanted {
-            if let Some(path) = forwarding.peers.get(&peer) {
-                self.target(peer, path);
-            } else {
-                lock(&self.targets).remove(&peer);
+        let automatic =
+            BTreeSet::from_iter(forwarding.routes().iter().filter(|route| route.automatic).map(|route| route.service));
+        let mut wanted = BTreeMap::<PeerId, bool>::new();
+        for (id, service) in
+            forwarding.services.iter().filter(|(_, s)| s.source == self.host.id && s.transport != Transport::Kcp)
+        {
+            let is_ready =
+                service.transport == Transport::Tcp && self.detours.upkeep(service.target) != Upkeep::OnDemand;
+            // Only a TLS handshake shows whether a released peer supports tickets.
+            *wanted.entry(service.target).or_default() |=
+                is_ready || !automatic.contains(id) || forwarding.released_peers.contains(&service.target);
+        }
+        lock(&self.targets).retain(|peer, _| wanted.contains_key(peer) && forwarding.peers.contains_key(peer));
+        for (peer, is_kept) in wanted.into_iter().filter(|(peer, is_kept)| *is_kept || self.existing(*peer).is_some()) {
+            if let Some(target) = forwarding.peers.get(&peer).and_then(|path| self.target(peer, path)) {
+                lock(&target.ready).is_kept = is_kept;
+                target.taken.notify_one();
             }
         }
     }
@@ -451,7 +477,11 @@ impl Target {
     /// Returns how many more idle connections the pool should have.
     pub fn missing(&self) -> usize {
         let ready = lock(&self.ready);
-        ready.wanted.saturating_sub(ready.streams.len())
+        if ready.is_kept || Instant::now() < ready.filled_until {
+            ready.wanted.saturating_sub(ready.streams.len())
+        } else {
+            0
+        }
     }
 
     fn add(&self, mut stream: TlsStream) {

@@ -222,18 +222,25 @@ async fn a_reset_behind_full_buffers_arrives_after_every_acknowledged_byte() {
 
 #[tokio::test]
 async fn an_exhausted_memory_budget_refuses_new_flows_and_keeps_open_ones() {
-    let pair = Pair::new();
-    let (mut client, mut server) = pair.flow().await;
-    for peer in [&pair.a, &pair.b] {
+    for side in 0..2 {
+        let pair = Pair::new();
+        let peer = [&pair.a, &pair.b][side];
+        let (mut client, mut server) = pair.flow().await;
         let budget = &peer.engine().source.copier.budget;
         let mut stalled = budget.share(budget::Pool::Sockets);
         stalled.set_backlog(budget.total_bytes());
+        // A client with few flows is still admitted, until it has as many as are spared.
+        let mut modest = vec![];
+        for _ in 1..16 {
+            modest.push(pair.flow().await);
+        }
         assert_reset(&mut pair.connect(Server::new().await.dest()).await).await;
         assert_eq!(peer.engine().counters().refused()["busy"], 1);
         exchange(&mut client, &mut server).await;
+        drop(stalled);
+        let (mut client, mut server) = pair.flow().await;
+        exchange(&mut client, &mut server).await;
     }
-    let (mut client, mut server) = pair.flow().await;
-    exchange(&mut client, &mut server).await;
 }
 
 #[tokio::test]
@@ -505,7 +512,7 @@ async fn a_stream_to_a_peer_without_frame_support_is_plain_tls() {
 async fn a_client_that_disconnects_before_the_reply_is_not_counted_as_refused() {
     let pair = Pair::new();
     pair.warmed().await;
-    let room = || pair.a.engine().source.copier.permits.available_permits();
+    let room = || pair.a.engine().source.copier.room.permits.available_permits();
     let all = room();
     for _ in 0..20 {
         let server = Server::new().await;

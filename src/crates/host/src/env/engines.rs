@@ -19,8 +19,28 @@ use std::{
 };
 use tokio::sync::watch;
 
+/// When the session with a peer stays open without traffic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Upkeep {
+    /// It opens with the first packet, and closes a while after the last.
+    OnDemand,
+    /// It stays open if the peer shares a service with this host.
+    Ready,
+    /// It stays open if this host has any service, because first contacts pass through it.
+    Relay,
+}
+
 /// The interface through which the data plane uses indirect paths to peers, which are reverse connections and relays.
 pub trait Detours: Send + Sync + 'static {
+    #[doc(hidden)]
+    fn upkeep(&self, _peer: PeerId) -> Upkeep {
+        Upkeep::Ready
+    }
+    /// Returns whether an indirect path to the peer works, even if its endpoints are still being tried.
+    #[doc(hidden)]
+    fn has_detour(&self, _peer: PeerId) -> bool {
+        false
+    }
     /// Returns whether the peer responds at none of its endpoints and is reached over an indirect path.
     fn serves(&self, _peer: PeerId) -> bool {
         false
@@ -402,6 +422,17 @@ pub trait Questions: Send + Sync + 'static {
     }
     /// Makes the session with a peer test its paths for the next second, on behalf of traffic that takes them outside it.
     fn watch_paths(&self, _peer: PeerId) {}
+    /// Keeps the session with a peer open for another minute.
+    #[doc(hidden)]
+    fn keep_session(&self, _peer: PeerId) {}
+    /// Tells the data plane that [`Detours::upkeep`] has changed for some peer.
+    #[doc(hidden)]
+    fn on_upkeep_changed(&self) {}
+    /// Charges the memory budget until the result is dropped. Returns `None` instead if `is_optional` and memory is scarce.
+    #[doc(hidden)]
+    fn charge_memory(&self, _bytes: usize, _is_optional: bool) -> Option<Box<dyn Send>> {
+        Some(Box::new(()))
+    }
     /// Tells the data plane that [`Detours::relays`] or [`Detours::neighbour_address`] has changed for a peer.
     fn on_detours_changed(&self, _peer: PeerId) {}
 

@@ -11,7 +11,7 @@ pub use clock::{Clock, SystemClock};
 pub use engines::{
     Carried, Choice, CutOff, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds,
     FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
-    ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState,
+    ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
 pub use usage::{UsageMeter, UsageSource};

@@ -129,7 +129,8 @@ impl Peer {
         }
     }
 
-    fn keep(&mut self, now: Mono) {
+    /// Keeps a session open for a while.
+    pub fn keep(&mut self, now: Mono) {
         self.has_news |= !self.facts.is_needed(now);
         self.facts.kept_until = now + KEPT_FOR;
     }
@@ -201,6 +202,10 @@ impl Peer {
     ) -> Result<(), DatagramError> {
         if let Some(session) = self.sessions.last_mut().filter(|session| !session.paths.is_left()) {
             self.has_news |= !session.paths.is_busy();
+            if session.paths.preferred().is_none() && !self.facts.is_wanted {
+                // The search may have been abandoned.
+                self.facts.watched_until = now + WATCHED_FOR;
+            }
             return session.multiplexer.send_datagram(now, packet, flow, avoids_metered, class);
         }
         self.watch(now);
@@ -251,6 +256,10 @@ impl Peer {
 
     pub fn has_sessions(&self) -> bool {
         !self.sessions.is_empty()
+    }
+
+    pub fn is_searching(&self) -> bool {
+        self.next.paths.has_begun()
     }
 
     /// Ends all sessions for good. The caller must still send what [`Self::poll_transmit`] returns.
@@ -335,6 +344,9 @@ impl Peer {
         self.has_news = false;
         self.lost.retain(|(_, multiplexer)| multiplexer.stream_count() > 0);
         self.sessions.iter_mut().for_each(|session| session.handle_timeout(now, &mut self.facts));
+        if self.sessions.is_empty() && self.next.with_paths(now, &mut self.facts, |paths, cx| paths.is_abandoned(cx)) {
+            self.facts.kept_until = now;
+        }
         let successor = self.sessions.last().filter(|last| last.paths.preferred().is_some()).map(|last| last.handle);
         self.end_where(now, |session| {
             let is_replaced = successor > Some(session.handle);

@@ -75,6 +75,7 @@ const ROWS: &[Row] = &[
     row("GET", "/metrics", UntilSuspended, [200; 3]),
     row("GET", "/metrics/targets", UntilSuspended, [200; 3]),
     row("GET", "/metrics/peers/{id}", UntilSuspended, [404; 3]),
+    row("POST", "/v1/gossip/roster", PeersUntilSuspended, [401; 3]),
     row("POST", "/v1/gossip/report", PeersUntilSuspended, [401; 3]),
     row("POST", "/v1/gossip/notifications", PeersUntilSuspended, [401; 3]),
     row("GET", "/v1/cluster/hosts", UntilSuspended, [401, 200, 200]),

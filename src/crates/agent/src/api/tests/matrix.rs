@@ -96,7 +96,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
         &["POST /v1/gossip/reverse", "POST /v1/gossip/relay", "POST /v1/gossip/datagrams", "POST /v1/gossip/perf"],
     ),
     ("anyone", &["GET /metrics/targets", "GET /metrics/peers/{id}"]),
-    ("peer", &["POST /v1/gossip/report", "POST /v1/gossip/notifications"]),
+    ("peer", &["POST /v1/gossip/roster", "POST /v1/gossip/report", "POST /v1/gossip/notifications"]),
     ("peers.read", &["GET /v1/cluster/hosts", "GET /v1/history"]),
     ("admin", &["GET /v1/notifications", "POST /v1/notifications"]),
     ("admin", &["DELETE /v1/notifications/{id}", "POST /v1/notifications/{id}/test"]),

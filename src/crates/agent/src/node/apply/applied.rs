@@ -105,6 +105,7 @@ impl ApplyProgress {
     /// Waits for at most the duration `within` until this agent's reconcilers have applied the current revision of the
     /// store.
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
+        self.store.announce();
         let Revision(wanted) = *self.store.revision().borrow();
         let late = |status: &Status| {
             let done = status.applied_revision >= wanted;

@@ -1,6 +1,7 @@
 //! Drives the gossip state machine. It sends and receives requests, and commits merged records to the store before it
 //! responds.
 
+mod anchors;
 mod unchanged;
 
 use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep, view::HealthView};
@@ -15,7 +16,7 @@ use crate::{
         },
         state::{LocalPeer, Participant, STORE_RETRY, Shared, SharedMember, not_bootstrapped},
     },
-    store::{Store, StoreError},
+    store::{Store, StoreError, Tx},
 };
 use arctic_cluster::{
     gossip::{self, CallFailed, Event, Reject, Transmit},
@@ -37,8 +38,8 @@ use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-/// How long the gossip driver sleeps when the state machine has no deadline.
-const IDLE_WAIT: Duration = Duration::from_secs(3600);
+/// The longest time between two reviews of the contacts and of the handshakes that wait.
+const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `arctic cluster sync` waits for every trusted peer to respond to the gossip round that it starts.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often the agent checks whether a gossip round that it ran on demand has finished.
@@ -129,7 +130,8 @@ impl GossipDriver {
         let mut entitlement = self.local.entitlement_watch();
         let mut licensed = entitlement.borrow_and_update().as_deref().map(terms);
         let mut calls: JoinSet<(PeerId, Result<Reply, CallFailed>)> = JoinSet::new();
-        let mut joins: JoinSet<()> = JoinSet::new();
+        let (mut joins, mut fetches) = (JoinSet::new(), JoinSet::new());
+        let mut announced_at: Option<Mono> = None;
         let mut was_suspended = self.is_suspended();
         let clock = self.env.clock.clone();
         // Whether the state machine has been started, and whether the store has changes that it has not seen.
@@ -143,8 +145,18 @@ impl GossipDriver {
                     () = tokio::time::sleep(STORE_RETRY) => continue,
                 }
             }
+            self.review_contacts();
+            if announced_at.is_none_or(|at| clock.mono() - at >= self.member.batch_time()) && self.store.announce() {
+                announced_at = Some(clock.mono());
+            }
+            while let Some((anchor, version)) =
+                self.member.with(|member, _| member.gossip.poll_roster_request()).flatten()
+            {
+                let this = self.clone();
+                fetches.spawn(async move { this.fetch_roster(anchor, version).await });
+            }
             let free_slots = JOINS_AT_ONCE_MAX.saturating_sub(joins.len());
-            let due = self.member.with(|member, now| member.attempts.take_due(free_slots, now));
+            let due = self.member.with(|member, now| member.due_handshakes(free_slots, now));
             for (peer, endpoints) in due.into_iter().flatten() {
                 let this = self.clone();
                 joins.spawn(async move { this.handshakes.join_once(peer, endpoints).await });
@@ -158,7 +170,7 @@ impl GossipDriver {
             let retry = self.member.lock().as_ref().and_then(|m| m.attempts.poll_timeout()).filter(|_| has_free_slot);
             let expiry = self.handshakes.expire_handshakes(clock.mono());
             let due = deadline.into_iter().chain(retry).chain(expiry).min();
-            let wait = due.map_or(IDLE_WAIT, |due| due - clock.mono());
+            let wait = due.map_or(REVIEW_INTERVAL, |due| REVIEW_INTERVAL.min(due - clock.mono()));
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -167,6 +179,7 @@ impl GossipDriver {
                     Err(e) => tracing::error!(error = %e, "a gossip request task ended unexpectedly"),
                 },
                 Some(_) = joins.join_next() => {}
+                Some(_) = fetches.join_next() => {}
                 changed = revision.changed() => {
                     if changed.is_err() {
                         return;
@@ -277,6 +290,10 @@ impl GossipDriver {
         let (link, call) = (self.reachability.link(to), PeerCall::post(op.path(), request.encode()));
         let answered = match (&link, &request) {
             (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &call).await,
+            // Gossip alone is no reason to open a session with a peer that is left to the anchors.
+            _ if !self.reachability.contact(to).is_kept() => {
+                self.reachability.gossip(to, link.as_deref(), Need::Heartbeat, &call).await
+            }
             _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &call).await,
         };
         let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &call.body, answer, instance);
@@ -382,8 +399,11 @@ impl GossipDriver {
             self.events.wake_observer();
             return self.decisions.follow(steps);
         }
-        let decided = event.clone();
+        let (decided, is_batched) = (event.clone(), !self.member.batch_time().is_zero());
         let committed = self.decisions.decide(move |tx, own, now| {
+            if is_batched && is_part_of_join(tx, &decided) {
+                tx.announce_later();
+            }
             if let Event::Merge(records) = &*decided {
                 tx.take_returned_policy(own.author.peer_id, records)?;
             }
@@ -424,7 +444,7 @@ impl GossipDriver {
         self.member.wake_driver();
         let reached = || {
             let member = self.member.lock();
-            let seen = |p: &&PeerId| member.as_ref()?.gossip.peer_view(**p)?.last_seen;
+            let seen = |p: &&PeerId| member.as_ref()?.gossip.heard_at(**p);
             peers.iter().filter(|p| seen(p).is_some_and(|at| at >= started)).count()
         };
         let idle = || self.member.lock().as_ref().is_none_or(|member| member.gossip.is_idle());
@@ -458,6 +478,22 @@ impl GossipDriver {
         if tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, sending).await.is_err() {
             tracing::debug!("timed out before every peer was notified of the shutdown");
         }
+    }
+}
+
+/// Returns whether an event only adds what a new member causes. Nothing that restricts traffic waits for such records.
+fn is_part_of_join(tx: &Tx<'_>, event: &Event) -> bool {
+    let is_addition = |record: &Record| {
+        let is_routine = match record.key.kind.as_str() {
+            kind::SERVICE => record.body["automatic"] == true && record.key.owner.is_restricted(),
+            kind::SITE | kind::CREDENTIAL => record.key.owner.is_restricted(),
+            other => [kind::PEER, kind::VOUCHER].contains(&other),
+        };
+        is_routine && matches!(tx.record_head(&record.key), Ok(None))
+    };
+    match event {
+        Event::Merge(records) => records.iter().all(is_addition),
+        other => matches!(other, Event::Vouched(_)),
     }
 }
 

@@ -219,6 +219,7 @@ impl Handshakes {
     /// Runs one automatic handshake with a discovered peer, whose key is known from a voucher.
     pub async fn join_once(self: &Arc<Self>, peer: PeerId, endpoints: Vec<Endpoint>) {
         let target = Target { endpoints, pinned_key: None, expected_peer: Some(peer), purpose: Purpose::Join };
+        self.reachability.budget.spend().await;
         let this = self.clone();
         // Run the handshake in its own task, so that even a panic is recorded as its end. Otherwise the attempt would
         // count as running forever.
@@ -333,6 +334,11 @@ impl Handshakes {
     /// reverse connection or a relay is used when the agent cannot be reached directly.
     async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
         let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
+        if self.is_reported_closed(peer)
+            && let Ok((connection, _)) = self.reachability.connect_around(peer, Use::Call).await
+        {
+            return Ok(connection);
+        }
         let clock = &self.clock;
         let mut failed = None;
         if !self.reachability.reached().is_called_around(peer, clock.mono()) {
@@ -345,6 +351,10 @@ impl Handshakes {
         let connected = self.reachability.connect_around(peer, Use::Call).await;
         self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
+    }
+
+    fn is_reported_closed(&self, peer: PeerId) -> bool {
+        self.member.with(|member, _| member.gossip.is_reported_closed(peer)) == Some(true)
     }
 
     pub async fn make_call(&self, call: &handshake::HandshakeCall, meant: Option<PeerId>) -> Result<Reply, Reason> {
@@ -431,6 +441,12 @@ impl Handshakes {
             Ok(())
         };
         let late = async {
+            if self.is_reported_closed(pending.peer_id)
+                && let Some(Ok(identity)) = self.ask_by_reverse(pending.session).await
+            {
+                by_reverse = Some(identity);
+                return Err(());
+            }
             let _ = timeout(REVERSE_BUDGET / 2, have_failed.cancelled()).await;
             loop {
                 let is_last = have_failed.is_cancelled();
@@ -492,7 +508,11 @@ impl Handshakes {
             By::Operator(_) => known.filter(|ground| *ground == Ground::Approval).unwrap_or(Ground::Operator),
             By::Agent => Ground::Voucher,
         };
+        let is_batched = ground == Ground::Voucher && !self.member.batch_time().is_zero();
         let accepting = self.store.write_as_member(move |tx| -> Result<_, Refused> {
+            if is_batched {
+                tx.announce_later();
+            }
             let is_renewal = tx.peer(peer)?.is_some_and(|row| row.trusted);
             let (own, members) = (&participant.identity, &accepted.members);
             if (members.len() > 1 || !this.joins.is_empty()) && !members.contains(&own.peer_id) {

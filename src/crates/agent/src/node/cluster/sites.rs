@@ -28,11 +28,14 @@ use arctic_host::env::Env;
 use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
 /// How long further changes are awaited, so that a burst of them is handled in one pass.
 const COALESCE: Duration = Duration::from_millis(100);
+/// A pass is followed by a rest of this many times its duration, so that an overloaded host handles more changes in each.
+const REST_FACTOR: u32 = 3;
+const REST_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed pass is repeated.
 const RETRY: Duration = Duration::from_secs(5);
 
@@ -65,11 +68,13 @@ impl Sites {
         let mut host = self.env.kernel.changes();
         let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
         loop {
+            let began = Instant::now();
             let kept = self.keep_policy().await.and(self.keep_cluster_policy().await);
             let kept = kept.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
             let followed =
                 self.follow_offers().await.inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
             self.save_guards();
+            let rested_at = Instant::now() + (REST_FACTOR * began.elapsed()).min(REST_MAX);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -80,7 +85,7 @@ impl Sites {
                 Ok(()) = proven.changed() => {}
                 () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
             }
-            sleep(COALESCE).await;
+            sleep_until(rested_at.max(Instant::now() + COALESCE)).await;
             revision.mark_unchanged();
         }
     }

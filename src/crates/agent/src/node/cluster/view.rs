@@ -72,6 +72,15 @@ impl HealthView {
     }
 
     pub fn peer_health(&self, peer: PeerId) -> PeerHealth {
+        self.describe(peer, &Registry::ALL)
+    }
+
+    /// Does [`Self::peer_health`] without the digests, for the checks that run all the time.
+    pub fn brief_health(&self, peer: PeerId) -> PeerHealth {
+        self.describe(peer, &[])
+    }
+
+    fn describe(&self, peer: PeerId, registries: &[Registry]) -> PeerHealth {
         let (status, view) = self.member.status_and_view(peer);
         let PathView { endpoint, detour, round_trip } = self.reachability.view(peer);
         let Some(view) = view else {
@@ -104,7 +113,7 @@ impl HealthView {
             rtt_ms: round_trip.map(|rtt| (rtt.as_secs_f64() * 10_000.0).round() / 10.0),
             endpoint,
             detour,
-            registries: Registry::ALL.into_iter().filter_map(digest).collect(),
+            registries: registries.iter().copied().filter_map(digest).collect(),
             has_two_copies: view.has_two_copies,
             version: view.heard.as_ref().map(|h| h.version.clone()),
             license_state: view.heard.map(|h| h.license_state),
@@ -113,6 +122,14 @@ impl HealthView {
 
     pub fn is_dialled_from_outside(&self) -> bool {
         self.reachability.links.is_dialled_from_outside()
+    }
+
+    pub fn is_left_to_anchors(&self, peer: PeerId) -> bool {
+        self.reachability.is_left_to_anchors(peer)
+    }
+
+    pub fn gets_heartbeats(&self, peer: PeerId) -> bool {
+        self.member.with(|member, _| member.gossip.keeps_in_touch(peer)) == Some(true)
     }
 
     pub fn has_only_reserve(&self, peer: PeerId) -> bool {

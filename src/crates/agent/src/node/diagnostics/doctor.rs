@@ -137,6 +137,12 @@ impl Doctor {
         self.findings.set("certificate", Vec::from_iter(certificate::finding(&self.config, now)));
         let graded = |finding: Finding| certificate::graded(finding.into(), &self.config, now);
         let mut found: Vec<Check> = self.findings.all().into_iter().map(graded).collect();
+        // The data plane knows peers only by their ids.
+        for cause in
+            found.iter_mut().filter(|check| check.id == "flows.budget").filter_map(|check| check.cause.as_mut())
+        {
+            peers.iter().for_each(|peer| *cause = cause.replace(&peer.peer_id.to_string(), &peer.display_name()));
+        }
         found.extend(self.license_checks(peers, services));
         found.extend(self.disk_check());
         found.extend(self.throttle_checks(status, ours));
@@ -189,7 +195,7 @@ impl Doctor {
         // An agent that has just started has not had time to hear from its peers.
         let has_listened = self.clock.mono().since_start() >= SILENCE_LIMIT;
         for peer in peers {
-            let (health, name) = (self.health.peer_health(peer.peer_id), peer.display_name());
+            let (health, name) = (self.health.brief_health(peer.peer_id), peer.display_name());
             let is_silent = matches!(health.status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
             if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
@@ -270,7 +276,10 @@ impl Doctor {
                 let differs =
                     |(name, (_, digest)): (&String, &(usize, String))| health.registries.get(name) != Some(digest);
                 let is_current = health.status == PeerStatus::Healthy && (is_overdue || health.last_seen > settled_at);
-                is_current && !health.registries.is_empty() && ours.iter().any(differs)
+                is_current
+                    && self.health.gets_heartbeats(peer.peer_id)
+                    && !health.registries.is_empty()
+                    && ours.iter().any(differs)
             };
             peers.iter().filter(differs).map(PeerRow::display_name).collect::<Vec<_>>()
         };

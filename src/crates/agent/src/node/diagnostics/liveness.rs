@@ -48,7 +48,9 @@ impl Liveness {
         let targets = self.engines.forwarding.borrow().targets_of(own);
         let others = peers.iter().map(|row| row.peer_id).filter(|peer| *peer != own && !targets.contains(peer));
         let mut probes = JoinSet::new();
-        for link in others.filter(|peer| self.member.is_healthy(*peer)).filter_map(|peer| self.reachability.link(peer))
+        for link in others
+            .filter(|peer| self.member.is_healthy(*peer) && !self.reachability.is_left_to_anchors(*peer))
+            .filter_map(|peer| self.reachability.link(peer))
         {
             probes.spawn(async move {
                 (!matches!(timeout(PROBE_TIMEOUT, link.probe()).await, Ok(Ok(_)))).then_some(link.peer)
@@ -64,7 +66,9 @@ impl Liveness {
         let Some(own) = self.local.identity() else { return };
         let targets = self.engines.forwarding.subscribe().borrow().targets_of(own.peer_id);
         let mut probes = JoinSet::new();
-        for link in targets.into_iter().filter_map(|peer| self.reachability.link(peer)) {
+        // Gossip judges the peers of idle links.
+        let links = targets.into_iter().filter_map(|peer| self.reachability.link(peer));
+        for link in links.filter(|link| !link.read(|state| state.machine.is_idle())) {
             // An idle session counts as responding until it is tested, which would delay the link's verdict.
             self.engines.questions().inspect(|engines| engines.watch_paths(link.peer));
             probes.spawn(async move { (!responds(&link).await).then_some(link.peer) });

@@ -43,7 +43,7 @@ const HOLD_FIRST: Duration = Duration::from_secs(30);
 const HOLD_LONGEST: Duration = Duration::from_secs(600);
 /// How long the health status of a flapping peer must stay unchanged before an event reports it.
 const STEADY: Duration = Duration::from_secs(60);
-/// The length of the event detection task's pause after it reads the store, as a multiple of the read's duration. The
+/// The length of the event detection task's pause after a snapshot, as a multiple of the time that it took. The
 /// pause is at most `PAUSE_LONGEST`. It keeps a burst of changes from monopolizing the CPU, while a single change is
 /// still reported immediately.
 const PAUSE_FACTOR: u32 = 3;
@@ -54,7 +54,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 /// The contents of the store that events are generated from.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct StoreSnapshot {
-    services: BTreeMap<ServiceId, Service>,
+    services: BTreeMap<ServiceId, Arc<Service>>,
     credentials: BTreeMap<ClientId, CredentialSnapshot>,
     /// The names of the trusted peers, excluding this agent.
     peers: BTreeMap<PeerId, String>,
@@ -150,7 +150,10 @@ impl Snapshot {
     }
 
     fn condition_events(&self, id: ServiceId, old: &[Condition], new: &[Condition]) -> Vec<NewEvent> {
-        let about = |service: &Service| self.held.subject(service);
+        if old == new {
+            return Vec::new();
+        }
+        let about = |service: &Arc<Service>| self.held.subject(service);
         let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
         let mut news = Vec::new();
         let has_failed = |c: &Condition| c.status == ConditionStatus::Failed && !left_out_by_license(c);
@@ -389,9 +392,7 @@ impl Observer {
             let (began, mut rest) = (Instant::now(), Duration::ZERO);
             let wait = match self.record_changes(&mut seen, &mut healths, is_stale) {
                 Ok(wait) => {
-                    if std::mem::replace(&mut is_stale, false) {
-                        rest = (began.elapsed() * PAUSE_FACTOR).min(PAUSE_LONGEST);
-                    }
+                    (is_stale, rest) = (false, (began.elapsed() * PAUSE_FACTOR).min(PAUSE_LONGEST));
                     wait
                 }
                 Err(e) => {
@@ -458,7 +459,7 @@ impl Observer {
             let trusted = v.trusted_peers()?.into_iter().map(|p| (p.peer_id, p.display_name()));
             let (own, others): (Vec<_>, Vec<_>) = trusted.partition(|(id, _)| Some(*id) == own);
             Ok(StoreSnapshot {
-                services: v.services()?.iter().map(|s| (s.id, s.clone())).collect(),
+                services: v.shared_services()?.into_iter().map(|s| (s.id, s)).collect(),
                 credentials: v
                     .credentials()?
                     .into_iter()
@@ -479,8 +480,10 @@ impl Observer {
     fn snapshot(&self, held: Arc<StoreSnapshot>) -> Result<Snapshot, StoreError> {
         let status = self.status.borrow().clone();
         let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
-        let left_open = held.services.iter().filter(|(_, service)| service.body.transport_type == Transport::Auto);
-        let choices = left_open.filter_map(|(id, _)| Some((*id, self.engines.choice_for(*status.targets.get(id)?)?)));
+        let left_open = status.targets.iter().filter(|(id, _)| {
+            held.services.get(id).is_some_and(|service| service.body.transport_type == Transport::Auto)
+        });
+        let choices = left_open.filter_map(|(id, target)| Some((*id, self.engines.choice_for(*target)?)));
         let drift_repairs = status.reconcilers().map(|(reconciler, status)| (reconciler, status.drift_repairs));
         Ok(Snapshot {
             choices: choices.collect(),
@@ -501,7 +504,7 @@ impl Observer {
         others
             .map(|p| {
                 let name = held.peers.get(&p.peer_id).cloned().unwrap_or_else(|| p.display_name());
-                let PeerHealth { status, reason, last_seen, .. } = self.health.peer_health(p.peer_id);
+                let PeerHealth { status, reason, last_seen, .. } = self.health.brief_health(p.peer_id);
                 (p.peer_id, Health { name, status, reason, was_seen: last_seen.is_some() })
             })
             .collect()
@@ -535,7 +538,10 @@ mod tests {
     }
 
     fn held(services: impl IntoIterator<Item = Service>) -> StoreSnapshot {
-        StoreSnapshot { services: services.into_iter().map(|s| (s.id, s)).collect(), ..StoreSnapshot::default() }
+        StoreSnapshot {
+            services: services.into_iter().map(|s| (s.id, Arc::new(s))).collect(),
+            ..StoreSnapshot::default()
+        }
     }
 
     #[test]

@@ -15,7 +15,6 @@ use crate::{
 use arctic_cluster::{
     handshake::CONNECT_TIMEOUT,
     link::{ChannelId, ChannelPath, SessionState},
-    membership::Detour,
 };
 use arctic_core::{
     model::{Endpoint, PeerId, PublicKey, Transport, lock},
@@ -122,6 +121,14 @@ impl Links {
         lock(&self.by_peer).get(&peer).map(|(link, _)| link.clone())
     }
 
+    /// Returns whether this host can connect to each peer for which that is known.
+    pub fn can_dial(&self) -> BTreeMap<PeerId, bool> {
+        lock(&self.by_peer)
+            .iter()
+            .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.can_dial())?)))
+            .collect()
+    }
+
     pub fn end(&self, peer: PeerId) {
         lock(&self.by_peer).remove(&peer);
     }
@@ -153,6 +160,7 @@ impl Reachability {
 
     /// Wakes everything that reads the sessions, which exist from now on.
     pub fn on_engines_started(&self) {
+        self.engines.questions().inspect(|engines| engines.on_upkeep_changed());
         self.path_changes.send_replace(());
         lock(&self.links.by_peer).values().for_each(|(link, _)| link.wake.notify_one());
     }
@@ -208,6 +216,8 @@ impl Reachability {
     }
 
     fn refresh(&self, link: &PeerLink, row: &PeerRow) {
+        let contact = self.contact(link.peer);
+        link.update_as_driver(|state, now| state.machine.set_contact(contact, now));
         let is_direct =
             link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, ChannelPath::Relay(_))));
         let members = if is_direct { Vec::new() } else { self.possible_relays(link.peer) };
@@ -230,20 +240,6 @@ impl Reachability {
 
     pub(super) fn relays_to(&self, peer: PeerId) -> Vec<PeerId> {
         few_of_each_role(&self.possible_relays(peer))
-    }
-
-    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
-    fn possible_relays(&self, peer: PeerId) -> Vec<PeerId> {
-        let own_id = self.local.identity().map(|identity| identity.peer_id);
-        let in_use = self.view(peer).detour;
-        let mut relays: Vec<_> = (self.stored().trusted.keys().copied())
-            .filter(|id| Some(*id) != own_id && *id != peer && self.member.is_healthy(*id))
-            .map(|id| (id, self.view(id)))
-            .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
-            .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
-            .collect();
-        relays.sort();
-        relays.into_iter().map(|(.., id)| id).collect()
     }
 
     /// Returns whether a trusted peer's signed record announces the session.
@@ -281,6 +277,9 @@ impl Reachability {
 
     async fn dial(self: Arc<Self>, link: &PeerLink, path: &ChannelPath) -> Result<BoxStream, CallError> {
         let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
+        if link.read(|state| state.machine.is_background_dial(path)) {
+            self.budget.spend().await;
+        }
         let (mut stream, relay) = match path {
             ChannelPath::Endpoint(endpoint) => (self.connect_for_calls(link.peer, endpoint).await?.stream, None),
             ChannelPath::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),

@@ -4,6 +4,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `link`, `links` | Drive the state machine of each peer, and dial and accept its channels. |
+//! | `contacts`, `budget` | Say which links may rest and who may relay, and limit the dials for which nobody waits. |
 //! | `tls`, `channel` | Secure a channel and carry its frames. |
 //! | `calls`, `peer_client` | Send HTTP requests. |
 //! | `connections`, `switched` | Open further connections on the chosen path. |
@@ -15,9 +16,11 @@
 //! | `handshake` | Provides the reverse connection of a handshake. |
 //! | `released` | Reaches agents that have no session. |
 
+mod budget;
 pub mod calls;
 mod channel;
 mod connections;
+mod contacts;
 mod handshake;
 pub mod link;
 pub mod links;
@@ -46,7 +49,9 @@ use arctic_core::{
     model::{Code, Endpoint, PathChange, PeerId, Refused, lock},
     wire::detour::DatagramPort,
 };
-use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Clock, Detours, EgressWatch, Net, UsageMeter, no_uplinks};
+use arctic_host::env::{
+    BoxFuture, BoxListener, BoxStream, Clock, Detours, EgressWatch, Net, Upkeep, UsageMeter, no_uplinks,
+};
 use connections::Arrivals;
 use handshake::CallBacks;
 use links::Links;
@@ -82,6 +87,8 @@ pub struct Reachability {
     tls: Tls,
     pub meter: ConnectionMeter,
     pub links: Links,
+    contacts: Mutex<std::collections::BTreeMap<PeerId, arctic_cluster::gossip::Contact>>,
+    pub budget: budget::DialBudget,
     pub tickets: Tickets,
     arrivals: Arrivals,
     call_backs: CallBacks,
@@ -134,6 +141,8 @@ impl Reachability {
             tls: Tls::new(shared.env.rng("channels")),
             meter: ConnectionMeter { net: shared.env.net.clone(), usage: shared.usage.clone() },
             links: Links::default(),
+            contacts: Mutex::default(),
+            budget: Default::default(),
             tickets: Tickets::default(),
             arrivals: Arrivals::default(),
             call_backs: CallBacks::default(),
@@ -236,6 +245,14 @@ impl Reachability {
 }
 
 impl Detours for Reachability {
+    fn upkeep(&self, peer: PeerId) -> Upkeep {
+        contacts::upkeep_of(self.contact(peer))
+    }
+
+    fn has_detour(&self, peer: PeerId) -> bool {
+        self.view(peer).detour.is_some()
+    }
+
     fn serves(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
             Some(_) if self.view(peer).detour.is_some() => !self.is_trying_endpoint(peer),
@@ -316,6 +333,14 @@ impl Detours for Reachability {
 struct WeakDetours(Weak<dyn Detours>);
 
 impl Detours for WeakDetours {
+    fn upkeep(&self, peer: PeerId) -> Upkeep {
+        self.0.upgrade().map_or(Upkeep::OnDemand, |detours| detours.upkeep(peer))
+    }
+
+    fn has_detour(&self, peer: PeerId) -> bool {
+        self.0.upgrade().is_some_and(|detours| detours.has_detour(peer))
+    }
+
     fn serves(&self, peer: PeerId) -> bool {
         self.0.upgrade().is_some_and(|detours| detours.serves(peer))
     }

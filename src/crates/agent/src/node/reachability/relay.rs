@@ -1,6 +1,8 @@
 //! Relays connections between two members (cluster.md §12). The relay only copies bytes, and the two ends authenticate
 //! each other.
 
+mod copy;
+
 use super::{
     Reachability,
     shares::{Place, Shares},
@@ -11,13 +13,13 @@ use crate::node::{
     state::{not_bootstrapped, peers},
 };
 use arctic_core::model::{Code, PeerId, Refused};
+use copy::copy;
 use std::{io, time::Duration};
-use tokio::{io::copy_bidirectional_with_sizes, time::sleep};
+use tokio::{io::split, time::sleep};
 
 const RELAYED_MAX: usize = 4096;
 /// Further connections that only calls between agents get, so that the flows of clients cannot cut two members off.
 const RESERVED_FOR_CALLS: usize = 1024;
-const BUFFER_BYTES: usize = 128 << 10;
 /// How long the old process of a reload still relays channels, while their ends connect to the new one.
 const CHANNELS_KEPT_FOR: Duration = Duration::from_secs(3);
 
@@ -79,7 +81,7 @@ impl Reachability {
         }
         let permit = self.relayed.take(purpose, from, Some(to))?;
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
-        let meter = self.meter.clone();
+        let (meter, engines) = (self.meter.clone(), self.engines.clone());
         meter.count(to, &mut onward);
         // A channel never ends by itself and is easily dialled again, so a reload does not wait for it.
         let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
@@ -88,7 +90,9 @@ impl Reachability {
             let copying = async {
                 let mut caller = switched.connection().await?;
                 meter.count(from, &mut caller.stream);
-                copy_bidirectional_with_sizes(&mut caller, &mut onward, BUFFER_BYTES, BUFFER_BYTES).await
+                let ((from_caller, to_caller), (from_onward, to_onward)) = (split(caller), split(onward));
+                let charge = |bytes, is_optional| engines.questions()?.charge_memory(bytes, is_optional);
+                tokio::try_join!(biased; copy(from_caller, to_onward, charge), copy(from_onward, to_caller, charge))
             };
             let copied = tokio::select! {
                 biased;

@@ -35,6 +35,12 @@ struct Target {
     choice: Option<Transport>,
 }
 
+impl Target {
+    fn is_idle(&self) -> bool {
+        self.link.as_ref().is_some_and(|link| link.read(|state| state.machine.is_idle()))
+    }
+}
+
 impl PathWatcher {
     pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
         Arc::new(Self {
@@ -77,7 +83,10 @@ impl PathWatcher {
             }
             if let Some(own_id) = own_id.filter(|_| !targets.is_empty()) {
                 self.report_traffic(own_id, &current, &targets, &mut seen);
-                targets.iter_mut().for_each(|(peer, target)| self.report_delivery(*peer, target, &tunnel.borrow()));
+                targets
+                    .iter_mut()
+                    .filter(|(_, target)| !target.is_idle())
+                    .for_each(|(peer, target)| self.report_delivery(*peer, target, &tunnel.borrow()));
             }
             let latest = self.engines.cut_off();
             cut_off.send_if_modified(|known| std::mem::replace(known, latest) != *known);
@@ -117,8 +126,19 @@ impl PathWatcher {
         seen: &mut BTreeMap<ServiceId, (u64, u64)>,
     ) {
         let Some(engines) = self.engines.questions() else { return };
-        let current: BTreeMap<_, _> =
-            engines.traffic().iter().map(|(id, t)| (*id, (t.activity(), t.attempted))).collect();
+        let traffic = engines.traffic();
+        let with_flows = traffic.iter().filter(|(_, t)| t.active > 0).filter_map(|(id, _)| forwarding.services.get(id));
+        for peer in with_flows.filter(|service| service.source == own_id).flat_map(|service| service.targets()) {
+            if let Some(link) = targets
+                .get(&peer)
+                .and_then(|target| target.link.as_ref())
+                .filter(|_| !self.reachability.contact(peer).is_kept())
+            {
+                engines.keep_session(peer);
+                link.update(|state, now| state.machine.handle_open_flows(now));
+            }
+        }
+        let current: BTreeMap<_, _> = traffic.iter().map(|(id, t)| (*id, (t.activity(), t.attempted))).collect();
         // Each active target, and whether a new flow may need a TCP connection to it. The session does not test those.
         let mut active = BTreeMap::<PeerId, bool>::new();
         for (id, (activity, attempts)) in &current {

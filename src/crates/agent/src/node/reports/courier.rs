@@ -68,12 +68,10 @@ impl Courier {
                 && self.in_flight.insert(peer)
             {
                 recipient.sent = Some(version);
+                let need = if self.reachability.contact(peer).is_kept() { Need::Any } else { Need::Heartbeat };
                 let (reachability, call) = (self.reachability.clone(), PeerCall::post(self.path, (*body).clone()));
                 self.calls.spawn(async move {
-                    (
-                        peer,
-                        reachability.gossip(peer, Some(&link), Need::Any, &call).await.ok().map(|answer| answer.status),
-                    )
+                    (peer, reachability.gossip(peer, Some(&link), need, &call).await.ok().map(|answer| answer.status))
                 });
             }
         }

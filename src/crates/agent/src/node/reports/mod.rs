@@ -46,6 +46,7 @@ use tokio_util::sync::CancellationToken;
 pub const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the costly checks run while the database does not change.
 const CONFIGURATION_INTERVAL: Duration = Duration::from_secs(60);
+const BATCHES_PER_CHECK: u32 = 10;
 /// How often a report is renewed if only its figures have changed.
 const FIGURES_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// How long the other hosts may take to notice that a host is back.
@@ -189,7 +190,7 @@ impl Reports {
 
     /// Adds to a host's report what it cannot report itself: its silence, and the `clock` for which it is rejected.
     fn host(&self, own: PeerId, peer: &PeerRow, clock: Option<Check>) -> Host {
-        let (id, name, health) = (peer.peer_id, peer.display_name(), self.health.peer_health(peer.peer_id));
+        let (id, name, health) = (peer.peer_id, peer.display_name(), self.health.brief_health(peer.peer_id));
         let is_reachable = health.status == PeerStatus::Healthy;
         let (message, heard_at) = self.known.lock().reports.get(&id).cloned().unzip();
         let mut report = message.map(|message| message.report).unwrap_or_default();
@@ -259,7 +260,12 @@ impl Reports {
 
     async fn examine(&self, rounds: &mut Rounds, others: &[PeerRow]) -> Result<Report, Refused> {
         let (revision, now) = (*self.store.revision().borrow(), self.clock.mono());
-        if rounds.configuration_at.is_none_or(|(of, at)| of != revision || now - at >= CONFIGURATION_INTERVAL) {
+        // While a fleet grows, its records change all the time.
+        let pause = BATCHES_PER_CHECK * self.member.batch_time();
+        if rounds
+            .configuration_at
+            .is_none_or(|(of, at)| (of != revision && now - at >= pause) || now - at >= CONFIGURATION_INTERVAL)
+        {
             rounds.configuration = [self.doctor.configuration_checks().await?, self.sites.checks().await?].concat();
             rounds.configuration_at = Some((revision, now));
         }

@@ -64,7 +64,9 @@ impl Problem {
         let word_after = |noun: &str| self.cause.split(' ').skip_while(|word| *word != noun).nth(1).map(str::to_owned);
         let subject = match (self.id.as_str(), self.peer) {
             (_, Some(peer)) => Some(peer.to_string()),
-            ("api.certificate" | "clock.skew" | "disk.free" | "license.state" | "path.api", _) => Some(String::new()),
+            ("api.certificate" | "clock.skew" | "disk.free" | "flows.budget" | "license.state" | "path.api", _) => {
+                Some(String::new())
+            }
             ("uplink.state", _) => word_after("uplink"),
             ("notification.delivery", _) => word_after("webhook"),
             _ => None,

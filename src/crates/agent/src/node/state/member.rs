@@ -47,6 +47,10 @@ impl SharedMember {
         self.commit_lock.lock().await
     }
 
+    pub fn batch_time(&self) -> std::time::Duration {
+        self.with(|member, _| member.gossip.batch_time()).unwrap_or_default()
+    }
+
     pub fn is_healthy(&self, peer: PeerId) -> bool {
         self.status_and_view(peer).0 == PeerStatus::Healthy
     }

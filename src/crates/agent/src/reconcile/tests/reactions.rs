@@ -93,3 +93,28 @@ async fn drift_that_an_unrelated_pass_repairs_is_counted_once() {
         assert_eq!(repairs, 1);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn the_tunnel_stays_closed_at_a_start_until_its_rules_exist() {
+    let (tunnel, state) = watch::channel(TunnelState::Off);
+    let (_desired, source) = watch::channel(Ok(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])));
+    let settings = Settings { awaits_engines: true, tunnel: state, ..Settings::default() };
+    let reconcile = Reconcile::new(
+        Arc::new(FakeKernel::default()),
+        Arc::new(SystemClock::new()),
+        TestSource(source, KeptMarks::default()),
+        settings,
+    );
+    let (forwarding, (_engines, engines)) = (reconcile.forwarding(), watch::channel(EngineState::Ready(listening())));
+    tokio::spawn(reconcile.run(engines, CancellationToken::new()));
+    sleep(AT_ONCE).await;
+    assert_eq!((forwarding.borrow().services.len(), forwarding.borrow().ip_tunnel), (1, false));
+    tunnel.send_replace(TunnelState::Ready {
+        device: "arctic0".into(),
+        index: 7,
+        silent: [].into(),
+        over_tcp: [].into(),
+    });
+    sleep(AT_ONCE).await;
+    assert!(forwarding.borrow().ip_tunnel);
+}

@@ -49,8 +49,9 @@ impl Chooser {
     }
 
     /// Returns whether flows must wait for the session, which finds a TCP path by itself if it has to.
-    pub(super) fn is_bonded(&self, peer: PeerId) -> bool {
+    pub(super) fn awaits_session(&self, peer: PeerId) -> bool {
         self.protocols.is_bonded(peer)
+            || (self.protocols.opens_on_demand(peer) && self.protocols.health(peer).is_none())
     }
 
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
@@ -93,8 +94,11 @@ impl Chooser {
     fn select(&self, peer: PeerId) -> Option<Reason> {
         self.forwarding.borrow().peers.get(&peer)?;
         let udp = self.protocols.health(peer);
-        if udp.is_none() && self.is_bonded(peer) {
+        if udp.is_none() && self.protocols.is_bonded(peer) {
             return Some(Reason::Bonded);
+        }
+        if udp.is_none() && self.protocols.opens_on_demand(peer) {
+            return Some(Reason::OnDemand);
         }
         Some(lock(&self.targets).entry(peer).or_default().selector.select(udp))
     }

@@ -13,6 +13,7 @@ const NEAR: Duration = Duration::from_millis(6);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     NoSession,
+    OnDemand,
     Silent,
     Near(Duration),
     Throttled(Throttle),
@@ -30,7 +31,10 @@ impl Reason {
     }
 
     pub fn transport(self) -> Transport {
-        if matches!(self, Self::Far(_) | Self::BypassesRelay | Self::NoTcp | Self::Bonded | Self::Class(_)) {
+        if matches!(
+            self,
+            Self::Far(_) | Self::OnDemand | Self::BypassesRelay | Self::NoTcp | Self::Bonded | Self::Class(_)
+        ) {
             Transport::Kcp
         } else {
             Transport::Tcp
@@ -43,6 +47,7 @@ impl fmt::Display for Reason {
         let ms = |round_trip: &Duration| round_trip.as_secs_f64() * 1e3;
         match self {
             Self::NoSession => f.write_str("the target peer does not respond over UDP"),
+            Self::OnDemand => f.write_str("the first packet opens a session with the target peer"),
             Self::Silent => f.write_str("the target peer has stopped responding over UDP"),
             Self::Near(round_trip) => write!(f, "the RTT to the target peer is low ({:.1} ms)", ms(round_trip)),
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),

@@ -136,6 +136,7 @@ struct Direction {
     sizing: Sizing,
     /// Whether the last read in this direction of the flow found no data.
     is_caught_up: bool,
+    is_modest: bool,
     /// The total number of bytes read in this direction of the flow.
     bytes: u64,
     /// The total bytes read in this direction at the flow's last periodic check, which shows whether it has since been
@@ -158,6 +159,7 @@ impl Direction {
             held,
             sizing,
             is_caught_up: true,
+            is_modest: false,
             bytes,
             bytes_at_check: 0,
             queued_at_check: 0,
@@ -186,7 +188,7 @@ impl Direction {
         self.is_full |= !is_small && self.has_backlog();
         let queued = if is_small { 0 } else { unconfirmed.min(self.sizing.queue_bytes()) };
         // A sender that has closed may never learn of a reset.
-        let is_established = self.bytes >= ESTABLISHED_BYTES || self.state != State::Open;
+        let is_established = self.is_modest || self.bytes >= ESTABLISHED_BYTES || self.state != State::Open;
         self.sizing.charge(if self.is_full { self.sizing.full_bytes() } else { queued }, is_established)
     }
 
@@ -279,6 +281,11 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     /// Returns when the flow must be polled again even if nothing wakes its task. An idle flow has no timer.
     pub fn next_check(&self) -> Option<Instant> {
         self.next_check
+    }
+
+    /// The flow of a modest client counts as established from its start.
+    pub fn set_modest(&mut self, is_modest: bool) {
+        (self.outward.is_modest, self.inward.is_modest) = (is_modest, is_modest);
     }
 
     pub fn on_edge_failure(&mut self) {

@@ -17,6 +17,7 @@ pub(super) use copy_loop::{Shape, Start};
 use super::{
     carrier::ProxyCarrier,
     deliveries::{Deliveries, Delivery},
+    room::{Client, Room},
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -25,16 +26,15 @@ use crate::{
     tcp::{Target, TlsStream},
     timing::Timing,
 };
+use arctic_core::model::Findings;
 use arctic_linux::{open_files_max, sockets};
 use arctic_transport::budget::{Budget, Pool, Share};
 use copy_loop::{CopyLoop, End};
 use linger::{Backoff, Linger};
 use std::{
     convert::Infallible,
-    fmt,
     future::poll_fn,
     io,
-    net::SocketAddr,
     pin::{Pin, pin},
     sync::Arc,
     task::{Context, Poll},
@@ -43,7 +43,6 @@ use std::{
 use tokio::{
     io::Interest,
     net::TcpStream,
-    sync::{OwnedSemaphorePermit, Semaphore},
     time::{Instant, Sleep, sleep, sleep_until, timeout},
 };
 
@@ -59,7 +58,7 @@ const CUT_ROUND_TRIPS: u32 = 4;
 
 /// Returns the maximum number of open flows. Each flow uses two file descriptors. A quarter of the descriptors, but at
 /// most 1,024, is reserved for everything else.
-pub(super) fn flows_max() -> usize {
+fn flows_max() -> usize {
     let open_files = open_files_max();
     let left = open_files - (open_files / 4).min(1024);
     usize::try_from(left / 2).unwrap_or(MAX_FLOWS).min(MAX_FLOWS)
@@ -70,22 +69,28 @@ pub(super) fn flows_max() -> usize {
 pub(crate) struct Copier {
     pub budget: Arc<Budget>,
     pub deliveries: Arc<Deliveries>,
-    /// The semaphore that limits the number of open flows. Each flow holds one permit.
-    pub permits: Arc<Semaphore>,
+    pub room: Room,
     counters: Arc<Counters>,
     timing: Timing,
     lifecycle: Lifecycle,
 }
 
 impl Copier {
-    pub fn new(budget: Arc<Budget>, counters: Arc<Counters>, timing: Timing, lifecycle: Lifecycle) -> Self {
-        let permits = Arc::new(Semaphore::new(flows_max()));
-        Self { budget, deliveries: Arc::default(), permits, counters, timing, lifecycle }
-    }
-
-    /// Takes a permit for one flow. Returns `None` if the limit on flows is reached.
-    pub(super) fn take_permit(&self) -> Option<OwnedSemaphorePermit> {
-        self.permits.clone().try_acquire_owned().ok()
+    pub fn new(
+        budget: Arc<Budget>,
+        counters: Arc<Counters>,
+        findings: Findings,
+        timing: Timing,
+        lifecycle: Lifecycle,
+    ) -> Self {
+        Self {
+            room: Room::new(flows_max(), budget.clone(), findings),
+            budget,
+            deliveries: Arc::default(),
+            counters,
+            timing,
+            lifecycle,
+        }
     }
 
     /// Spawns a task that aborts a stream that no client will use, and then returns its TLS connection to the pool if
@@ -99,21 +104,17 @@ impl Copier {
         });
     }
 
-    /// Reserves the memory of a new flow while its stream opens. If there is none, counts and logs the refusal.
-    pub(super) fn reserve_memory(&self, source: SocketAddr, dest: SocketAddr, queued: usize) -> Option<Share> {
-        if self.budget.is_spent() {
-            self.report_shortage(format_args!("{source} to {dest}"));
-            return None;
-        }
-        Some(self.budget.charge(FLOW_BYTES + 2 * queued))
+    /// Reserves the memory of a new flow while its stream opens.
+    pub(super) fn reserve_memory(&self, queued: usize) -> Share {
+        self.budget.charge(FLOW_BYTES + 2 * queued)
     }
 
-    fn report_shortage(&self, flow: fmt::Arguments<'_>) {
+    fn report_shortage(&self) {
         let mebibytes = self.budget.total_bytes() >> 20;
         self.counters.refuse(
             Refusal::Busy,
             format_args!(
-                "{flow}: the open connections have used up the memory budget of {mebibytes} MiB; look for slow \
+                "an open connection was reset, because the others have used up the memory budget of {mebibytes} MiB; look for slow \
                  readers with `arctic flows`, or give the agent more memory"
             ),
         );
@@ -121,13 +122,19 @@ impl Copier {
 
     /// Forwards a flow until it ends. Returns the connection to the other peer if that connection can carry another
     /// stream.
-    pub(super) async fn carry<S: ProxyCarrier>(&self, carrier: S, edge: Arc<TcpStream>, start: Start) -> Option<S> {
+    pub(super) async fn carry<S: ProxyCarrier>(
+        &self,
+        carrier: S,
+        edge: Arc<TcpStream>,
+        start: Start,
+        client: Client,
+    ) -> Option<S> {
         let (role, _memory) = (start.role, self.budget.charge(FLOW_BYTES));
-        let (end, (carrier, edge, mut flow, delivery)) = self.copy(carrier, edge, start).await;
+        let (end, (carrier, edge, mut flow, delivery)) = self.copy(carrier, edge, start, client).await;
         flow.ends(end.reason(role));
         drop(flow);
         if end == End::OutOfMemory {
-            self.report_shortage(format_args!("an open connection was reset"));
+            self.report_shortage();
         }
         if end.leaves_data_for_edge() && sockets::undelivered_bytes(&edge) > 0 {
             self.linger(edge, delivery.split());
@@ -148,12 +155,14 @@ impl Copier {
         carrier: S,
         edge: Arc<TcpStream>,
         start: Start,
+        client: Client,
     ) -> (End, (S, Arc<TcpStream>, OpenFlow, Delivery)) {
         let mut carrier_failure = pin!(Some(carrier.failed()));
         let mut edge_failure = pin!(Some(edge.ready(Interest::ERROR)));
         let mut stop = pin!(Some(self.lifecycle.reached(Phase::is_stopping)));
         let mut timer = pin!(sleep_until(Instant::now()));
         let mut copying = CopyLoop::new(Instant::now(), carrier, edge.clone(), start, &self.budget);
+        copying.set_modest(self.room.is_modest(client));
         let end = poll_fn(|cx| {
             // Check this first so that no write consumes the error. Only a read can tell whether a FIN preceded the
             // error.
@@ -182,7 +191,7 @@ impl Copier {
     /// other peer is free for the next stream.
     fn linger(&self, edge: Arc<TcpStream>, delivery: Delivery) {
         // The socket counts against the limit on flows. It stays open even at the limit, because its data was acknowledged.
-        let permit = self.take_permit();
+        let permit = self.room.permits.clone().try_acquire_owned().ok();
         let mut linger = Linger::new(Instant::now(), edge, delivery, self.budget.share(Pool::Sockets));
         self.lifecycle.spawn_flow(async move {
             let mut timer = pin!(sleep_until(linger.next_check()));

@@ -260,6 +260,8 @@ impl SynAckGate {
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
+            // The client retransmits its SYN, and the burst may have passed by then.
+            None if self.source.copier.room.should_wait((None, client)) => return,
             None => !is_in_doubt && destinations.may_send_synack_early(mark, client, answer.dest, now),
         };
         if !may_release {

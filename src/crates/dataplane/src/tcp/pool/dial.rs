@@ -73,7 +73,21 @@ impl Target {
         if let Some(stream) = self.dial_known_detour().await {
             return Ok(stream);
         }
-        match self.dial_addresses().await {
+        // A new process needs a moment to learn that the peer is behind NAT, where its addresses would only time out.
+        let late_detour = async {
+            loop {
+                sleep(HEAD_START).await;
+                if self.detours.has_detour(self.peer) {
+                    return self.dial_around().await;
+                }
+            }
+        };
+        let dialled = tokio::select! {
+            biased;
+            dialled = self.dial_addresses() => dialled,
+            Some(stream) = late_detour => Ok(stream),
+        };
+        match dialled {
             Err(e @ (DialError::Connect { .. } | DialError::NoAddress)) => self.dial_around().await.ok_or(e),
             dialled => dialled,
         }

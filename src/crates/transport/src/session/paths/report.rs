@@ -60,6 +60,10 @@ impl Paths {
         latest.max(self.began).filter(|_| !self.working(now).any(|known| counts(&known)))
     }
 
+    pub fn silence(&self, now: Mono) -> Option<Duration> {
+        self.silent_since(now, |_| true).map(|since| now - since)
+    }
+
     /// Goes on counting the silence of a session that has ended.
     pub fn inherit_silence(&mut self, ended: &Self) {
         self.began = ended.all.iter().filter_map(|known| Some(known.silence?.since)).max().max(ended.began);
@@ -84,7 +88,7 @@ impl Paths {
         };
         SessionReport {
             paths: sorted.into_iter().map(describe).collect(),
-            silent_for: self.silent_since(now, |_| true).map(|since| now - since),
+            silent_for: self.silence(now),
             udp_silent_for: self.silent_since(now, |known| known.id != TCP).map(|since| now - since),
             is_bonded: !self.own.uplinks.is_empty() || !self.peer.uplinks.is_empty(),
             uplinks: std::array::from_fn(|slot| self.measure_uplink(now, slot as u8)),

@@ -26,6 +26,8 @@ const PATIENT_PAUSE: Duration = Duration::from_secs(5);
 /// From this age on, a search for a path that has never worked slows down further.
 const HOPELESS_AFTER: Duration = Duration::from_secs(300);
 const HOPELESS_PAUSE: Duration = Duration::from_secs(120);
+/// How long a silent peer is searched for while nothing waits for it, unless its session is always wanted.
+const ABANDONED_AFTER: Duration = Duration::from_secs(10);
 /// How long better candidates are tried alone, before TCP and before a spare port.
 const TCP_AFTER: Duration = Duration::from_secs(1);
 const SPARE_AFTER: Duration = Duration::from_secs(2);
@@ -133,7 +135,17 @@ impl Paths {
         distinct(relays)
     }
 
+    /// Returns whether the search has been given up. The session keeps its keys, because the peer may still have a stream in it.
+    pub fn is_abandoned(&self, cx: &Context<'_>) -> bool {
+        let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.stream_count() > 0;
+        !cx.facts.is_wanted && !is_awaited && self.silence(cx.now) >= Some(ABANDONED_AFTER)
+    }
+
     pub(super) fn search(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
+        if self.is_abandoned(cx) {
+            self.search = Search::default();
+            return;
+        }
         let now = cx.now;
         if std::mem::take(&mut self.search.has_news) {
             let Search { by_slot, relays, keep_relays_at, .. } = &mut self.search;
@@ -156,10 +168,16 @@ impl Paths {
         }
         candidates.extend(self.better_candidates(cx, alarm));
         candidates.extend(self.relay_candidates(cx, alarm));
-        candidates.extend(self.tcp_candidate(cx, alarm));
+        // A peer that is only overloaded would fall further behind with each handshake.
+        let is_idle =
+            self.established.is_some() && !self.is_busy && cx.multiplexer.stream_count() == 0 && !self.all.is_empty();
+        let is_patient = is_idle
+            && self.silence(now).is_some_and(|silence| !alarm.is_due(now + PATIENT_PAUSE.saturating_sub(silence)));
+        candidates.extend(self.tcp_candidate(cx, alarm).filter(|_| !is_patient));
         // A peer that has restarted can answer only a handshake.
-        let may_be_forgotten =
-            self.working(now).next().is_none() && self.established.is_none_or(|at| now - at >= URGENT_PAUSE);
+        let may_be_forgotten = !is_patient
+            && self.working(now).next().is_none()
+            && self.established.is_none_or(|at| now - at >= URGENT_PAUSE);
         for path in candidates {
             if self.established.is_some() {
                 self.challenge(cx, path.into(), Purpose::Search);
@@ -279,7 +297,9 @@ impl Paths {
         let since = self.search.relays.map(|schedule| schedule.since);
         // The sessions with the relays must not close between two rounds.
         let longest = (!relays.is_empty()).then(|| self.longest_pause(cx, since, true).min(KEEPALIVE));
-        let round = start_round(&mut self.search.relays, alarm, RETRY, longest);
+        // A session that opens on demand has a packet waiting.
+        let delay = if self.established.is_none() && !cx.facts.is_wanted { Duration::ZERO } else { RETRY };
+        let round = start_round(&mut self.search.relays, alarm, delay, longest);
         relays.into_iter().filter(|_| round.is_some()).map(|relay| Path::Relayed { relay }).collect()
     }
 

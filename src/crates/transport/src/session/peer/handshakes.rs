@@ -11,7 +11,7 @@ use crate::session::{
 use arctic_core::model::{Mono, Path};
 
 /// The limit on the sessions with one peer. Each reload of that peer can leave one draining.
-const SESSIONS_MAX: usize = 8;
+const SESSIONS_MAX: usize = 64;
 
 impl Peer {
     /// Responds to an initiation that has this peer's key. Nothing changes until a packet confirms the handshake.

@@ -40,7 +40,13 @@ impl GossipDriver {
         heartbeat: &Heartbeat,
         whole: &PeerCall,
     ) -> Result<PeerAnswer, Refused> {
-        let send = async |call: &PeerCall| self.reachability.gossip(link.peer, Some(link), Need::Heartbeat, call).await;
+        let send = async |call: &PeerCall| {
+            let mut call = call.clone();
+            call.passed_on.extend(self.roster_note(link.peer));
+            let answer = self.reachability.gossip(link.peer, Some(link), Need::Heartbeat, &call).await?;
+            self.take_roster_note(link.peer, &answer.headers);
+            Ok(answer)
+        };
         let expected = self.expected_heartbeat(link.peer);
         let Some(expected) =
             expected.filter(|theirs| heartbeat.lives.is_empty() && theirs.digests == heartbeat.digests)

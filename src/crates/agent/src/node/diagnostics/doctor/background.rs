@@ -37,6 +37,9 @@ impl Doctor {
         let (own, status) = (self.local.identity().map(|own| own.peer_id), self.status.borrow().clone());
         let ours: Vec<_> = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect();
         let mut found = self.state_checks(&status, &peers, services.len(), &ours);
+        let services = Vec::from_iter(
+            services.iter().filter(|s| !s.body.automatic || own.is_some_and(|own| s.body.has_end(own))).cloned(),
+        );
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         let members = self.member_findings(&peers)?.into_iter().map(Check::from);
         found.extend(members.chain(conditions.checks(&found)).filter(|check| !check.id.starts_with("path.")));

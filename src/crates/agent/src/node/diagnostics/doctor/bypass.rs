@@ -18,6 +18,7 @@ impl Doctor {
             Ok(host) => host.networks(),
             Err(e) => return vec![Check::skipped("route.bypassed", e.to_string())],
         };
+        let services = &arctic_core::routing::Onward::concerning(own, services);
         let incoming = services.iter().filter(|service| service.body.targets().any(|target| target == own));
         incoming
             .flat_map(|service| bypasses(&service.body, own, services))

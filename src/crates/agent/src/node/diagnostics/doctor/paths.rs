@@ -25,6 +25,7 @@ impl Doctor {
                 others.insert(body.source_peer_id);
             }
         }
+        others.retain(|peer| !self.health.is_left_to_anchors(*peer));
         // Probes would wait in vain for a session that is silent.
         others.retain(|peer| engines.session(*peer).is_none_or(|session| session.silent_for < Some(super::UDP_SILENT)));
         let mut probed = JoinSet::new();

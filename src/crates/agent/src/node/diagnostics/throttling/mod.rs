@@ -76,6 +76,9 @@ impl ThrottleWatcher {
                     engine.set_throttle(peer, None);
                 }
                 for (peer, allowed) in &targets {
+                    if !detectors.contains_key(peer) && self.reachability.is_left_to_anchors(*peer) {
+                        continue;
+                    }
                     let detector = detectors.entry(*peer).or_default();
                     self.examine(&*engine, *peer, *allowed, detector).await;
                     engine.set_throttle(*peer, detector.throttle());

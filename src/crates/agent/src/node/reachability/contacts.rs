@@ -1,0 +1,81 @@
+//! Applies gossip's choice of contacts to the links and the sessions, and derives from it who may relay.
+
+use super::Reachability;
+use arctic_cluster::{
+    gossip::{Contact, HEARTBEAT_INTERVAL},
+    membership::Detour,
+};
+use arctic_core::model::{PeerId, lock};
+use arctic_host::env::Upkeep;
+use std::{collections::BTreeMap, time::Duration};
+
+/// A member is asked to relay to silent peers during at most one in this many heartbeat intervals.
+const RELAY_TURNS_MIN: usize = 6;
+
+pub(super) fn upkeep_of(contact: Contact) -> Upkeep {
+    match contact {
+        Contact::Anchor => Upkeep::Relay,
+        Contact::Kept => Upkeep::Ready,
+        _ => Upkeep::OnDemand,
+    }
+}
+
+impl Reachability {
+    pub fn contact(&self, peer: PeerId) -> Contact {
+        lock(&self.contacts).get(&peer).copied().unwrap_or_default()
+    }
+
+    /// Returns whether this host knows only from its anchors that a peer is alive. Diagnostics leave such peers alone.
+    pub fn is_left_to_anchors(&self, peer: PeerId) -> bool {
+        matches!(self.contact(peer), Contact::Reported { .. })
+            && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))
+    }
+
+    pub fn set_contacts(&self, contacts: BTreeMap<PeerId, Contact>) {
+        if *lock(&self.contacts) == contacts {
+            return;
+        }
+        let before = std::mem::replace(&mut *lock(&self.contacts), contacts.clone());
+        let was = |peer: &PeerId| before.get(peer).copied().unwrap_or_default();
+        let has_new_upkeep = contacts.iter().any(|(peer, contact)| upkeep_of(*contact) != upkeep_of(was(peer)));
+        for (peer, contact) in &contacts {
+            if (has_new_upkeep || *contact != was(peer)) && self.links.get(*peer).is_some() {
+                self.link(*peer);
+            }
+        }
+        let Some(engines) = self.engines.questions() else { return };
+        if has_new_upkeep {
+            engines.on_upkeep_changed();
+        }
+        // A session that has given up on its peer must not stay silent once that peer is back.
+        let is_missed = |contact| matches!(contact, Contact::Unknown | Contact::Silent);
+        let returned = contacts.iter().filter(|(peer, contact)| is_missed(was(peer)) && !is_missed(**contact));
+        returned
+            .filter(|(peer, _)| engines.session(**peer).is_some_and(|session| session.silent_for.is_some()))
+            .for_each(|(peer, _)| engines.watch_paths(*peer));
+    }
+
+    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
+    pub(super) fn possible_relays(&self, peer: PeerId) -> Vec<PeerId> {
+        let (contacts, in_use) = (lock(&self.contacts).clone(), self.view(peer).detour);
+        let is_missed = matches!(contacts.get(&peer), Some(Contact::Unknown | Contact::Silent));
+        let is_idle = self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.is_idle()));
+        let fits = |relay: Contact| match contacts.get(&peer) {
+            Some(Contact::Reported { .. }) => relay == Contact::Anchor,
+            // An anchor would report the peer if it could reach it.
+            _ => relay.is_direct() && !(is_missed && is_idle && relay == Contact::Anchor),
+        };
+        let mut relays: Vec<_> = (contacts.iter())
+            .filter(|(id, contact)| **id != peer && fits(**contact) && self.member.is_healthy(**id))
+            .map(|(id, _)| (*id, self.view(*id)))
+            .filter(|(_, view)| !matches!(view.detour, Some(Detour::Relay(_))))
+            .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
+            .collect();
+        if is_idle && contacts.get(&peer) == Some(&Contact::Silent) {
+            let turn = (self.clock.mono().since_start().as_secs() / HEARTBEAT_INTERVAL.as_secs()) as usize;
+            relays = Vec::from_iter(relays.get(turn % relays.len().max(RELAY_TURNS_MIN)).copied());
+        }
+        relays.sort();
+        relays.into_iter().map(|(.., id)| id).collect()
+    }
+}

@@ -1,0 +1,233 @@
+//! Chooses this agent's anchors, and takes their word on the peers that it does not hear itself (docs/internals/gossip.md).
+
+use super::{
+    Gossip,
+    roster::{ANNOUNCE_PAUSE, Roster, RosterNote, Sighting},
+};
+use arctic_core::{
+    model::{Mono, PeerId},
+    wire::gossip::Digests,
+};
+use std::{collections::BTreeMap, time::Duration};
+
+/// Either anchor may fail.
+const ANCHORS: usize = 2;
+/// How long a heartbeat or an anchor's report counts. The rest of the silence limit is left for calling the peer itself.
+pub(super) const LATE_AFTER: Duration = Duration::from_secs(20);
+/// The time over which the heartbeats to peers are spread when the reports about them end.
+const LAPSE_SPREAD_MS: u64 = 5000;
+/// The limit on the peers in one anchor's roster.
+const LISTED_MAX: usize = 16_384;
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Anchors {
+    /// Whether this host can connect to each peer, where that has been tried.
+    pub can_dial: BTreeMap<PeerId, bool>,
+    pub chosen: BTreeMap<PeerId, Anchor>,
+    /// The peers that an anchor has recently reported to be alive. They need not be trusted yet.
+    pub reports: BTreeMap<PeerId, Report>,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Anchor {
+    roster: Option<Roster>,
+    /// When the anchor last showed that this roster is its current one.
+    confirmed_at: Mono,
+    is_outdated: bool,
+    is_fetching: bool,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Report {
+    pub sighting: Sighting,
+    pub digests: Digests,
+    pub anchor: PeerId,
+    pub at: Mono,
+}
+
+impl Anchors {
+    pub fn forget(&mut self, peer: PeerId) {
+        self.chosen.remove(&peer);
+        self.reports.retain(|_, report| report.anchor != peer);
+    }
+}
+
+impl Gossip {
+    pub fn roster_note(&self, to: PeerId) -> RosterNote {
+        let version = if self.roster.followers.contains(&to) { self.roster.version } else { 0 };
+        RosterNote { version, follows: self.anchors.chosen.contains_key(&to) }
+    }
+
+    /// Handles the note on a heartbeat that was accepted, or on its response.
+    pub fn handle_roster_note(&mut self, from: PeerId, note: RosterNote, now: Mono) {
+        self.now = now;
+        if !note.follows {
+            self.roster.followers.remove(&from);
+        } else if self.roster.followers.insert(from) {
+            self.update_roster();
+        }
+        let Some(anchor) = self.anchors.chosen.get_mut(&from) else { return };
+        anchor.is_outdated = anchor.roster.as_ref().is_none_or(|roster| roster.version != note.version);
+        if !anchor.is_outdated {
+            anchor.confirmed_at = now;
+            self.read_rosters();
+        }
+    }
+
+    /// Returns an anchor whose roster must be fetched, with the version that this agent has. The driver must pass the outcome
+    /// to [`Self::handle_roster`].
+    pub fn poll_roster_request(&mut self) -> Option<(PeerId, u64)> {
+        let (peer, anchor) =
+            self.anchors.chosen.iter_mut().find(|(_, anchor)| anchor.is_outdated && !anchor.is_fetching)?;
+        (anchor.is_outdated, anchor.is_fetching) = (false, true);
+        Some((*peer, anchor.roster.as_ref().map_or(0, |roster| roster.version)))
+    }
+
+    /// After a failure, the anchor's next heartbeat causes another request.
+    pub fn handle_roster(&mut self, from: PeerId, fetched: Option<Roster>, now: Mono) {
+        self.now = now;
+        let Some(anchor) = self.anchors.chosen.get_mut(&from) else { return };
+        anchor.is_fetching = false;
+        let Some(mut roster) = fetched else { return };
+        if roster.is_partial {
+            let Some(earlier) = anchor.roster.take() else { return };
+            roster.peers = earlier.peers.into_iter().chain(roster.peers).collect();
+        }
+        (anchor.roster, anchor.confirmed_at) = (Some(roster).filter(|roster| roster.peers.len() <= LISTED_MAX), now);
+        self.read_rosters();
+    }
+
+    pub(crate) fn is_reported(&self, peer: PeerId) -> bool {
+        self.anchors.reports.contains_key(&peer)
+    }
+
+    /// Returns when the last message came from the peer itself.
+    pub fn heard_at(&self, peer: PeerId) -> Option<Mono> {
+        Some(self.links.get(&peer)?.heard()?.at)
+    }
+
+    pub(super) fn hears(&self, peer: PeerId) -> bool {
+        let heard = self.links.get(&peer).filter(|link| link.is_healthy()).and_then(|link| link.heard());
+        heard.is_some_and(|heard| self.now - heard.at < LATE_AFTER)
+    }
+
+    /// An administrator takes a restricted member's report only as a reason to call the peer itself.
+    pub(super) fn believes(&self, anchor: PeerId) -> bool {
+        !anchor.is_restricted() || self.local.peer_id.is_restricted()
+    }
+
+    /// Returns the report on a peer if this agent goes by it.
+    pub(super) fn hearsay(&self, peer: PeerId) -> Option<&Report> {
+        self.anchors.reports.get(&peer).filter(|_| !self.hears(peer) && !self.is_judged_directly(peer))
+    }
+
+    /// Returns whether an anchor hears a peer but cannot connect to it, so that this host probably cannot either.
+    pub fn is_reported_closed(&self, peer: PeerId) -> bool {
+        self.hearsay(peer).is_some_and(|report| !report.sighting.is_dialable)
+    }
+
+    /// All members prefer the same anchors, so that any two of them have a relay in common.
+    pub(super) fn choose_anchors(&mut self) {
+        let is_dialable = |peer| self.anchors.reports.get(&peer).map(|report| report.sighting.is_dialable);
+        let healthy = self.links.values().filter(|link| link.is_healthy()).map(|link| link.peer());
+        let mut best = Vec::from_iter(healthy.filter(|peer| {
+            self.anchors.can_dial.get(peer).copied().or(is_dialable(*peer)) == Some(true)
+                && !self.contacts.older.contains(peer)
+        }));
+        best.sort_by_key(|peer| (peer.is_restricted(), is_dialable(*peer) == Some(false), *peer));
+        best.truncate(if self.is_large() { 0 } else { ANCHORS });
+        self.anchors.chosen.retain(|peer, _| best.contains(peer));
+        for peer in best {
+            let is_outdated = self.hears(peer);
+            self.anchors.chosen.entry(peer).or_insert(Anchor { is_outdated, ..Anchor::default() });
+        }
+    }
+
+    /// Returns the latest word on each peer. A restricted anchor counts only for restricted members, and only while no
+    /// administrator reports.
+    fn combine_rosters(&self) -> BTreeMap<PeerId, Option<Report>> {
+        let current = || {
+            self.anchors
+                .chosen
+                .iter()
+                .filter(|(_, anchor)| anchor.roster.is_some() && self.now - anchor.confirmed_at < LATE_AFTER)
+        };
+        let is_on_time = |anchor: &Anchor| self.now - anchor.confirmed_at <= super::HEARTBEAT_INTERVAL * 3 / 2;
+        let has_administrator = current().any(|(id, anchor)| !id.is_restricted() && is_on_time(anchor));
+        let order = |report: &Report| (report.sighting.facts.starts, report.sighting.has_stopped, report.at);
+        let mut combined = BTreeMap::<PeerId, Option<Report>>::new();
+        for (&id, anchor) in current().filter(|(id, _)| !id.is_restricted() || !has_administrator) {
+            let Some(roster) = &anchor.roster else { continue };
+            for (peer, sighting) in roster.peers.iter().filter(|(peer, _)| peer.is_restricted() || !id.is_restricted())
+            {
+                let digests = *roster.lagging.get(peer).unwrap_or(&roster.digests);
+                let mut reports = [
+                    combined.remove(peer).flatten(),
+                    sighting.clone().map(|sighting| Report { sighting, digests, anchor: id, at: anchor.confirmed_at }),
+                ];
+                // Anchors that disagree must not make the choice of anchors alternate.
+                let is_dialable = reports.iter().flatten().any(|report| report.sighting.is_dialable);
+                reports.iter_mut().flatten().for_each(|report| report.sighting.is_dialable = is_dialable);
+                combined.insert(*peer, reports.into_iter().flatten().max_by_key(order));
+            }
+        }
+        combined
+    }
+
+    fn read_rosters(&mut self) {
+        for (peer, report) in self.combine_rosters() {
+            let counts =
+                !self.is_judged_directly(peer) && report.as_ref().is_none_or(|report| self.believes(report.anchor));
+            // A stop would outweigh the peer's own heartbeats, so only an administrator may report one.
+            let report = report.filter(|report| !report.sighting.has_stopped || !report.anchor.is_restricted());
+            match report {
+                Some(report) if report.sighting.has_stopped => {
+                    let has_restarted = self
+                        .links
+                        .get(&peer)
+                        .and_then(|link| link.heard())
+                        .is_some_and(|heard| heard.facts.starts > report.sighting.facts.starts);
+                    if self.anchors.reports.remove(&peer).is_some() && counts && !has_restarted {
+                        self.saw_stop(peer, self.now);
+                    }
+                }
+                Some(report) => {
+                    if counts {
+                        self.saw(peer, Some(&report.sighting.facts.instance), report.at);
+                    }
+                    self.anchors.reports.insert(peer, report);
+                }
+                None if self.anchors.reports.remove(&peer).is_some() && counts => {
+                    // The reports have overstated when the peer was last alive.
+                    let lost_at =
+                        Mono::from_duration(self.now.since_start().saturating_sub(LATE_AFTER + ANNOUNCE_PAUSE));
+                    let at = self.heard_at(peer).unwrap_or_default().max(lost_at);
+                    self.links
+                        .get_mut(&peer)
+                        .into_iter()
+                        .filter(|link| link.is_healthy())
+                        .for_each(|link| link.saw(at, 0));
+                    self.silence_at = Some(self.now);
+                    self.call_soon(peer);
+                }
+                None => {}
+            }
+        }
+    }
+
+    pub(super) fn expire_reports(&mut self) {
+        let has_lapsed = |at: Mono| self.now - at >= LATE_AFTER;
+        if self.anchors.reports.values().any(|report| has_lapsed(report.at)) {
+            // The other anchor may have a later report.
+            self.read_rosters();
+            let lapsed =
+                Vec::from_iter(self.anchors.reports.extract_if(.., |_, report| self.now - report.at >= LATE_AFTER));
+            lapsed.into_iter().for_each(|(peer, _)| self.call_soon(peer));
+        }
+    }
+
+    fn call_soon(&mut self, peer: PeerId) {
+        let wait = Duration::from_millis(self.rng.below(LAPSE_SPREAD_MS));
+        self.advance_heartbeat(peer, self.now + wait);
+    }
+}

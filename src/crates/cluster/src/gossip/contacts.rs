@@ -1,0 +1,272 @@
+//! Decides with which peers this agent stays in contact while they exchange no traffic (docs/internals/gossip.md).
+
+use super::{Gossip, HEARTBEAT_INTERVAL, SILENCE_LIMIT};
+use arctic_core::{
+    model::{Mono, PeerId},
+    wire::{
+        gossip::{Digest, Registry},
+        record::{Record, kind},
+    },
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+/// With up to this many peers, anchors would save nothing.
+const FEW_PEERS: usize = 3;
+const MEETING_FACTOR: u32 = 6;
+const FLEET_PEERS: usize = 12;
+const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
+/// The limit on the targets of automatic services that are kept ready for a failover.
+const STANDBYS_MAX: usize = 4;
+/// The number of silent peers that an agent without an administrator for an anchor keeps dialling.
+const SOUGHT_MAX: usize = 3;
+/// The shortest pause between two calls to silent peers, which applies while there is no anchor.
+const CALL_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The number of peers that are called at once if they have not been called since the start.
+const FIRST_CALLS: usize = 16;
+/// How often a peer is called again that an anchor can connect to, although this host could not.
+const DOUBT_INTERVAL: Duration = Duration::from_secs(600);
+/// The first version that has anchors.
+const ANCHORS_SINCE: [u64; 2] = [0, 4];
+
+/// How this agent keeps track of a trusted peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub enum Contact {
+    /// The peer is an anchor, or may become one once it responds.
+    Anchor,
+    /// The agent stays connected to the peer for another reason.
+    Kept,
+    /// The two exchange heartbeats for now, as they do if the peer follows this agent.
+    Heard,
+    /// An anchor reports that the peer is alive, and whether it is closed to connections.
+    Reported {
+        is_closed: bool,
+    },
+    /// Nobody has heard the peer lately, but it is too early to call it dead.
+    #[default]
+    Unknown,
+    Silent,
+}
+
+impl Contact {
+    pub fn is_kept(self) -> bool {
+        matches!(self, Self::Anchor | Self::Kept)
+    }
+
+    pub fn is_direct(self) -> bool {
+        self.is_kept() || self == Self::Heard
+    }
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Contacts {
+    /// The time of the first review. Without one, every peer gets heartbeats.
+    pub since: Option<Mono>,
+    all: BTreeMap<PeerId, Contact>,
+    /// The number of peers, including those that still await their handshake.
+    size: usize,
+    /// The digests of the records from which the next four fields were read.
+    read_at: [Option<Digest>; 2],
+    /// The peers of releases without anchors.
+    pub older: BTreeSet<PeerId>,
+    /// The other ends of the services that were made by hand.
+    partners: BTreeSet<PeerId>,
+    standbys: BTreeSet<PeerId>,
+    vouched: BTreeSet<PeerId>,
+    called_at: BTreeMap<PeerId, Mono>,
+    next_call: Mono,
+    /// When the last handshake succeeded.
+    pub met_at: Option<Mono>,
+}
+
+/// Returns the primary target and the fallback targets in a service's record.
+pub(super) fn targets_of(service: &Record) -> impl Iterator<Item = PeerId> {
+    let fallbacks = service.body["fallback_peer_ids"].as_array().into_iter().flatten();
+    [&service.body["target_peer_id"]].into_iter().chain(fallbacks).filter_map(|id| id.as_str()?.parse().ok())
+}
+
+impl Gossip {
+    /// Updates the anchors and the contacts. The driver must call this after each input and once a second, with whether this
+    /// host can connect to each peer that it has dialled.
+    pub fn review_contacts(&mut self, can_dial: BTreeMap<PeerId, bool>, now: Mono) -> &BTreeMap<PeerId, Contact> {
+        (self.now, self.anchors.can_dial) = (now, can_dial);
+        let is_first = self.contacts.since.is_none();
+        if is_first {
+            (self.contacts.since, self.contacts.next_call) = (Some(now), now + CALL_PAUSE_MIN);
+        }
+        self.read_ties();
+        self.contacts.size =
+            self.links.len() + self.contacts.vouched.iter().filter(|peer| !self.is_known(**peer)).count();
+        self.update_schedule(now);
+        self.expire_reports();
+        self.choose_anchors();
+        let sought = self.sought();
+        let all = BTreeMap::from_iter(self.links.keys().map(|peer| (peer, self.contact(peer, &sought))));
+        let was_kept = |peer| self.contacts.all.get(peer).is_some_and(|contact: &Contact| contact.is_kept());
+        let is_due = |(peer, contact): &(_, &Contact)| contact.is_kept() && !was_kept(*peer) && !self.hears(**peer);
+        let new = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
+        self.contacts.all = all;
+        if !self.is_large() && (!is_first || self.relies_on_anchors()) {
+            new.into_iter().for_each(|peer| self.advance_heartbeat(peer, now));
+        }
+        self.call_silent_peers();
+        self.announce_roster();
+        self.drive(now);
+        &self.contacts.all
+    }
+
+    /// Returns whether the cluster is so large that this agent leaves most peers to its anchors.
+    pub fn relies_on_anchors(&self) -> bool {
+        self.contacts.since.is_some() && self.contacts.size > FEW_PEERS && !self.is_large()
+    }
+
+    /// Returns the number of peers if there are so many that their joins must be paced.
+    pub fn fleet_size(&self) -> Option<u32> {
+        (self.relies_on_anchors() && self.contacts.size >= FLEET_PEERS).then_some(self.contacts.size as u32)
+    }
+
+    /// Returns how long the records that joins cause are collected. The work that follows them grows with the fleet.
+    pub fn batch_time(&self) -> Duration {
+        let usual = (BATCH_TIME_PER_PEER * self.fleet_size().unwrap_or(0)).min(HEARTBEAT_INTERVAL);
+        if self.is_meeting_peers() { MEETING_FACTOR * usual } else { usual }
+    }
+
+    /// Returns whether this agent is working through a backlog of handshakes.
+    pub(super) fn is_meeting_peers(&self) -> bool {
+        let backlog = || {
+            self.anchors
+                .reports
+                .keys()
+                .filter(|peer| self.contacts.vouched.contains(peer) && !self.is_known(**peer))
+                .count()
+        };
+        self.fleet_size().is_some()
+            && self.contacts.met_at.is_some_and(|at| self.now - at < SILENCE_LIMIT)
+            && backlog() > 1
+    }
+
+    /// Returns whether only the peer's own messages show that it is alive.
+    pub(super) fn is_judged_directly(&self, peer: PeerId) -> bool {
+        !self.relies_on_anchors()
+            || self.is_doubted(peer)
+            || self.contacts.older.contains(&peer)
+            || self.contacts.partners.contains(&peer)
+    }
+
+    fn is_doubted(&self, peer: PeerId) -> bool {
+        self.anchors.reports.get(&peer).is_some_and(|report| !self.believes(report.anchor))
+    }
+
+    /// Returns whether a peer gets regular heartbeats, and pushes.
+    pub fn keeps_in_touch(&self, peer: PeerId) -> bool {
+        let is_healthy = self.links.get(&peer).is_some_and(|link| link.is_healthy());
+        let is_left_to_anchors = self.anchors.reports.contains_key(&peer) && !self.roster.followers.contains(&peer);
+        self.contacts.since.is_none()
+            || self.contacts.all.get(&peer).is_some_and(|contact| contact.is_kept())
+            || (is_healthy && !is_left_to_anchors)
+    }
+
+    fn contact(&self, peer: PeerId, sought: &[PeerId]) -> Contact {
+        let (Some(link), Contacts { since, older, partners, standbys, .. }) = (self.links.get(&peer), &self.contacts)
+        else {
+            return Contact::Unknown;
+        };
+        let report = self.anchors.reports.get(&peer).filter(|_| !link.has_stopped() || !self.relies_on_anchors());
+        // A peer that has announced a stop is often only restarting.
+        let is_recent = link.last_seen().or(*since).is_some_and(|at| self.now - at < SILENCE_LIMIT);
+        let is_anchor = self.anchors.chosen.contains_key(&peer) || sought.contains(&peer);
+        // A relay of an older release reports nobody's return.
+        let has_older_relay =
+            self.anchors.chosen.is_empty() && older.iter().any(|relay| self.anchors.can_dial.get(relay) == Some(&true));
+        let is_always_kept =
+            is_anchor || has_older_relay || self.is_large() || older.contains(&peer) || partners.contains(&peer);
+        let is_kept_while_alive = !self.relies_on_anchors() || standbys.contains(&peer) || self.is_doubted(peer);
+        match report {
+            _ if is_anchor && self.relies_on_anchors() => Contact::Anchor,
+            _ if is_always_kept || (is_kept_while_alive && (is_recent || report.is_some())) => Contact::Kept,
+            _ if self.hears(peer) => Contact::Heard,
+            Some(report) => Contact::Reported { is_closed: !report.sighting.is_dialable },
+            None if is_recent && !link.has_stopped() => Contact::Unknown,
+            None => Contact::Silent,
+        }
+    }
+
+    /// Returns the silent peers that could be anchors. They may be unable to call this host when they return.
+    fn sought(&self) -> Vec<PeerId> {
+        if self.anchors.chosen.keys().any(|anchor| !anchor.is_restricted()) {
+            return vec![];
+        }
+        let can_dial = |peer: &PeerId| self.anchors.can_dial.get(peer).copied();
+        let silent = self.links.values().filter(|link| !link.is_healthy()).map(|link| link.peer());
+        let mut sought = Vec::from_iter(silent.filter(|peer| can_dial(peer).unwrap_or(!peer.is_restricted())));
+        sought.sort_by_key(|peer| (peer.is_restricted(), can_dial(peer).is_none(), *peer));
+        sought.truncate(SOUGHT_MAX);
+        sought
+    }
+
+    /// Calls the silent peers in turn, so that a partition heals at a cost that does not grow with their number.
+    fn call_silent_peers(&mut self) {
+        let (Contacts { all, called_at, next_call, .. }, now) = (&mut self.contacts, self.now);
+        if now < *next_call {
+            return;
+        }
+        called_at.retain(|peer, _| all.contains_key(peer));
+        let is_due = |(peer, contact): &(&PeerId, &Contact)| match contact {
+            Contact::Unknown | Contact::Silent => self.links.get(peer).is_some_and(|link| !link.is_healthy()),
+            Contact::Reported { is_closed: false } => {
+                self.anchors.can_dial.get(peer) == Some(&false)
+                    && called_at.get(peer).is_none_or(|at| now - *at >= DOUBT_INTERVAL)
+            }
+            _ => false,
+        };
+        let mut due = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
+        due.sort_by_key(|peer| (called_at.get(peer).copied(), peer.is_restricted()));
+        let (pause, count) = match self.anchors.chosen.is_empty() {
+            true => (
+                HEARTBEAT_INTERVAL / due.len().max(1) as u32,
+                due.iter().filter(|peer| !called_at.contains_key(peer)).count(),
+            ),
+            false => (HEARTBEAT_INTERVAL, 1),
+        };
+        due.truncate(count.clamp(1, FIRST_CALLS));
+        *next_call = now + pause.max(CALL_PAUSE_MIN);
+        called_at.extend(due.iter().map(|peer| (*peer, now)));
+        due.into_iter().for_each(|peer| self.schedule_heartbeat_now(peer, now));
+    }
+
+    /// Finds the peers that the records tie to this agent.
+    fn read_ties(&mut self) {
+        let (contacts, digests, own) = (&mut self.contacts, self.index.digests(), self.local.peer_id);
+        let live = |kind| {
+            let records = self.index.of_registry(Registry::of(kind)).map(|entry| &entry.record);
+            records.filter(move |record| record.key.kind == kind && !record.deleted)
+        };
+        if contacts.read_at[0].replace(digests.peers) != Some(digests.peers) {
+            let is_older = |version: &str| {
+                version.trim_start_matches('v').split('.').map_while(|n| n.parse::<u64>().ok()).lt(ANCHORS_SINCE)
+            };
+            let older = live(kind::PEER).filter(|record| record.body["version"].as_str().is_none_or(is_older));
+            contacts.vouched = live(kind::VOUCHER).filter_map(|record| record.key.id.parse().ok()).collect();
+            contacts.older = older.map(|record| record.key.owner).filter(|peer| *peer != own).collect();
+        }
+        if contacts.read_at[1].replace(digests.services) != Some(digests.services) {
+            let (mut partners, mut standbys) = (BTreeSet::new(), BTreeSet::new());
+            for service in live(kind::SERVICE) {
+                match (service.key.owner == own, service.body["automatic"] == true) {
+                    (true, false) => partners.extend(targets_of(service)),
+                    (true, true) if targets_of(service).count() > 1 => {
+                        standbys.extend(targets_of(service).map(|peer| (peer.is_restricted(), peer)));
+                    }
+                    (false, false) if targets_of(service).any(|peer| peer == own) => {
+                        _ = partners.insert(service.key.owner)
+                    }
+                    _ => {}
+                }
+            }
+            (contacts.partners, contacts.standbys) =
+                (partners, standbys.iter().take(STANDBYS_MAX).map(|(_, peer)| *peer).collect());
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! Lets a link rest while neither gossip nor traffic needs it.
+
+use super::{ChannelPath, Deadline, IDLE_LIMIT, Link};
+use crate::gossip::Contact;
+use arctic_core::{model::Mono, routing::PathState};
+
+impl Link {
+    pub fn set_contact(&mut self, contact: Contact, now: Mono) {
+        let is_back = matches!((self.contact, contact), (Contact::Unknown | Contact::Silent, Contact::Reported { .. }));
+        // An anchor that returns would otherwise have to relay a waiting heartbeat for every pair of its followers.
+        if is_back && self.called_at == self.heartbeat_at {
+            self.called_at = None;
+        }
+        self.contact = contact;
+        self.advance(now);
+    }
+
+    /// Reports that a service has open connections to the peer.
+    pub fn handle_open_flows(&mut self, now: Mono) {
+        self.used_at = Some(now);
+        self.advance(now);
+    }
+
+    pub fn is_idle(&self) -> bool {
+        self.is_idle
+    }
+
+    /// Returns whether dialling a path only repeats a failed attempt for which neither traffic nor an operator waits.
+    pub fn is_background_dial(&self, path: &ChannelPath) -> bool {
+        let failed = self.candidates.iter().find(|candidate| candidate.path == *path && candidate.failures > 0);
+        self.contact != Contact::Anchor
+            && failed.is_some_and(|candidate| self.traffic_at.max(self.requested_at) < candidate.failed_from)
+    }
+
+    pub(super) fn judge_idleness(&mut self, deadline: &mut Deadline) {
+        let is_idle = !self.contact.is_direct() && self.used_at.is_none_or(|at| deadline.has_passed(at + IDLE_LIMIT));
+        if std::mem::replace(&mut self.is_idle, is_idle) && !is_idle && self.chosen.is_none() {
+            // The time of rest was no outage, and a first contact takes longer than a probe.
+            (self.searching_since, self.round_trips.latest) = (Some(deadline.now), None);
+        }
+    }
+
+    /// Updates whether services may use the peer of an idle link as their target.
+    pub(super) fn follow_gossip(&mut self, deadline: &mut Deadline) {
+        self.health.silent_since = None;
+        match self.contact {
+            _ if self.session.responds() => self.health.handle_heard(deadline.now),
+            Contact::Reported { .. } => self.health.handle_heard(deadline.now),
+            // A channel that works outweighs gossip, as when the peer is rejected for its clock.
+            Contact::Silent if self.chosen.is_none() => self.health.state = PathState::Down,
+            _ => {}
+        }
+        self.health.advance(false, &self.round_trips, deadline);
+    }
+}

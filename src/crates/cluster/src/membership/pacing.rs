@@ -1,0 +1,67 @@
+//! Paces the automatic handshakes of a fleet, most of which pass through the same anchor.
+
+use super::Member;
+use arctic_core::{
+    model::{Endpoint, Mono, PeerId},
+    wire::gossip::life::Tail,
+};
+use std::time::Duration;
+
+/// The limit on handshakes with peers that no anchor reports, which are probably off.
+const UNREPORTED_AT_ONCE_MAX: usize = 2;
+/// How long a voucher waits for an anchor's report on its subject.
+const REPORT_WAIT: Duration = Duration::from_secs(3);
+/// How long one member of a pair leaves the handshake to the other, so that they do not run two.
+const YIELD_FOR: Duration = Duration::from_secs(30);
+/// The members call a newcomer this far apart on average, because it answers only a few calls from one relay at a time.
+const SPACING_MS: u64 = 150;
+/// A relayed handshake that takes longer shows an overload, and is followed by a pause of the excess, up to a limit.
+const USUAL_TIME: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(10);
+
+#[derive(Debug, Default)]
+pub(super) struct Pacing {
+    /// The one relayed handshake that is running, and its start.
+    relayed: Option<(PeerId, Mono)>,
+    paused_until: Mono,
+}
+
+impl Member {
+    /// Returns at most `room` handshakes to begin now. The driver must ask again every second.
+    pub fn due_handshakes(&mut self, room: usize, now: Mono) -> Vec<(PeerId, Vec<Endpoint>)> {
+        let Self { gossip, attempts, id, pacing, .. } = self;
+        let Some(size) = gossip.fleet_size() else { return attempts.take_due(room, now) };
+        if let Some((_, began)) = pacing.relayed.take_if(|(peer, _)| attempts.running().all(|other| other != *peer)) {
+            pacing.paused_until = now + (now - began).saturating_sub(USUAL_TIME).min(PAUSE_MAX);
+        }
+        // Both members of a pair draw the same number, which decides who begins and when.
+        let draw = |peer| Tail::of(*id).0 ^ Tail::of(peer).0;
+        let yields = |peer| (*id > peer) == draw(peer).count_ones().is_multiple_of(2);
+        let mut waiting = attempts.waiting(now);
+        waiting.sort_by_key(|(peer, _)| (yields(*peer), draw(*peer)));
+        let mut unreported = attempts.running().filter(|peer| !gossip.is_reported(*peer)).count();
+        let mut due = vec![];
+        for (peer, waited) in waiting {
+            let turn = if yields(peer) {
+                YIELD_FOR
+            } else {
+                Duration::from_millis(draw(peer) % (u64::from(size) * SPACING_MS))
+            };
+            if due.len() == room {
+                break;
+            } else if !gossip.is_reported(peer) {
+                if waited < REPORT_WAIT || unreported >= UNREPORTED_AT_ONCE_MAX {
+                    continue;
+                }
+                unreported += 1;
+            } else if gossip.is_reported_closed(peer) {
+                if waited < turn || pacing.relayed.is_some() || now < pacing.paused_until {
+                    continue;
+                }
+                pacing.relayed = Some((peer, now));
+            }
+            due.extend(attempts.start(peer));
+        }
+        due
+    }
+}

@@ -1,0 +1,194 @@
+//! Shares the memory budget and the limit on flows among peers and clients (docs/internals/memory.md).
+//!
+//! A holder's limit is a multiple of what is still free, so one client gets most of an idle host but never the rest.
+
+use crate::permits::{Permit, Permits};
+use arctic_core::model::{Finding, Findings, PeerId, lock};
+use arctic_transport::budget::Budget;
+use std::{
+    net::IpAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{Instant, sleep},
+};
+
+/// How many times the free part a client may hold, and all clients of one site together.
+const CLIENT_FACTOR: f64 = 8.0;
+const SITE_FACTOR: f64 = 16.0;
+/// Open flows can overdraw the memory budget. Until this multiple of it is used, modest holders are admitted anyway.
+const MODEST_OVERDRAFT: f64 = 1.5;
+/// A client with fewer flows than this is modest, unless such clients of its site hold most of all flows.
+const MODEST_FLOWS: usize = 16;
+/// How long new flows are delayed at the start of a shortage, before they are refused.
+const SLOWED_FOR: Duration = Duration::from_millis(2500);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// A stream that waits buffers its first window, so one may wait for each such part of the budget.
+const BYTES_PER_WAITER: usize = 1 << 20;
+/// A shortage ends, and is no longer reported, after this time without a flow that lacked room.
+const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
+const CHECK: &str = "flows.budget";
+
+/// The peer at whose site a client is, unless that is this host's site, and the client's address.
+pub(super) type Client = (Option<PeerId>, IpAddr);
+
+/// One flow's place, which is freed when it is dropped.
+#[expect(dead_code, reason = "the permits are only held")]
+pub(super) struct Place(OwnedSemaphorePermit, Permit<Option<PeerId>>, Permit<Client>);
+
+pub(crate) struct Room {
+    /// Each flow holds one permit.
+    pub permits: Arc<Semaphore>,
+    flows_max: usize,
+    budget: Arc<Budget>,
+    sites: Arc<Permits<Option<PeerId>>>,
+    clients: Arc<Permits<Client>>,
+    waiters: Semaphore,
+    /// When the first and the last flow of the current shortage lacked room.
+    shortage: Mutex<Option<(Instant, Instant)>>,
+    findings: Findings,
+}
+
+impl Room {
+    pub fn new(flows_max: usize, budget: Arc<Budget>, findings: Findings) -> Self {
+        let (sites, clients) = (Permits::new(usize::MAX, usize::MAX), Permits::new(usize::MAX, usize::MAX));
+        let (permits, waiters) =
+            (Arc::new(Semaphore::new(flows_max)), Semaphore::new(budget.total_bytes() / BYTES_PER_WAITER));
+        Self { permits, flows_max, budget, sites, clients, waiters, shortage: Mutex::default(), findings }
+    }
+
+    /// Takes a place for a new flow, or reports and returns why there is none.
+    pub(super) fn take(&self, client: Client) -> Result<Place, String> {
+        self.try_take(client).ok_or_else(|| {
+            let cause = self.describe();
+            let fix = "Look for that client and for slow readers with `arctic flows`. If the load is expected, give the agent more \
+                       memory, or raise its limit on open files.";
+            self.note_shortage();
+            self.findings.set(CHECK, vec![Finding::new(CHECK, &cause, fix)]);
+            cause
+        })
+    }
+
+    /// Does [`Self::take`], but first lets a burst pass.
+    pub(super) async fn wait(&self, client: Client) -> Result<Place, String> {
+        if let Ok(_waiter) = self.waiters.try_acquire() {
+            while self.should_wait(client) {
+                sleep(POLL_INTERVAL).await;
+            }
+        }
+        self.take(client)
+    }
+
+    /// Returns whether a client lacks room in a shortage that is so young that it may only be a burst.
+    pub(super) fn should_wait(&self, client: Client) -> bool {
+        !self.admits(client) && self.note_shortage() < SLOWED_FOR
+    }
+
+    /// Ends the report of each shortage that has passed.
+    pub async fn expire(&self) {
+        loop {
+            sleep(SHORTAGE_LASTS / 6).await;
+            if lock(&self.shortage).take_if(|(_, last)| last.elapsed() >= SHORTAGE_LASTS).is_some() {
+                self.findings.set(CHECK, vec![]);
+            }
+        }
+    }
+
+    /// Returns the age of the burst. A pause begins another.
+    fn note_shortage(&self) -> Duration {
+        let (mut shortage, now) = (lock(&self.shortage), Instant::now());
+        let began = shortage.filter(|(_, last)| now - *last < 2 * SLOWED_FOR).map_or(now, |(began, _)| began);
+        *shortage = Some((began, now));
+        now - began
+    }
+
+    fn try_take(&self, client: Client) -> Option<Place> {
+        let permit = self.admits(client).then(|| self.permits.clone().try_acquire_owned().ok())??;
+        Some(Place(permit, self.sites.take(client.0)?, self.clients.take(client)?))
+    }
+
+    /// Returns the number of flows, and the used parts of their limit and of the memory budget.
+    fn usage(&self) -> (usize, f64, f64) {
+        let flows = self.flows_max - self.permits.available_permits();
+        (
+            flows,
+            flows as f64 / self.flows_max as f64,
+            self.budget.taken_bytes() as f64 / self.budget.total_bytes() as f64,
+        )
+    }
+
+    fn admits(&self, client: Client) -> bool {
+        let ((flows, of_limit, of_memory), own, of_site) =
+            (self.usage(), self.clients.count(&client), self.sites.count(&client.0));
+        let fits = |used: f64| {
+            let held = |count: usize| used * count as f64 / flows.max(1) as f64;
+            held(own) < CLIENT_FACTOR * (1.0 - used) && held(of_site) < SITE_FACTOR * (1.0 - used)
+        };
+        let is_modest = || {
+            2 * self.clients.sum(|(site, _), count| *site == client.0 && count < MODEST_FLOWS)
+                <= flows.max(2 * MODEST_FLOWS)
+        };
+        fits(of_limit) && (fits(of_memory) || (of_memory < MODEST_OVERDRAFT && own < MODEST_FLOWS && is_modest()))
+    }
+
+    /// Returns whether a client has so few flows that a crowd's overdraft must not end them.
+    pub(super) fn is_modest(&self, client: Client) -> bool {
+        self.clients.count(&client) <= MODEST_FLOWS
+    }
+
+    fn describe(&self) -> String {
+        let (flows, of_limit, of_memory) = self.usage();
+        let budget = match of_limit > of_memory {
+            true => format!("the limit of {} flows, each of which needs two open files,", self.flows_max),
+            false => format!("the memory budget of {} MiB", self.budget.total_bytes() >> 20),
+        };
+        let holder = self.clients.largest().map(|((site, address), count)| {
+            let place = site.map_or("this site".to_owned(), |peer| peer.to_string());
+            format!(
+                "; of {flows} connections, {place} holds {}, and its client {address} holds {count}",
+                self.sites.count(&site)
+            )
+        });
+        format!("{budget} is nearly used up, so new connections were refused{}", holder.unwrap_or_default())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn client(site: u8, number: u32) -> Client {
+        (Some(PeerId::from_bytes([site; 16])), number.to_be_bytes().into())
+    }
+
+    #[test]
+    fn neither_a_client_nor_a_site_takes_the_last_flows_or_the_last_memory() {
+        for (flows_max, bytes) in [(900, 0), (60_000, 32 << 10)] {
+            let room = Room::new(flows_max, Budget::for_memory(3 * 900 * (32 << 10)), Findings::default());
+            let open = |client| Some((room.take(client).ok()?, room.budget.charge(bytes)));
+            let of_one = Vec::from_iter(std::iter::from_fn(|| open(client(1, 1))));
+            assert!((790..=810).contains(&of_one.len()), "{}", of_one.len());
+            assert!(room.findings.all()[0].cause.contains("its client 0.0.0.1 holds"));
+            assert!(open(client(1, 2)).is_some());
+            drop(of_one);
+            let of_many = Vec::from_iter((0..).map_while(|number| open(client(1, number))));
+            assert!(of_many.len() < 860 && open(client(2, 1)).is_some(), "{}", of_many.len());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_burst_waits_and_a_lasting_shortage_is_refused_and_reported_until_it_ends() {
+        let room = Room::new(9, Budget::for_memory(1 << 30), Findings::default());
+        let mut held = Vec::from_iter(std::iter::from_fn(|| room.try_take(client(1, 1))));
+        let (waited, _) = tokio::join!(room.wait(client(1, 1)), async {
+            sleep(SLOWED_FOR / 2).await;
+            held.truncate(held.len() - 1)
+        });
+        assert!(waited.is_ok() && room.findings.all().is_empty());
+        assert!(room.wait(client(1, 1)).await.is_err() && room.findings.all().len() == 1);
+        let _ = tokio::time::timeout(2 * SHORTAGE_LASTS, room.expire()).await;
+        assert!(room.findings.all().is_empty());
+    }
+}
