@@ -12,6 +12,7 @@ use crate::lab::{Host, Lab};
 use crate::service::{TcpService, seen_from_within};
 use crate::topology::at;
 use crate::vendor::{Grant, Vendor};
+use crate::wan::{Wan, path::Conditions};
 use crate::world::{DNS, MIRROR_PORT};
 
 /// Site `n` has the network 10.71.n.0/24, its gateway at .1 and its host at .2.
@@ -26,6 +27,9 @@ pub struct Site {
 
 /// The internet between the sites has no route to their networks.
 pub struct Company {
+    /// The conditions on the lines of the sites that are built from now on, if they are emulated.
+    pub conditions: Option<Conditions>,
+    pub lines: Vec<Wan>,
     pub internet: Host,
     pub lab: Lab,
 }
@@ -35,7 +39,7 @@ impl Company {
         let mut lab = Lab::new(name)?;
         let internet = lab.host("internet")?;
         internet.forward()?;
-        Ok(Company { internet, lab })
+        Ok(Company { conditions: None, lines: vec![], internet, lab })
     }
 
     /// Builds a site and starts its agent. Behind NAT, its gateway cannot be reached from outside.
@@ -57,7 +61,13 @@ impl Company {
             edge.forward()?;
             edge.sh("nft 'table ip nat { chain out { type nat hook postrouting priority srcnat; ip saddr 192.168.0.2 masquerade; }; }'")?;
         }
-        self.connect(&edge, n)?;
+        if let Some(conditions) = self.conditions {
+            let [own, provider] = [2, 1].map(|last| format!("10.70.{n}.{last}/24"));
+            self.lines.push(Wan::connect((&edge, &[&own]), (&self.internet, &[&provider]), conditions, n.into())?);
+            edge.route("default", &format!("10.70.{n}.1"))?;
+        } else {
+            self.connect(&edge, n)?;
+        }
         let (agent, cli) = self.start_agent(&gateway)?;
         let address = address(lan, 2);
         let servers = (
@@ -65,6 +75,17 @@ impl Company {
             DatagramService::udp_mirror(&host, at(address, DNS))?,
         );
         Ok(Site { n, agent, cli, _servers: servers, gateway, host })
+    }
+
+    /// Builds `count` sites and founds the cluster at the first. All but the first `public` are behind routers that drop what
+    /// nobody has asked for.
+    pub fn fleet(&mut self, count: u8, public: u8) -> Result<Vec<Site>> {
+        let sites = (1..=count).map(|n| self.site(n, n > public)).collect::<Result<Vec<_>>>()?;
+        for router in self.lab.hosts().iter().filter(|host| host.name().starts_with("nat")) {
+            router.sh("nft 'table ip nat { chain in { type filter hook input priority 0; ct state new drop; }; }'")?;
+        }
+        self.found(&sites[0])?;
+        Ok(sites)
     }
 
     /// Connects a host to the internet, with the address 10.70.n.2.
@@ -82,7 +103,7 @@ impl Company {
     /// Creates the cluster at `site` with one command.
     pub fn found(&self, site: &Site) -> Result<()> {
         let license = self.lab.scratch().join("license.json");
-        Vendor::find()?.issue(&Grant { max_nodes: 10, max_services: 100, ..Grant::default() }, &license)?;
+        Vendor::find()?.issue(&Grant { max_nodes: 100, max_services: 10_000, ..Grant::default() }, &license)?;
         up(&site.cli, site.n, &["--license-file", license.to_str().context("the path is not UTF-8")?])
     }
 }

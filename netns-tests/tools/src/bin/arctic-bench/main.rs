@@ -13,6 +13,7 @@ mod crowd;
 mod fairness;
 mod figures;
 mod file;
+mod fleet;
 mod flows;
 mod goals;
 mod idle;
@@ -28,6 +29,7 @@ mod relayed;
 mod repair;
 mod rivals;
 mod schedule;
+mod soak;
 mod sustained;
 mod table;
 mod throttled;
@@ -82,6 +84,12 @@ fn main() -> ExitCode {
 fn run(plan: &Plan) -> Result<()> {
     if let Some(chosen) = &plan.check {
         return check::run(chosen);
+    }
+    if let Some(sizes) = &plan.fleet {
+        return fleet::run(sizes);
+    }
+    if let Some(faults) = plan.soak {
+        return soak::run(faults, plan.seed.into());
     }
     let failures = if let Some(traces) = &plan.uplinks {
         over_uplinks(traces, plan)?

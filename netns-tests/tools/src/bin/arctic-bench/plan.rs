@@ -55,9 +55,10 @@ pub struct Plan {
     pub queue_packets: Option<u32>,
     /// Number of random links to measure
     #[arg(long, value_name = "N")]
+    #[arg(group = "random")]
     pub generated: Option<u32>,
-    /// Seed of the first random link; a fresh one by default
-    #[arg(long, requires = "generated", default_value_t = fresh_seed(), hide_default_value = true)]
+    /// Seed of the first random link, or of the faults; a fresh one by default
+    #[arg(long, requires = "random", default_value_t = fresh_seed(), hide_default_value = true)]
     pub seed: u32,
     /// Length of a long download or of a call; 30 by default, and 40 for a download on a link whose rate changes
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..))]
@@ -93,6 +94,12 @@ pub struct Plan {
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(2..=50))]
     #[arg(conflicts_with_all = ["profiles", "trace", "generated", "only", "quick", "uplinks"])]
     pub senders: Option<Vec<u8>>,
+    /// Measure idle fleets of this many sites instead; 10, 25 and 50 by default
+    #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(10..=100), exclusive = true)]
+    pub fleet: Option<Vec<u8>>,
+    /// Check the traffic of six sites through this many random faults instead
+    #[arg(long, value_name = "FAULTS", group = "random")]
+    pub soak: Option<u32>,
     /// Measure a download, against Multipath TCP, and a call over several uplinks instead. Up to three recorded links
     /// are also measured together, for 60 seconds unless --seconds is given
     #[arg(long, value_name = "FILE", num_args = 0..=3)]
