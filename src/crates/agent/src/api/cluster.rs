@@ -55,7 +55,7 @@ pub(super) async fn status(r: Request) -> ApiResult {
             registries: health.registries,
         });
     }
-    let findings = r.node().findings().all().into_iter();
+    let findings = crate::store::with_names(r.node().findings().all(), &peers).into_iter();
     ApiAnswer::ok(&sorted(&ClusterStatusView {
         cluster_id: cluster.cluster_id,
         aliases: cluster.aliases,

@@ -28,7 +28,7 @@ pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_databa
 pub(crate) use cluster_policy::Editor;
 pub(crate) use group_commit::allowed_to_block;
 pub(crate) use guards::{GuardFile, Guards};
-pub(crate) use peers::{has_session, names_of};
+pub(crate) use peers::{has_session, names_of, with_names};
 pub(crate) use service_names::{default_service_name, mint_service_id};
 pub(crate) use undo::Requester;
 pub(crate) use webhooks::Webhooks;

@@ -2,7 +2,7 @@
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{PeerId, UnixTime, lock};
+use arctic_core::model::{Finding, PeerId, UnixTime, lock};
 use rusqlite::{Params, Row, params};
 
 const COLUMNS: &str = "peer_id, public_key, trusted, endpoints, license_id, local_name, qos_enabled, created_at";
@@ -18,6 +18,14 @@ fn version_has_session(version: &str) -> bool {
 
 pub(crate) fn names_of(peers: &[PeerRow]) -> String {
     Vec::from_iter(peers.iter().map(PeerRow::display_name)).join(", ")
+}
+
+/// Names the holder of a budget, whom the data plane knows only by its id.
+pub(crate) fn with_names(mut findings: Vec<Finding>, peers: &[PeerRow]) -> Vec<Finding> {
+    for Finding { cause, .. } in findings.iter_mut().filter(|finding| finding.id == "flows.budget") {
+        peers.iter().for_each(|peer| *cause = cause.replace(&peer.peer_id.to_string(), &peer.display_name()));
+    }
+    findings
 }
 
 impl View<'_> {

@@ -18,6 +18,8 @@ use tokio::{
 /// How many times the free part a client may hold, and all clients of one site together.
 const CLIENT_FACTOR: f64 = 8.0;
 const SITE_FACTOR: f64 = 16.0;
+/// Against the limit on flows, no holder counts as larger than this, so that at most 256 places are kept for others.
+const COUNTED_FLOWS_MAX: usize = 2048;
 /// Open flows can overdraw the memory budget. Until this multiple of it is used, modest holders are admitted anyway.
 const MODEST_OVERDRAFT: f64 = 1.5;
 /// A client with fewer flows than this is modest, unless such clients of its site hold most of all flows.
@@ -122,15 +124,16 @@ impl Room {
     fn admits(&self, client: Client) -> bool {
         let ((flows, of_limit, of_memory), own, of_site) =
             (self.usage(), self.clients.count(&client), self.sites.count(&client.0));
-        let fits = |used: f64| {
-            let held = |count: usize| used * count as f64 / flows.max(1) as f64;
+        let fits = |used: f64, count_max: usize| {
+            let held = |count: usize| used * count.min(count_max) as f64 / flows.max(1) as f64;
             held(own) < CLIENT_FACTOR * (1.0 - used) && held(of_site) < SITE_FACTOR * (1.0 - used)
         };
         let is_modest = || {
             2 * self.clients.sum(|(site, _), count| *site == client.0 && count < MODEST_FLOWS)
                 <= flows.max(2 * MODEST_FLOWS)
         };
-        fits(of_limit) && (fits(of_memory) || (of_memory < MODEST_OVERDRAFT && own < MODEST_FLOWS && is_modest()))
+        fits(of_limit, COUNTED_FLOWS_MAX)
+            && (fits(of_memory, usize::MAX) || (of_memory < MODEST_OVERDRAFT && own < MODEST_FLOWS && is_modest()))
     }
 
     /// Returns whether a client has so few flows that a crowd's overdraft must not end them.
@@ -176,6 +179,14 @@ mod tests {
             let of_many = Vec::from_iter((0..).map_while(|number| open(client(1, number))));
             assert!(of_many.len() < 860 && open(client(2, 1)).is_some(), "{}", of_many.len());
         }
+    }
+
+    #[test]
+    fn one_client_gets_nearly_all_of_a_high_limit_on_flows() {
+        let room = Room::new(10_000, Budget::for_memory(1 << 30), Findings::default());
+        let held = [client(1, 1), client(1, 2), client(2, 1)]
+            .map(|client| Vec::from_iter(std::iter::from_fn(|| room.try_take(client))));
+        assert!(held[0].len() > 9700 && held[1].len() > 100 && held[2].len() > 100, "{:?}", held.map(|of| of.len()));
     }
 
     #[tokio::test(start_paused = true)]

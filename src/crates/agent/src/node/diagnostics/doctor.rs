@@ -136,13 +136,8 @@ impl Doctor {
         let now = self.clock.unix();
         self.findings.set("certificate", Vec::from_iter(certificate::finding(&self.config, now)));
         let graded = |finding: Finding| certificate::graded(finding.into(), &self.config, now);
-        let mut found: Vec<Check> = self.findings.all().into_iter().map(graded).collect();
-        // The data plane knows peers only by their ids.
-        for cause in
-            found.iter_mut().filter(|check| check.id == "flows.budget").filter_map(|check| check.cause.as_mut())
-        {
-            peers.iter().for_each(|peer| *cause = cause.replace(&peer.peer_id.to_string(), &peer.display_name()));
-        }
+        let mut found: Vec<Check> =
+            crate::store::with_names(self.findings.all(), peers).into_iter().map(graded).collect();
         found.extend(self.license_checks(peers, services));
         found.extend(self.disk_check());
         found.extend(self.throttle_checks(status, ours));
