@@ -32,6 +32,8 @@ pub struct Options {
     /// The number of hosts, which are named n1, n2 and so on.
     pub nodes: usize,
     pub max_latency: Duration,
+    /// The length of one step. The work of a step grows with the cube of the hosts.
+    pub tick: Duration,
     pub duration: Duration,
     /// How long the simulated operator waits for an API response.
     pub timeout: Duration,
@@ -43,6 +45,7 @@ impl Options {
             seed,
             nodes,
             max_latency: Duration::from_millis(50),
+            tick: Duration::from_millis(5),
             duration: Duration::from_secs(3600),
             timeout: Duration::from_secs(90),
         }
@@ -71,7 +74,7 @@ impl Cluster {
         let mut sim = turmoil::Builder::new()
             .rng_seed(options.seed)
             .epoch(SystemTime::UNIX_EPOCH + Duration::from_millis(crate::EPOCH.as_ms()))
-            .tick_duration(Duration::from_millis(5))
+            .tick_duration(options.tick)
             .min_message_latency(Duration::from_millis(1))
             .max_message_latency(options.max_latency)
             .simulation_duration(options.duration)
@@ -210,7 +213,7 @@ impl Cluster {
     }
 
     /// Runs a simulated operator's script to its end while the nodes keep running, and calls `before_step` before each
-    /// 5 ms step of the simulation, for example to inject faults.
+    /// step of the simulation, for example to inject faults.
     pub fn act_while<F, Fut>(&mut self, script: F, mut before_step: impl FnMut(&mut Self))
     where
         F: FnOnce(Operator) -> Fut,
@@ -238,7 +241,7 @@ impl Cluster {
         }
     }
 
-    /// Simulates 5 ms, and returns whether all operators have finished.
+    /// Simulates one step, and returns whether all operators have finished.
     fn step(&mut self) -> bool {
         let now = Mono::from_duration(self.elapsed());
         lock(&self.network).step(now);

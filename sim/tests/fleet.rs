@@ -2,7 +2,7 @@
 
 use serde_json::json;
 use sim::{
-    Cluster, Nat, Options,
+    Cluster, Nat, Operator, Options,
     stolen::{identity, parsed},
     twin_run,
 };
@@ -11,6 +11,18 @@ use std::time::Duration;
 const SECOND: Duration = Duration::from_secs(1);
 /// Covers the minute for which a connection outlasts its use, for a channel and then for its session.
 const SETTLING: Duration = Duration::from_secs(135);
+/// Every host stores a service for each site and each offer, so one process cannot hold 250 sites that all make an offer.
+const OFFERING: usize = 10;
+
+async fn add_site(op: Operator, n: usize) {
+    let host = format!("n{n}");
+    if n > 1 {
+        let invited = op.post("n1", "/v1/invitations/restricted", json!({})).await.expect(201);
+        op.join(&host, &parsed::<String>(&invited["invitation"])).await.expect(201);
+    }
+    let offers = Vec::from_iter((n <= OFFERING).then(|| format!("10.{n}.0.0/16")));
+    op.put(&host, "/v1/site", json!({"advertise": offers, "accept_routes": true})).await.expect(200);
+}
 
 /// Forms a fleet with n1 as its only administrator. All but the first `public` sites are behind NAT.
 fn form(seed: u64, sites: usize, public: usize, nat: Nat) -> Cluster {
@@ -20,14 +32,7 @@ fn form(seed: u64, sites: usize, public: usize, nat: Nat) -> Cluster {
     cluster.act(move |op| async move {
         op.bootstrap("n1", &license).await;
         for n in 1..=sites {
-            let host = format!("n{n}");
-            if n > 1 {
-                let invited = op.post("n1", "/v1/invitations/restricted", json!({})).await.expect(201);
-                op.join(&host, &parsed::<String>(&invited["invitation"])).await.expect(201);
-            }
-            op.put(&host, "/v1/site", json!({"advertise": [format!("10.{n}.0.0/16")], "accept_routes": true}))
-                .await
-                .expect(200);
+            add_site(op.clone(), n).await;
         }
     });
     cluster.run_for(SETTLING);
@@ -173,11 +178,48 @@ mod slow {
         });
     }
 
-    #[test]
-    fn an_idle_branch_pays_no_more_among_fifty_sites_than_among_ten() {
-        twin_run("an_idle_branch_pays_no_more_among_fifty_sites_than_among_ten", 1..2, |seed| {
-            let [few, many] = [10, 50].map(|sites| total(&idle_cost(&mut form(seed, sites, 1, Nat::KeepsPort), "n2")));
-            assert!(2 * many <= 3 * few, "{many} bytes a day against {few}");
+    /// Returns the bytes that the average branch of a fleet exchanges in an idle day.
+    fn cost_among(sites: usize) -> u64 {
+        let options = Options { tick: SECOND / 20, max_latency: SECOND / 100, ..Options::new(1, sites) };
+        let mut cluster = Cluster::new(&options);
+        (2..=sites).for_each(|n| cluster.set_nat(&format!("n{n}"), Nat::KeepsPort));
+        let license = cluster.license(1, 300);
+        cluster.act(move |op| async move {
+            op.bootstrap("n1", &license).await;
+            for wave in Vec::from_iter(1..=sites).chunks(10) {
+                for joining in Vec::from_iter(wave.iter().map(|n| tokio::task::spawn_local(add_site(op.clone(), *n)))) {
+                    joining.await.unwrap();
+                }
+                println!("The sites {wave:?} have joined.");
+            }
         });
+        let counts = |cluster: &Cluster| {
+            let tables = cluster.names().into_iter().map(|host| cluster.host(&host).forwarding());
+            tables.fold((0, 0), |(peers, services), table| (peers + table.peers.len(), services + table.services.len()))
+        };
+        while counts(&cluster) != (sites * (sites - 1), 2 * OFFERING * (sites - 1)) {
+            println!("After {:?}, the hosts have {:?} peers and services.", cluster.elapsed(), counts(&cluster));
+            assert!(cluster.elapsed() < 10 * SECOND * sites as u32, "the fleet does not form");
+            cluster.run_for(10 * SECOND);
+        }
+        let [_, cost] = [SETTLING, 60 * SECOND].map(|time| {
+            cluster.run_for(time);
+            let pairs = (2..=sites).flat_map(|n| (1..n).map(move |other| (n, other)));
+            let paid = pairs.map(|(n, other)| {
+                let bytes = cluster.take_bytes(&format!("n{n}"), &format!("n{other}"));
+                (bytes.tcp + bytes.udp) * if other == 1 { 1 } else { 2 }
+            });
+            paid.sum::<u64>() * 24 * 60 / (sites as u64 - 1)
+        });
+        println!("Among {sites} sites, a branch exchanges {cost} bytes a day.");
+        assert_unhealthy(&mut cluster, "n2", 0);
+        cost
+    }
+
+    /// This records no trace, which would not fit in memory.
+    #[test]
+    fn an_idle_branch_pays_no_more_among_two_hundred_and_fifty_sites_than_among_ten() {
+        let [few, many] = [10, 250].map(cost_among);
+        assert!(2 * many <= 3 * few, "{many} bytes a day against {few}");
     }
 }
