@@ -179,8 +179,8 @@ mod slow {
     }
 
     /// Returns the bytes that the average branch of a fleet exchanges in an idle day.
-    fn cost_among(sites: usize) -> u64 {
-        let options = Options { tick: SECOND / 20, max_latency: SECOND / 100, ..Options::new(1, sites) };
+    fn cost_among(seed: u64, sites: usize) -> u64 {
+        let options = Options { tick: SECOND / 20, max_latency: SECOND / 100, ..Options::new(seed, sites) };
         let mut cluster = Cluster::new(&options);
         (2..=sites).for_each(|n| cluster.set_nat(&format!("n{n}"), Nat::KeepsPort));
         let license = cluster.license(1, 300);
@@ -216,10 +216,13 @@ mod slow {
         cost
     }
 
-    /// This records no trace, which would not fit in memory.
+    /// Only the small fleet can be replayed, because the trace of the large one would not fit in memory.
     #[test]
     fn an_idle_branch_pays_no_more_among_two_hundred_and_fifty_sites_than_among_ten() {
-        let [few, many] = [10, 250].map(cost_among);
+        twin_run("an_idle_branch_pays_no_more_among_two_hundred_and_fifty_sites_than_among_ten", 1..2, |seed| {
+            assert!(cost_among(seed, 10) < 10_000_000);
+        });
+        let [few, many] = [10, 250].map(|sites| cost_among(1, sites));
         assert!(2 * many <= 3 * few, "{many} bytes a day against {few}");
     }
 }
