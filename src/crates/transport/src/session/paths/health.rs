@@ -195,10 +195,10 @@ impl Paths {
         }
     }
 
-    /// Tests the paths on which no acknowledgement is overdue, and returns whether there are any.
+    /// Tests the paths on which no acknowledgement is overdue, and returns whether any path is not silent yet.
     pub fn ping_working(&mut self, cx: &mut Context<'_>) -> bool {
         self.all.iter_mut().filter(|known| known.silence.is_none()).for_each(|known| known.ping(cx));
-        self.all.iter().any(|known| known.silence.is_none())
+        self.working(cx.now).next().is_some()
     }
 
     /// Returns the path for a datagram of another session. No acknowledgement follows that, so the path gets a ping.

@@ -44,7 +44,7 @@ impl Peer {
     }
 
     /// Returns whether another process at an unknown address asks for a session while the present one works. It is
-    /// either a restart or a clone. The paths are therefore tested, so that a restart succeeds with its next attempt.
+    /// either a restart or a clone. The paths are therefore tested, so that a restart succeeds once they are silent.
     fn may_be_clone(&mut self, now: Mono, path: Path, theirs: Hello) -> bool {
         let Some(session) = self.sessions.last_mut() else { return false };
         let is_known = |ip| {
