@@ -138,6 +138,10 @@ mod slow {
             cluster.crash("n1");
             (0..200).for_each(|_| assert_answered(&mut cluster, "n2", 3));
             assert_unhealthy(&mut cluster, "n2", 4);
+            cluster.act(|op| async move {
+                let checks = op.get("n2", "/v1/doctor").await.expect(200).to_string();
+                assert_eq!(checks.matches("through that anchor").count(), 3, "{checks}");
+            });
             cluster.restart("n1");
             cluster.run_for(16 * SECOND);
             assert_unhealthy(&mut cluster, "n4", 0);

@@ -128,6 +128,10 @@ impl HealthView {
         self.reachability.is_left_to_anchors(peer)
     }
 
+    pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
+        self.reachability.missing_anchor(peer)
+    }
+
     pub fn gets_heartbeats(&self, peer: PeerId) -> bool {
         self.member.with(|member, _| member.gossip.keeps_in_touch(peer)) == Some(true)
     }

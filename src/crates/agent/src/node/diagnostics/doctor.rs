@@ -10,7 +10,7 @@ mod paths;
 
 use crate::{
     node::{
-        cluster::view::{HealthView, PeerHealth},
+        cluster::view::HealthView,
         events::Events,
         process::{config::Config, identity, recovery::is_private},
         state::{EngineHandle, LocalPeer, Shared, SharedMember, peers},
@@ -195,7 +195,7 @@ impl Doctor {
             if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
                 let cause = format!("peer {name} is {}{reason}", health.status.text());
-                found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &health)));
+                found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &self.health, peers)));
             }
             if health.has_two_copies {
                 let cause = format!("two running agents use the identity of peer {name}: {IDENTITY_CONFLICT_HINT}");
@@ -419,14 +419,20 @@ fn is_older(version: &str, than: &str) -> bool {
 }
 
 /// Returns the advice that `doctor` gives for a peer that does not respond. The advice depends on whether the peer
-/// announced its shutdown, has a skewed clock, or is silent for an unknown reason.
-fn silent_peer_advice(peer: &PeerRow, health: &PeerHealth) -> String {
-    let name = peer.display_name();
+/// announced its shutdown, has a skewed clock, needs an anchor that is down, or is silent for an unknown reason.
+fn silent_peer_advice(peer: &PeerRow, view: &HealthView, peers: &[PeerRow]) -> String {
+    let (name, health) = (peer.display_name(), view.brief_health(peer.peer_id));
     if health.reason.as_deref() == Some("stopped") {
         return format!("Start the agent on {name}, which was shut down cleanly.");
     }
     if health.reason.is_some() {
         return clock_advice(&name);
+    }
+    if let Some(anchor) = view.missing_anchor(peer.peer_id).and_then(|id| peers.iter().find(|row| row.peer_id == id)) {
+        return format!(
+            "Check {} first. This host reaches {name} through that anchor, which does not respond either.",
+            anchor.display_name()
+        );
     }
     format!(
         "Check that {name} is up, that its agent is running, and that the network between the two hosts \
@@ -578,8 +584,10 @@ impl Conditions<'_> {
         let other = if Some(target) == self.own { service.body.source_peer_id } else { target };
         let peer = self.peers.iter().find(|peer| peer.peer_id == other);
         match (condition.reason.as_str(), peer) {
-            (TARGET_UNREACHABLE, Some(peer)) => {
-                let advice = silent_peer_advice(peer, &self.health.peer_health(other));
+            (reason @ (TARGET_UNREACHABLE | PEER_UNREACHABLE), Some(peer))
+                if reason == TARGET_UNREACHABLE || self.health.missing_anchor(other).is_some() =>
+            {
+                let advice = silent_peer_advice(peer, self.health, self.peers);
                 Finding::new("path.api", format!("service {name}: {message}"), advice)
             }
             (PEER_UNREACHABLE, Some(peer)) if self.health.has_only_reserve(other) => {

@@ -31,6 +31,14 @@ impl Reachability {
             && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))
     }
 
+    /// Returns an anchor through which this host would reach a peer, if none of its anchors responds.
+    pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
+        let mut dialable = self.links.can_dial();
+        dialable.retain(|_, can_dial| *can_dial);
+        let has_way = dialable.keys().any(|other| *other == peer || self.member.is_healthy(*other));
+        dialable.into_keys().find(|other| !has_way && self.contact(*other) == Contact::Anchor)
+    }
+
     pub fn set_contacts(&self, contacts: BTreeMap<PeerId, Contact>) {
         if *lock(&self.contacts) == contacts {
             return;
@@ -72,6 +80,10 @@ impl Reachability {
             .map(|(id, view)| (in_use != Some(Detour::Relay(id)), view.round_trip.unwrap_or(Duration::MAX), id))
             .collect();
         if is_idle && contacts.get(&peer) == Some(&Contact::Silent) {
+            // A member that accepts no connections cannot reach a peer that accepts none either.
+            if self.links.get(peer).and_then(|link| link.read(|state| state.machine.can_dial())) != Some(true) {
+                relays.retain(|(.., id)| self.view(*id).detour != Some(Detour::Reverse));
+            }
             let turn = (self.clock.mono().since_start().as_secs() / HEARTBEAT_INTERVAL.as_secs()) as usize;
             relays = Vec::from_iter(relays.get(turn % relays.len().max(RELAY_TURNS_MIN)).copied());
         }

@@ -118,7 +118,7 @@ impl Doctor {
     }
 
     pub fn silence_of(&self, peer: &PeerRow) -> Finding {
-        let advice = silent_peer_advice(peer, &self.health.peer_health(peer.peer_id));
+        let advice = silent_peer_advice(peer, &self.health, &self.store.read(|v| v.peers()).unwrap_or_default());
         Finding::new("path.api", format!("{} does not respond", peer.display_name()), advice)
     }
 
