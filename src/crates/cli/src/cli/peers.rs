@@ -235,6 +235,12 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
     if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
         let ending = IssuerCredentials::with(&session, &id).await?;
+        if session.peers().await.is_ok_and(|peers| is_only_relay(gone, &peers)) {
+            session.log.warn(&format!(
+                "hosts behind NAT may lose contact without {}, which is this host's only relay; open Arctic's ports on another host first",
+                gone.name
+            ));
+        }
         if asks {
             let mut removals = removals_of(&session.services().await?, &id);
             removals.extend(ending.words(&session));
@@ -251,6 +257,12 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     session.log.warn_all(&warnings);
     approval::report_mode_after_delete(&session, &id, admission);
     Ok(())
+}
+
+fn is_only_relay(relay: &Peer, peers: &[Peer]) -> bool {
+    let others = peers.iter().filter(|peer| !peer.is_local && peer.id != relay.id && peer.status == "healthy");
+    let paths = Vec::from_iter(others.filter_map(|peer| peer.reached_by.as_deref()));
+    !paths.contains(&"endpoint") && paths.iter().any(|path| path.starts_with("relay "))
 }
 
 /// Removes a deleted peer from the config file, so that the CLI no longer contacts it.
@@ -315,5 +327,18 @@ mod tests {
         let all = all.map(|json| Service::read(&json).unwrap());
         let removals = removals_of(&all, "p1");
         assert_eq!(removals, ["service a (a) with 2 routes", "service c (c) with 2 routes"]);
+    }
+
+    #[test]
+    fn a_relay_is_the_only_one_if_it_is_in_use_and_no_other_peer_accepts_connections() {
+        let peer = |(id, path): (&str, &str)| Peer {
+            id: id.to_owned(),
+            status: "healthy".to_owned(),
+            reached_by: Some(path.to_owned()),
+            ..Peer::default()
+        };
+        let peers = [("oslo", "endpoint"), ("tokyo", "relay oslo"), ("london", "endpoint")].map(peer);
+        assert_eq!([1, 2, 3].map(|count| is_only_relay(&peers[0], &peers[..count])), [false, true, false]);
+        assert!(!is_only_relay(&peers[1], &peers));
     }
 }

@@ -77,6 +77,9 @@ pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliErro
 /// are too old to enforce that mode. `before` is the result of reading the mode before the deletion.
 pub(super) fn report_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
     match before {
+        Ok(response) if response.mode == "approval" => {
+            compat::warn_of_members_without_admission(session, &response, deleted)
+        }
         Ok(response) => {
             let verb = if session.writing.dry_run { "would be" } else { "is now" };
             session.log.hint(&format!(
