@@ -97,6 +97,20 @@ pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListen
     listen(socket, addr)
 }
 
+/// Makes a listener ignore new SYNs. The handshakes that it has begun can still complete.
+pub fn drop_syns(listener: &TcpListener) -> io::Result<()> {
+    use libc::{BPF_ABS, BPF_B, BPF_JMP, BPF_JSET, BPF_LD, BPF_RET};
+    const FLAGS_OFFSET: u32 = 13;
+    const SYN: u32 = 2;
+    let step = |code: u32, skip_if_false, value| socket2::SockFilter::new(code as u16, 0, skip_if_false, value);
+    socket2::SockRef::from(listener).attach_filter(&[
+        step(BPF_LD | BPF_B | BPF_ABS, 0, FLAGS_OFFSET),
+        step(BPF_JMP | BPF_JSET, 1, SYN),
+        step(BPF_RET, 0, 0),
+        step(BPF_RET, 0, u32::MAX),
+    ])
+}
+
 /// Binds to all IPv4 and IPv6 addresses, or only to IPv4 if the host has no IPv6 support or no IPv6 address.
 pub(super) fn bind_everywhere<T>(port: u16, bind: impl Fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     match bind((Ipv6Addr::UNSPECIFIED, port).into()) {

@@ -11,8 +11,15 @@ use std::{
     io,
     net::{Ipv4Addr, Ipv6Addr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
-use tokio::{net::TcpListener, time::sleep};
+use tokio::{
+    net::{TcpListener, TcpStream},
+    time::{Instant, sleep, timeout_at},
+};
+
+/// How long clients may complete their handshakes at a reload. A retransmitted SYN must already find the new process.
+const LAST_HANDSHAKES: Duration = Duration::from_millis(200);
 
 /// The error for a TProxy listener that cannot be opened at this address.
 pub(crate) struct ListenError {
@@ -65,23 +72,72 @@ impl Listener {
     }
 }
 
-async fn accept(listener: Listener, gate: Arc<SynAckGate>, counters: Arc<Counters>, lifecycle: Lifecycle) {
-    while let Some(accepted) = lifecycle.run_until(Phase::refuses_clients, listener.tcp.accept()).await {
-        match accepted.and_then(|(client, source)| Ok((client.local_addr()?, client, source))) {
+async fn accept(
+    Listener { tcp, addr }: Listener,
+    gate: Arc<SynAckGate>,
+    counters: Arc<Counters>,
+    lifecycle: Lifecycle,
+) {
+    let refusals = counters.clone();
+    let admit = move |(client, source): (TcpStream, SocketAddr)| {
+        match client.local_addr()? {
             // Loopback traffic is never captured, so this client connected to the listener directly. Forwarding the
             // connection would create a loop.
-            Ok((dest, _, source)) if dest == listener.addr || dest.ip().to_canonical().is_loopback() => {
-                counters.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
+            dest if dest == addr || dest.ip().to_canonical().is_loopback() => {
+                refusals.refuse(Refusal::NotCaptured, format_args!("{source} to {dest}"));
             }
-            Ok((dest, client, source)) => gate.admit(client, canonical(source), canonical(dest)),
-            Err(e) => {
-                counters.refuse(Refusal::Busy, format_args!("cannot accept a captured connection: {e}"));
-                sleep(ACCEPT_RETRY).await;
-            }
+            dest => gate.admit(client, canonical(source), canonical(dest)),
+        }
+        Ok(())
+    };
+    let report = move |e| counters.refuse(Refusal::Busy, format_args!("cannot accept a captured connection: {e}"));
+    while let Some(accepted) = lifecycle.run_until(Phase::refuses_clients, tcp.accept()).await {
+        if let Err(e) = accepted.and_then(&admit) {
+            report(e);
+            sleep(ACCEPT_RETRY).await;
         }
     }
+    if !lifecycle.phase().is_stopping() {
+        // The new process has its own port, so the reload need not wait for this.
+        lifecycle.spawn_flow(async move { accept_last(tcp, admit).await.unwrap_or_else(report) });
+    }
+}
+
+/// Accepts the clients that already have their SYN-ACK, whom closing the listener would reset.
+async fn accept_last(
+    tcp: TcpListener,
+    mut admit: impl FnMut((TcpStream, SocketAddr)) -> io::Result<()>,
+) -> io::Result<()> {
+    sockets::drop_syns(&tcp)?;
+    let end = Instant::now() + LAST_HANDSHAKES;
+    while let Ok(accepted) = timeout_at(end, tcp.accept()).await {
+        admit(accepted?)?;
+    }
+    Ok(())
 }
 
 fn canonical(addr: SocketAddr) -> SocketAddr {
     SocketAddr::new(addr.ip().to_canonical(), addr.port())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_listener_that_closes_accepts_its_connected_clients_and_no_later_ones() {
+        let tcp = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+        let (addr, mut admitted) = (tcp.local_addr().unwrap(), vec![]);
+        let early = TcpStream::connect(addr).await.unwrap();
+        let closing = accept_last(tcp, |(_, source)| {
+            admitted.push(source);
+            Ok(())
+        });
+        tokio::select! {
+            biased;
+            closed = closing => closed.unwrap(),
+            late = TcpStream::connect(addr) => panic!("a later SYN was answered: {late:?}"),
+        }
+        assert_eq!(admitted, [early.local_addr().unwrap()]);
+    }
 }
