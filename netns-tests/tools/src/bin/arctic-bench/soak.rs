@@ -26,8 +26,6 @@ const SITES: u8 = 6;
 const ANCHORS: u8 = 2;
 const ECHO_PORT: u16 = 7007;
 const PATIENCE: Duration = Duration::from_secs(90);
-/// A connection whose other end was closed behind NAT during a cut looks like an outage, and is kept this long (dataplane.md §2).
-const OUTAGE_MAX: Duration = Duration::from_secs(900);
 /// These pairs hold a connection. The others talk only now and then, so that they connect on demand.
 const PAIRS: [(u8, u8); 5] = [(1, 3), (4, 1), (3, 4), (5, 2), (5, 6)];
 
@@ -56,7 +54,7 @@ pub fn run(faults: u32, seed: u64) -> Result<()> {
     })?;
     for mut old in replaced {
         old.process()
-            .wait(OUTAGE_MAX + 2 * PATIENCE)?
+            .wait(2 * PATIENCE)?
             .with_context(|| format!("an old process at {} outlives its connections", old.host()))?;
     }
     let memory = sites.iter_mut().map(|site| Ok(resident_kib(&[site.agent.process().pid()])? >> 10));
