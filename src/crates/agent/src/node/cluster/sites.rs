@@ -33,7 +33,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How long further changes are awaited, so that a burst of them is handled in one pass.
 const COALESCE: Duration = Duration::from_millis(100);
-/// A pass is followed by a rest of this many times its duration, so that an overloaded host handles more changes in each.
+/// After it has updated its services, a host rests this many times as long, so that under load it handles more
+/// changes each time. Policies and guards do not wait for it.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed pass is repeated.
@@ -67,14 +68,20 @@ impl Sites {
         let (mut revision, mut license) = (self.store.revision(), self.local.entitlement_watch());
         let mut host = self.env.kernel.changes();
         let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
+        let mut rested_at = Instant::now();
         loop {
-            let began = Instant::now();
             let kept = self.keep_policy().await.and(self.keep_cluster_policy().await);
             let kept = kept.inspect_err(|e| tracing::warn!("cannot update the policy: {e}"));
-            let followed =
-                self.follow_offers().await.inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
+            let (began, mut followed) = (Instant::now(), Ok(()));
+            let is_resting = began < rested_at;
+            if !is_resting {
+                followed = self
+                    .follow_offers()
+                    .await
+                    .inspect_err(|e| tracing::warn!("cannot update the automatic services: {e}"));
+                rested_at = Instant::now() + (REST_FACTOR * began.elapsed()).min(REST_MAX);
+            }
             self.save_guards();
-            let rested_at = Instant::now() + (REST_FACTOR * began.elapsed()).min(REST_MAX);
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
@@ -83,9 +90,10 @@ impl Sites {
                 Ok(()) = host.changed() => {}
                 Ok(()) = routes.changed() => {}
                 Ok(()) = proven.changed() => {}
+                () = sleep_until(rested_at), if is_resting => {}
                 () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
             }
-            sleep_until(rested_at.max(Instant::now() + COALESCE)).await;
+            sleep(COALESCE).await;
             revision.mark_unchanged();
         }
     }
