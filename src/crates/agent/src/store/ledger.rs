@@ -27,7 +27,7 @@ macro_rules! reads {
             type Error = StoreError;
 
             pub fn peers(&self) -> Result<Vec<PeerRow>, StoreError> {
-                let read = || Ok(self.select_peers("ORDER BY peer_id", [])?.into());
+                let read = || Ok(self.all_peers()?.into());
                 self.cached_or_read(|lists| &mut lists.peers, read).map(|peers| peers.to_vec())
             }
             pub fn peer(&self, id: PeerId) -> Result<Option<PeerRow>, StoreError> {

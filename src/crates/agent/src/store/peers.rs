@@ -45,6 +45,16 @@ impl View<'_> {
         };
         rows.into_iter().map(with_body).collect()
     }
+
+    /// Reads all peers, and forgets the parsed records of those that are gone.
+    pub(super) fn all_peers(&self) -> Result<Vec<PeerRow>, StoreError> {
+        let peers = self.select_peers("ORDER BY peer_id", [])?;
+        let mut parsed = lock(&self.parsed.peers);
+        if parsed.len() > peers.len() {
+            parsed.retain(|id, _| peers.iter().any(|peer| peer.peer_id == *id));
+        }
+        Ok(peers)
+    }
 }
 
 impl Tx<'_> {
