@@ -180,6 +180,11 @@ impl Net for TokioNet {
         metered::wrap(stream, peer, meter);
     }
 
+    fn watch_silence(&self, stream: &BoxStream) -> Box<dyn Fn() -> Option<(std::time::Duration, u8)> + Send> {
+        let socket = metered::socket_of(stream).map(std::os::fd::AsRawFd::as_raw_fd);
+        Box::new(move || crate::sockets::silence(&socket?).ok())
+    }
+
     fn set_egress(&self, egress: Egress) {
         let egress = Egress { elsewhere: IpNet::aggregate(&egress.elsewhere), ..egress };
         *arctic_core::model::lock(&crate::egress::LAST_SET) = Some(egress.clone());

@@ -14,6 +14,7 @@ mod usage;
 pub use buffers::{Buffer, set_receive_buffer};
 #[allow(deprecated)]
 pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
+pub(crate) use liveness::silence;
 pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
 pub use memory::memory_bytes;
 pub use queues::{

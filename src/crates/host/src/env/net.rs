@@ -8,6 +8,7 @@ use std::{
     io,
     net::{IpAddr, Ipv4Addr, SocketAddr},
     sync::Arc,
+    time::Duration,
 };
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, AsyncWrite, BufReader},
@@ -76,6 +77,12 @@ pub trait Net: Send + Sync + 'static {
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
+    /// Returns a function that tells for how long a TCP connection has had no acknowledgement, and how many retransmits
+    /// and probes it has sent meanwhile. Call this before [`Self::meter`], and the function only while the stream exists.
+    #[doc(hidden)]
+    fn watch_silence(&self, _stream: &BoxStream) -> Box<dyn Fn() -> Option<(Duration, u8)> + Send> {
+        Box::new(|| None)
+    }
     /// Works like [`Self::connect`], but only through one uplink. It fails if the routing table decides for the endpoint.
     fn connect_by<'a>(&'a self, _to: &'a Endpoint, _uplink: InterfaceId) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })

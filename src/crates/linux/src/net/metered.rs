@@ -22,11 +22,15 @@ struct Metered {
     stream: BoxStream,
 }
 
-pub(super) fn wrap(stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {
+pub(super) fn socket_of(stream: &BoxStream) -> Option<&TcpStream> {
     let any = (**stream).as_any();
     // A connection that may yet be handed to the data plane would take its file descriptor along.
     let accepted = || any.downcast_ref::<Accepted>().filter(|accepted| accepted.engines.is_none())?.tcp.as_ref();
-    let Some(tcp) = any.downcast_ref::<TcpStream>().or_else(accepted) else { return };
+    any.downcast_ref::<TcpStream>().or_else(accepted)
+}
+
+pub(super) fn wrap(stream: &mut BoxStream, peer: PeerId, meter: &Arc<UsageMeter>) {
+    let Some(tcp) = socket_of(stream) else { return };
     // This fails only if the connection has failed, which the next read reports.
     let Ok(remote) = tcp.peer_addr() else { return };
     let source = meter.register(usage_collector(tcp.as_raw_fd(), remote.ip(), peer));

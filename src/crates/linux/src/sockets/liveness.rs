@@ -5,7 +5,7 @@ use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use std::{
     io,
     net::{Shutdown, SocketAddr},
-    os::fd::AsFd,
+    os::fd::{AsFd, AsRawFd},
     time::Duration,
 };
 use tokio::net::TcpStream;
@@ -40,7 +40,13 @@ pub fn probe_soon(stream: &TcpStream) -> io::Result<()> {
 
 /// Returns the number of retransmission timeouts and probes since the connection's last acknowledgement.
 pub fn unanswered(stream: &TcpStream) -> io::Result<u8> {
-    info(stream).map(|info| info.tcpi_retransmits.saturating_add(info.tcpi_probes))
+    silence(stream).map(|(_, unanswered)| unanswered)
+}
+
+/// Returns the time since the connection's last acknowledgement, and the result of [`unanswered`].
+pub(crate) fn silence(stream: &impl AsRawFd) -> io::Result<(Duration, u8)> {
+    let info = info(stream)?;
+    Ok((Duration::from_millis(info.tcpi_last_ack_recv.into()), info.tcpi_retransmits.saturating_add(info.tcpi_probes)))
 }
 
 /// Ends a connection whose other end cannot be reached any more. Data that has arrived can still be read, and writes

@@ -2,6 +2,7 @@
 //! each other.
 
 mod copy;
+mod forgotten;
 
 use super::{
     Reachability,
@@ -14,6 +15,7 @@ use crate::node::{
 };
 use arctic_core::model::{Code, PeerId, Refused};
 use copy::copy;
+use forgotten::forgotten;
 use std::{io, time::Duration};
 use tokio::{io::split, time::sleep};
 
@@ -82,6 +84,7 @@ impl Reachability {
         let permit = self.relayed.take(purpose, from, Some(to))?;
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
         let (meter, engines) = (self.meter.clone(), self.engines.clone());
+        let lost_target = forgotten(to, meter.net.watch_silence(&onward), engines.reached_by_successor.subscribe());
         meter.count(to, &mut onward);
         // A channel never ends by itself and is easily dialled again, so a reload does not wait for it.
         let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
@@ -89,10 +92,20 @@ impl Reachability {
         tokio::spawn(async move {
             let copying = async {
                 let mut caller = switched.connection().await?;
+                let lost_caller =
+                    forgotten(from, meter.net.watch_silence(&caller.stream), engines.reached_by_successor.subscribe());
                 meter.count(from, &mut caller.stream);
                 let ((from_caller, to_caller), (from_onward, to_onward)) = (split(caller), split(onward));
                 let charge = |bytes, is_optional| engines.questions()?.charge_memory(bytes, is_optional);
-                tokio::try_join!(biased; copy(from_caller, to_onward, charge), copy(from_onward, to_caller, charge))
+                let both = async {
+                    tokio::try_join!(biased; copy(from_caller, to_onward, charge), copy(from_onward, to_caller, charge))
+                };
+                tokio::select! {
+                    biased;
+                    copied = both => copied,
+                    error = lost_caller => Err(error),
+                    error = lost_target => Err(error),
+                }
             };
             let copied = tokio::select! {
                 biased;

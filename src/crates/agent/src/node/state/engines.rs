@@ -4,10 +4,12 @@ use crate::reconcile::Publisher;
 use arctic_core::model::{PeerId, Transport, lock};
 use arctic_host::env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic};
 use std::{
+    collections::BTreeSet,
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
+use tokio::sync::watch;
 use tokio_util::task::TaskTracker;
 
 #[derive(Default)]
@@ -17,6 +19,8 @@ pub struct EngineHandle {
     pub forwarding: Publisher,
     /// The flows that this host relays for other members. After a reload they drain like those of the engines.
     pub relayed_flows: TaskTracker,
+    /// In the old process of a reload, the peers that are known to respond to the newest one.
+    pub reached_by_successor: watch::Sender<BTreeSet<PeerId>>,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// The engines that are draining after a reload. They have released their ports but still carry open connections.
     retired: Mutex<Option<Box<dyn RunningEngines>>>,

@@ -82,13 +82,18 @@ pub struct Trusted {
     /// A service that is not listed keeps its limit.
     #[serde(default)]
     limits: BTreeMap<ServiceId, u32>,
+    /// The target peers that respond, which a process without channels cannot find out for itself.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub responding: BTreeSet<PeerId>,
 }
 
 impl Trusted {
     pub fn of(forwarding: &Forwarding) -> Self {
         let peers = forwarding.peers.iter().map(|(id, path)| (*id, path.public_key)).collect();
         let limits = forwarding.services.iter().map(|(id, service)| (*id, service.limit_mbps)).collect();
-        Self { peers, services: forwarding.services.keys().copied().collect(), limits }
+        let targets = forwarding.services.values().map(|service| service.target);
+        let responding = targets.filter(|peer| !forwarding.unreachable.contains(peer)).collect();
+        Self { peers, services: forwarding.services.keys().copied().collect(), limits, responding }
     }
 
     pub fn restrict(&self, forwarding: &mut Forwarding) {

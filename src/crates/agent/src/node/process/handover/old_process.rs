@@ -120,6 +120,7 @@ impl OldProcess {
                 }
                 Request::Trusts(trusted) => {
                     self.engines.forwarding.send_modify(|table| trusted.restrict(Arc::make_mut(table)));
+                    self.engines.reached_by_successor.send_replace(trusted.responding);
                     Ok(())
                 }
             };

@@ -1,0 +1,56 @@
+//! Finds a relayed connection that one of its ends has given up, so that the old process of a reload does not wait for it.
+//!
+//! A reset is lost in an outage, and a NAT then drops the relay's probes. The kernel would keep probing for 15 minutes.
+
+use arctic_core::model::PeerId;
+use std::{collections::BTreeSet, io, time::Duration};
+use tokio::{sync::watch, time::sleep};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// This is twice the time in which a host notices that a peer has stopped responding.
+const SILENT_FOR: Duration = Duration::from_secs(60);
+const UNANSWERED_MIN: u8 = 2;
+
+/// Waits until a connection has been silent for a minute in which its peer has responded to the newest process.
+/// `silence` is the result of [`arctic_host::env::Net::watch_silence`].
+pub(super) async fn forgotten(
+    peer: PeerId,
+    silence: impl Fn() -> Option<(Duration, u8)>,
+    mut reached: watch::Receiver<BTreeSet<PeerId>>,
+) -> io::Error {
+    while reached.wait_for(|reached| reached.contains(&peer)).await.is_ok()
+        && let Some((_, before)) = silence()
+    {
+        for checks in 1.. {
+            sleep(CHECK_INTERVAL).await;
+            let (watched, (silent, unanswered)) = (CHECK_INTERVAL * checks, silence().unwrap_or_default());
+            if unanswered == 0 || silent < watched || !reached.borrow().contains(&peer) {
+                break;
+            }
+            if watched >= SILENT_FOR && unanswered.saturating_sub(before) >= UNANSWERED_MIN {
+                return io::Error::new(io::ErrorKind::TimedOut, format!("{peer} responds, but not on this connection"));
+            }
+        }
+    }
+    std::future::pending().await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::time::{Instant, timeout};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_silent_connection_ends_only_while_its_peer_responds() {
+        let (peer, began) = (PeerId::from_bytes([1; 16]), Instant::now());
+        let reached = watch::Sender::new(BTreeSet::from([peer]));
+        let silence = || Some((began.elapsed(), (began.elapsed().as_secs() / 10) as u8));
+        let mut ended = Box::pin(forgotten(peer, silence, reached.subscribe()));
+        for (responds, seconds, ends) in [(true, 30, false), (false, 600, false), (true, 55, false), (true, 10, true)] {
+            reached.send_replace(BTreeSet::from_iter(responds.then_some(peer)));
+            assert_eq!(timeout(Duration::from_secs(seconds), &mut ended).await.is_ok(), ends);
+        }
+        let lossy = || Some((Duration::from_secs(1), (began.elapsed().as_secs() % 7) as u8));
+        assert!(timeout(100 * SILENT_FOR, forgotten(peer, lossy, reached.subscribe())).await.is_err());
+    }
+}
