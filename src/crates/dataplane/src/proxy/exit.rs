@@ -207,6 +207,8 @@ impl Exit {
     }
 
     async fn handshake(&self, mut tcp: TcpStream) -> io::Result<(TlsStream, PeerId, PublicKey)> {
+        // A new process listens before it knows its peers. Refusing one would reset the flow whose data it has already sent.
+        snapshots::until(&self.forwarding, |f| f.revision > 0 || !f.peers.is_empty()).await;
         let secured = tls::accept(self.tls.clone(), &mut tcp).await?;
         let unknown =
             || io::Error::new(io::ErrorKind::PermissionDenied, "the presented key does not belong to a trusted peer");

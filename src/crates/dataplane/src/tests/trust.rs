@@ -32,6 +32,23 @@ async fn a_server_with_another_key_is_refused_by_the_client() {
     assert!(e.to_string().contains("certificate"), "{e}");
 }
 
+#[tokio::test]
+async fn a_handshake_waits_until_a_new_process_knows_its_peers() {
+    let pair = Pair::unpublished();
+    pair.publish_a(|_| {});
+    let mut flow = std::pin::pin!(pair.flow());
+    let identity = pair.a.identity();
+    tokio::select! {
+        biased;
+        _ = &mut flow => panic!("the flow was accepted without a snapshot"),
+        ended = tls_to(&identity, pair.b.key.public(), pair.b.engine().stream_port()) => panic!("{ended:?}"),
+        _ = tokio::time::timeout(Duration::from_millis(300), std::future::pending::<()>()) => {}
+    }
+    pair.publish_b(|_| {});
+    let (mut client, mut server) = flow.await;
+    exchange(&mut client, &mut server).await;
+}
+
 fn stranger_key() -> PublicKey {
     SigningKey::from_seed([9; 32]).public()
 }
