@@ -42,6 +42,8 @@ const ASSUMED_ROUND_TRIPS: f64 = 2.0;
 /// data that it has acknowledged by SACK, and the sender takes many seconds to recover.
 const OUT_OF_ORDER_FACTOR: usize = 2;
 const UNSENT_ROUND_TRIPS: f64 = 2.0;
+/// At most this many seconds of a flow's data wait to be sent to the other peer. A reply in a busy connection waits behind them.
+const UNSENT_SECONDS: f64 = 0.1;
 /// The lowest RTT that is used to size a flow's socket buffers. On shorter paths, the agent's scheduling delay matters
 /// more than the RTT.
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
@@ -97,6 +99,7 @@ pub(super) struct Sizing {
     /// Whether the kernel's RTT for the client's socket may be too high, because it includes the time for which the
     /// agent held back the SYN-ACK. Such an RTT is not used to size the first receive window.
     has_inflated_rtt: bool,
+    reads_edge: bool,
     /// The bytes that one direction of a flow has moved in its current transfer, which ends when that direction becomes
     /// idle.
     moved: u64,
@@ -109,7 +112,11 @@ impl Sizing {
     }
 
     pub fn to_carrier(share: Share) -> Self {
-        Self { is_unproven_edge: true, ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES) }
+        Self {
+            is_unproven_edge: true,
+            reads_edge: true,
+            ..Self::new(share, EDGE_WINDOW_MAX_BYTES, UNPROVEN_TO_CARRIER_BYTES)
+        }
     }
 
     /// Sets whether the socket being read is a client's connection. A client's measured RTT may include the delay of
@@ -128,6 +135,7 @@ impl Sizing {
             unproven_bytes,
             is_unproven_edge: false,
             has_inflated_rtt: false,
+            reads_edge: false,
             moved: 0,
             sample: None,
         }
@@ -188,6 +196,18 @@ impl Sizing {
         let (before, affordable) = (self.sizes, self.affordable(observed.window.is_some()));
         self.sizes =
             Sizes { window: before.window.max(affordable.window), unsent: before.unsent.max(affordable.unsent) };
+        if self.reads_edge {
+            // A sender on the LAN fills whatever it is offered. Acknowledgements jump after a loss, and reads do not.
+            let read_rate = (self.moved - last.moved) as f64 / (now - last.at).as_secs_f64();
+            let needed = if keeps_up {
+                window
+            } else {
+                (rate.min(read_rate) * WINDOW_ROUND_TRIPS * source.as_secs_f64()) as usize
+            };
+            self.sizes.window = self.sizes.window.min(needed.max(before.window));
+            let unsent = UNSENT_MIN_BYTES.saturating_add((read_rate * UNSENT_SECONDS) as usize);
+            self.sizes.unsent = self.sizes.unsent.min(unsent.clamp(before.unsent / 2, 2 * before.unsent));
+        }
         (self.sizes != before).then_some(self.sizes)
     }
 
@@ -368,6 +388,23 @@ mod tests {
         assert!(budget.taken_bytes() < 170 << 20, "{}", budget.taken_bytes());
         let contended = download(&budget, 2 << 20, 100 << 20).1;
         assert!(contended <= alone + 6, "{contended} RTTs instead of {alone}");
+    }
+
+    #[test]
+    fn the_buffers_for_a_sender_on_the_lan_follow_the_rate_of_the_path() {
+        let (mut sizing, mut now) =
+            (Sizing::to_carrier(Budget::for_memory(4 << 30).share(Pool::Sockets)), Instant::now());
+        for (mbps, kib) in [(1, 96..128), (20, 128..400), (1000, 4000..5000)] {
+            for _ in 0..1000 {
+                now += Duration::from_micros(8 * 32_000 / mbps);
+                let (window, sink_round_trip) = (Some(sizing.window()), Some(ROUND_TRIP));
+                if sizing.count(now, 32_000) {
+                    sizing
+                        .resize(now, &Observed { sink_round_trip, window, undelivered: 64_000, ..Observed::default() });
+                }
+            }
+            assert!(kib.contains(&((sizing.sizes.window + sizing.sizes.unsent) >> 10)), "{mbps}: {:?}", sizing.sizes);
+        }
     }
 
     fn fill(sizing: &mut Sizing) -> bool {
