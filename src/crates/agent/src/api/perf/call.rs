@@ -27,7 +27,7 @@ pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     }))
 }
 
-fn shown(MeasuredCall { is_direct, load, load_mbps, quality }: MeasuredCall) -> CallMeasurementView {
+fn shown(MeasuredCall { is_direct, load, load_mbps, quality, .. }: MeasuredCall) -> CallMeasurementView {
     let figure = |of: fn(&CallQuality) -> f64| quality.as_ref().ok().map(|found| (of(found) * 100.0).round() / 100.0);
     CallMeasurementView {
         way: if is_direct { "direct" } else { "arctic" },
@@ -54,6 +54,10 @@ fn conclusion(calls: &[MeasuredCall], max_mbps: u32) -> Option<String> {
     );
     if calls.iter().any(|call| call.load_mbps >= Some(LIMITED * f64::from(max_mbps))) {
         text += &format!(" The load reached the test's cap of {max_mbps} Mbit/s. Raise --max-mbps to fill the link.");
+    }
+    if calls.iter().any(|call| call.uses_tcp) {
+        text += " A service with this peer uses the transport tcp, which makes no room for calls, so the load did too. \
+                 To protect calls, update that service with --transport kcp.";
     }
     Some(text)
 }

@@ -26,6 +26,8 @@ words! {
 pub struct MeasuredCall {
     /// Whether both the call and the load have bypassed Arctic.
     pub is_direct: bool,
+    /// Whether Arctic has carried the load by the transport `tcp`.
+    pub uses_tcp: bool,
     pub load: Load,
     pub load_mbps: Option<f64>,
     /// The figures, or the reason why there are none.
@@ -40,13 +42,28 @@ impl PerfRunner {
         Ok(self.measure_call(peer, true, options).await?.into_iter().chain(by_arctic).collect())
     }
 
+    /// Returns `tcp` if any service with the peer uses it at present, because one such transfer can fill the queue.
+    fn transport_with(&self, peer: PeerId) -> Transport {
+        let chosen = self.engines.choice_for(peer).map(|choice| choice.transport);
+        let forwarding = self.engines.forwarding.borrow();
+        let mut services =
+            forwarding.services.values().filter(|service| [service.source, service.target].contains(&peer));
+        let uses_tcp = services.any(|service| match service.transport {
+            Transport::Auto => chosen == Some(Transport::Tcp),
+            fixed => fixed == Transport::Tcp,
+        });
+        if uses_tcp { Transport::Tcp } else { Transport::Kcp }
+    }
+
     async fn measure_call(
         &self,
         peer: PeerId,
         is_direct: bool,
         options: PerfOptions,
     ) -> Result<Vec<MeasuredCall>, Refused> {
-        let failed = |load, reason| MeasuredCall { is_direct, load, load_mbps: None, quality: Err(reason) };
+        let transport = self.transport_with(peer);
+        let uses_tcp = !is_direct && transport == Transport::Tcp;
+        let failed = |load, reason| MeasuredCall { is_direct, uses_tcp, load, load_mbps: None, quality: Err(reason) };
         let started = match self.engines.questions() {
             Some(questions) => questions.test_call(peer, is_direct).await,
             None => Err(EchoError::Off("the data plane is not running")),
@@ -65,7 +82,7 @@ impl PerfRunner {
         let first = sent();
         sleep(IDLE).await;
         let mut parts = vec![(Load::Idle, first..sent(), Ok(None))];
-        let over = if is_direct { Over::Direct { bbr: false } } else { Over::Carrier(Transport::Kcp) };
+        let over = if is_direct { Over::Direct { bbr: false } } else { Over::Carrier(transport) };
         let counted = Call::VOICE.packets_within(Duration::from_secs(options.seconds.into()));
         for load in [Load::Download, Load::Upload] {
             let first = sent();
@@ -81,7 +98,7 @@ impl PerfRunner {
         let judged = parts.into_iter().map(|(load, part, mbps)| match mbps {
             Ok(load_mbps) => {
                 let quality = quality(&trips, part).ok_or_else(|| "no packet of the call came back".to_owned());
-                MeasuredCall { is_direct, load, load_mbps, quality }
+                MeasuredCall { is_direct, uses_tcp, load, load_mbps, quality }
             }
             Err(reason) => failed(load, reason),
         });
