@@ -2,7 +2,7 @@
 
 use std::{thread, time::Duration};
 
-use netns_tests::agent::http_get;
+use netns_tests::agent::{Agent, http_get};
 use netns_tests::bulk;
 use netns_tests::cluster::shorten_confirm_deadlines;
 use netns_tests::service::seen_from;
@@ -67,6 +67,25 @@ fn compose_exports_changes_and_restores_classes() {
 }
 
 #[test]
+fn the_dscp_of_a_datagram_reaches_the_uplink_unless_it_is_hidden() {
+    require!(PRODUCT);
+    let mut world = World::new("calls-dscp", Profile::CLEAN);
+    let is_shown = |world: &World, server| {
+        world.wait_until_carried(DEADLINE);
+        let chain = "chain out { type filter hook postrouting priority 200; udp dport 51840 ip dscp ef counter; }";
+        world.sites.london.sh(&format!("nft 'table ip marks {{ {chain}; }}'")).unwrap();
+        world.sites.client.sh(&format!("ping -c 3 -i 0.2 -w 60 -Q 0xb8 {server}")).unwrap();
+        !world.sites.london.sh("nft list table ip marks; nft delete table ip marks").unwrap().contains("packets 0 ")
+    };
+    assert!(is_shown(&world, SERVER) && is_shown(&world, SERVER_DIRECT_V6));
+    let mut settings = world.cluster.london.settings().clone();
+    settings.environment.insert("OUTER_DSCP".to_owned(), "hide".to_owned());
+    world.cluster.london.stop().unwrap();
+    world.cluster.london = Agent::start(&world.sites.london, settings).unwrap();
+    assert!(!is_shown(&world, SERVER));
+}
+
+#[test]
 fn a_class_warns_of_tcp_and_makes_auto_choose_kcp() {
     require!(PRODUCT);
     let world = World::new("calls-auto", Profile::CLEAN);
@@ -118,6 +137,7 @@ fn perf_measures_a_call_with_and_without_arctic_and_the_delay_under_load_is_show
         assert!(call["delay_ms"].as_f64() > Some(15.0) && call["score"].as_f64() >= Some(1.0), "{call}");
         assert_eq!(call["load_mbps"].is_null(), call["load"] == "idle");
     }
+    assert!(found["message"].to_string().contains("uses the transport tcp"));
     assert!(read(&world, "peers get tokyo")["queue_delay_ms"].is_number());
     let (_, metrics) = http_get(&world.sites.london, at([127, 0, 0, 1].into(), API_PORT), "/metrics").unwrap();
     assert!(metrics.contains("arctic_peer_queue_delay_seconds{"));

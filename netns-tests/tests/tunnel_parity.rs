@@ -25,6 +25,7 @@ const DATAGRAM_BYTES: usize = 160;
 /// buffer, even if the agents are slow to read.
 const BATCH: usize = 32;
 
+#[allow(clippy::disallowed_methods, reason = "the clock measures a time without parity")]
 #[test]
 fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
     require!(PRODUCT);
@@ -51,16 +52,25 @@ fn parity_is_sent_only_on_a_lossy_path_and_restores_each_datagram_once() {
     let parity_bytes = || metric(&sites.london, "arctic_tunnel_parity_bytes_total", &[]);
     let repaired = || metric(&sites.tokyo, "arctic_tunnel_repaired_packets_total", &[]);
 
-    for _ in 0..16 {
-        send_batch();
-        (0..BATCH).for_each(|_| record(arrivals.recv_timeout(DEADLINE).unwrap()));
-    }
-    assert_eq!((parity_bytes(), repaired()), (0, 0), "parity was sent on a loss-free path");
+    // A new path has parity until it has proved to lose nothing. The metric is updated once a second.
+    let mut last_change = (0, Instant::now());
+    eventually("a loss-free path has no parity", DEADLINE, || {
+        for _ in 0..16 {
+            send_batch();
+            (0..BATCH).for_each(|_| record(arrivals.recv_timeout(DEADLINE).unwrap()));
+        }
+        let sent = parity_bytes();
+        if sent != last_change.0 {
+            last_change = (sent, Instant::now());
+        }
+        last_change.1.elapsed() > Duration::from_secs(3)
+    });
+    assert_eq!(repaired(), 0);
 
     sites.wan.as_ref().unwrap().change(|conditions| conditions.loss = 0.1);
     eventually("parity restores datagrams", DEADLINE, || {
         send_batch();
-        parity_bytes() > 0 && repaired() >= 10
+        parity_bytes() > last_change.0 && repaired() >= 10
     });
     drop(server);
     arrivals.try_iter().for_each(record);

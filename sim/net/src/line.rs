@@ -49,6 +49,8 @@ pub struct Line {
     pub bits_per_second: u64,
     pub loss_percent: u64,
     pub condition: Condition,
+    /// The delay of outbound packets with a DSCP, if the router lets them pass its queue.
+    pub expedited_delay: Option<Duration>,
     /// The size of all IP packets that have left and arrived.
     pub bytes: u64,
     /// The host's port for each public port and remote address, if there is one, and the time of the last packet.
@@ -70,6 +72,7 @@ impl Line {
             bits_per_second: 6_000_000,
             loss_percent: 0,
             condition: Condition::Good,
+            expedited_delay: None,
             bytes: 0,
             flows: BTreeMap::new(),
             stale: BTreeMap::new(),

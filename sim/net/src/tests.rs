@@ -2,6 +2,7 @@
 
 mod datagrams;
 mod offices;
+mod programs;
 mod transfers;
 mod uplinks;
 

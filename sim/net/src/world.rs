@@ -112,7 +112,7 @@ fn instance(process: usize) -> Instance {
 }
 
 fn identity(host: usize, process: usize) -> Arc<Identity> {
-    Identity::new(key(host).x25519_secret(), true, true, instance(process), PORT, Budget::for_memory(4 << 30))
+    Identity::new(key(host).x25519_secret(), true, true, true, instance(process), PORT, Budget::for_memory(4 << 30))
 }
 
 fn new_peer(now: Mono, identity: Arc<Identity>, process: usize, other: usize, rng: Rng) -> Box<Peer> {

@@ -8,7 +8,9 @@ use std::{collections::VecDeque, time::Duration};
 
 /// Where a packet has the index of its flow, which ends its destination address, and its own number.
 const FLOW_AT: usize = 19;
-const NUMBER_AT: usize = 28;
+const NUMBER_AT: usize = 32;
+const REPLY_BYTES: usize = 33;
+const RTP: [u8; 4] = [0x80, 96, 0, 0];
 /// A packet is overdue once it has taken this much longer than the slowest one that has arrived.
 const OVERDUE_NS: u64 = 100_000_000;
 
@@ -18,6 +20,8 @@ pub struct FlowOutcome {
     pub arrived: usize,
     /// The packets that have not arrived, although a later one has or they are overdue.
     pub lost: usize,
+    /// The lost packets that the session did not accept.
+    pub refused: usize,
     /// The packets that arrived after a later one, without having been repaired.
     pub reordered: usize,
     /// The packets with ECN's mark for congestion.
@@ -33,6 +37,12 @@ pub struct DatagramFlow {
     sender: usize,
     bytes: usize,
     pub is_ecn_capable: bool,
+    pub dscp: u8,
+    /// The first bytes of the UDP payload.
+    pub header: [u8; 4],
+    /// The replies that the receiver has yet to send, if it sends any.
+    replies: Option<usize>,
+    is_unasked: bool,
     pub class: TrafficClass,
     pub avoids_metered: bool,
     /// The number of packets that leave together, as those of a video frame do, and the time until the next ones.
@@ -56,7 +66,7 @@ pub struct DatagramFlow {
 impl DatagramFlow {
     /// Returns a flow that does not react to loss.
     pub fn constant(bytes: usize, per_second: u64) -> Self {
-        Self { sender: HUB, bytes, burst: 1, interval_ns: 1_000_000_000 / per_second, ..Self::default() }
+        Self { sender: HUB, bytes, burst: 1, interval_ns: 1_000_000_000 / per_second, header: RTP, ..Self::default() }
     }
 
     pub fn in_bursts(self, burst: u64) -> Self {
@@ -64,7 +74,14 @@ impl DatagramFlow {
     }
 
     pub(crate) fn call(Call { bytes, burst, interval, .. }: Call, sender: usize) -> Self {
-        Self { sender, bytes, burst: burst as u64, interval_ns: interval.as_nanos() as u64, ..Self::default() }
+        Self {
+            sender,
+            bytes,
+            burst: burst as u64,
+            interval_ns: interval.as_nanos() as u64,
+            header: RTP,
+            ..Self::default()
+        }
     }
 
     /// Returns a download with CUBIC, as most senders of QUIC run it.
@@ -72,7 +89,24 @@ impl DatagramFlow {
         Self { sender: HUB, bytes, cubic: Some((Cubic::new(rtt), rtt.as_nanos() as u64 / 2)), ..Self::default() }
     }
 
+    /// Returns a flow that is not RTP, and whose receiver sends a request and a reply to every fourth packet.
+    pub fn answered(self) -> Self {
+        Self { header: [0; 4], replies: Some(4), is_unasked: true, ..self }
+    }
+
+    fn packet(&self, index: u8, bytes: usize) -> Vec<u8> {
+        let mut packet = vec![self.sent.len() as u8; bytes];
+        packet[..NUMBER_AT].fill(0);
+        (packet[0], packet[1], packet[9], packet[FLOW_AT]) =
+            (0x45, 4 * self.dscp + 2 * u8::from(self.is_ecn_capable), 17, index);
+        packet[NUMBER_AT - 4..NUMBER_AT].copy_from_slice(&self.header);
+        packet
+    }
+
     pub(super) fn due_ns(&self, side: usize) -> Option<u64> {
+        if side != self.sender && self.replies > Some(0) {
+            return Some(0);
+        }
         self.acks.front().map(|(at, ..)| *at).or(self.next_ns).filter(|_| side == self.sender)
     }
 
@@ -94,8 +128,12 @@ impl DatagramFlow {
     }
 
     fn on_packet(&mut self, now: u64, packet: &[u8], is_repaired: bool) {
+        if packet.len() == REPLY_BYTES {
+            return self.is_unasked = false;
+        }
         let number = u32::from_be_bytes(*packet[NUMBER_AT..].first_chunk().expect("a packet has a number")) as usize;
-        let ((sent_at, delay), is_marked) = (&mut self.sent[number], packet[1] == 3);
+        let ((sent_at, delay), is_marked) = (&mut self.sent[number], packet[1] & 3 == 3);
+        self.replies = self.replies.map(|due| due + usize::from(number.is_multiple_of(4)));
         assert!(delay.replace(now - *sent_at).is_none(), "packet {number} arrived twice");
         assert!(
             packet[NUMBER_AT + 4..] == vec![number as u8; self.bytes - NUMBER_AT - 4],
@@ -126,14 +164,21 @@ pub(super) fn serve(flows: &mut [DatagramFlow], now: Mono, side: usize, peer: &m
     peer.take_datagrams(|packet, is_repaired| {
         flows[usize::from(packet[FLOW_AT])].on_packet(ns(now), packet, is_repaired)
     });
-    for (index, flow) in (0..).zip(flows).filter(|(_, flow)| flow.sender == side) {
+    for (index, flow) in (0..).zip(flows) {
+        if flow.sender != side {
+            for _ in 0..flow.replies.as_mut().map_or(0, std::mem::take) {
+                _ = peer.send_datagram(now, &flow.packet(index, REPLY_BYTES), index.into(), false);
+            }
+        }
+        if flow.sender != side || flow.is_unasked {
+            continue;
+        }
         for _ in 0..flow.packets_due(ns(now)) {
-            let mut packet = vec![flow.sent.len() as u8; flow.bytes];
-            packet[..NUMBER_AT].fill(0);
-            (packet[0], packet[1], packet[FLOW_AT]) = (0x45, 2 * u8::from(flow.is_ecn_capable), index);
+            let mut packet = flow.packet(index, flow.bytes);
             packet[NUMBER_AT..][..4].copy_from_slice(&(flow.sent.len() as u32).to_be_bytes());
             flow.sent.push((ns(now), None));
-            _ = peer.send_classified(now, &packet, index.into(), flow.avoids_metered, flow.class);
+            let sent = peer.send_classified(now, &packet, index.into(), flow.avoids_metered, flow.class);
+            flow.outcome.refused += usize::from(sent.is_err());
         }
     }
 }

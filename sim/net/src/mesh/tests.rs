@@ -312,7 +312,7 @@ fn a_member_cannot_flood_a_peer_through_a_relay() {
     (world.application.is_idle, world.hosts[1].lines[0].bytes) = (true, 0);
     for _ in 0..1000 {
         let now = world.now;
-        world.peer(0, 2).relay(now, id(1), &[0; 1200]);
+        world.peer(0, 2).relay(now, id(1), 0, &[0; 1200]);
         world.run_for(Duration::from_millis(5));
     }
     let bytes = world.hosts[1].lines[0].bytes;

@@ -10,27 +10,27 @@ const WIREGUARD_BYTES: usize = 60;
 /// The share of a link's rate that is left for such packets.
 const USABLE: f64 = VIDEO_BYTES as f64 / (VIDEO_BYTES + OVERHEAD_BYTES) as f64;
 
-fn call() -> DatagramFlow {
+pub(super) fn call() -> DatagramFlow {
     DatagramFlow::constant(200, 50)
 }
 
 /// Returns a flow that takes `mbps` on the link.
-fn video(mbps: f64) -> DatagramFlow {
+pub(super) fn video(mbps: f64) -> DatagramFlow {
     DatagramFlow::constant(VIDEO_BYTES, (mbps * USABLE * 125_000.0) as u64 / VIDEO_BYTES as u64)
 }
 
-fn carrying(links: &[Link], flows: impl Into<Vec<DatagramFlow>>) -> Transfer {
+pub(super) fn carrying(links: &[Link], flows: impl Into<Vec<DatagramFlow>>) -> Transfer {
     let mut bond = Transfer::bonded(links, 1);
     (bond.size, bond.flows) = (0, flows.into());
     bond
 }
 
-fn after(warm_up: u64, time: u64, mut bond: Transfer) -> Outcome {
+pub(super) fn after(warm_up: u64, time: u64, mut bond: Transfer) -> Outcome {
     bond.run(seconds(warm_up));
     bond.run(seconds(time))
 }
 
-fn loss(flow: &FlowOutcome) -> f64 {
+pub(super) fn loss(flow: &FlowOutcome) -> f64 {
     flow.lost as f64 / (flow.arrived as f64 + flow.lost as f64)
 }
 

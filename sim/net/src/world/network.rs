@@ -105,7 +105,7 @@ impl<A: Application> World<A> {
         let (now, [host, other]) = (self.now, self.tasks[task].hosts);
         match transmit.path {
             Path::Relayed { relay } => {
-                self.peer(host, host_of(relay)).relay(now, id(other), &datagram);
+                self.peer(host, host_of(relay)).relay(now, id(other), transmit.tos >> 2, &datagram);
                 self.schedule(self.hosts[host].tasks[&host_of(relay)]);
             }
             Path::Tcp { connection } => {
@@ -128,7 +128,9 @@ impl<A: Application> World<A> {
                     self.deliver(now + PORTAL_DELAY, task, transmit.path, datagram);
                 } else if local.is_none_or(|local| local == line.address()) {
                     let from = line.translate_out(now, port, remote, &mut self.rng)?;
-                    let crossed = line.cross(now, false, datagram.len(), &mut self.rng);
+                    let expedited = line.expedited_delay.filter(|_| transmit.tos >> 2 != 0).map(|delay| now + delay);
+                    // An expedited packet still takes its part of the line's rate.
+                    let crossed = expedited.or(line.cross(now, false, datagram.len(), &mut self.rng));
                     let flight = Flight { task: task ^ 1, from, to: remote, datagram };
                     match crossed.filter(|_| transmit.hop_limit.is_none())? {
                         at if at == now => self.enter_line(flight)?,

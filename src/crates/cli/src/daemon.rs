@@ -78,6 +78,7 @@ pub fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> BoxFuture<'static,
 
 async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
     let mut config = Config::read(|variable| std::env::var(variable).ok())?;
+    let shows_dscp = arctic_agent::node::shows_dscp(|variable| std::env::var(variable).ok())?;
     start_log(&config);
     restore_process_name();
     arctic_linux::raise_open_files();
@@ -103,7 +104,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),
         Arc::new(LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"))),
         Arc::new(SystemClock::new()),
-        Arc::new(LinuxEngines::beside_the_api(streams)),
+        Arc::new(LinuxEngines::beside_the_api(streams).showing_dscp(shows_dscp)),
         Randomness::system().map_err(DaemonError::Randomness)?,
     );
     let held = lock_data_dir(&config.data_dir)?;

@@ -177,6 +177,9 @@ fn seeds() -> Vec<Vec<u8>> {
     let mut seeds = record([2, 3], &datagrams, |packet| packet % 5 == 0);
     // A CROWDED frame, and a COPY of a DATAGRAM frame from packet 5 of path 0.
     seeds.push([vec![2], steps::join([(PACKET, [&[0; 8][..], &[20, 19, 5, 0, 16, 1, 0x45]].concat())])].concat());
+    // A DATAGRAM frame without parity, the two PIECE frames of a datagram in the wrong order, and a LATEST frame.
+    let frames = [16, 1, 0x45, 21, 1, 1, 5, 0, 21, 1, 0, 6, 0x45, 22, 0];
+    seeds.push([vec![2], steps::join([(PACKET, [&[0; 8][..], &frames].concat())])].concat());
     for (ends, lost) in (0..4).flat_map(|lost| [([0, 1], lost), ([2, 3], lost)]) {
         seeds.extend(record(ends, &streams, |packet| packet == lost));
     }

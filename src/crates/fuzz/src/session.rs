@@ -30,7 +30,7 @@ fn address(host: u8) -> SocketAddr {
 impl End {
     fn new(now: Mono, own: u8) -> Self {
         let (other, budget) = (1 - own, Budget::for_memory(1 << 30));
-        let identity = Identity::new(key(own).x25519_secret(), true, true, Instance([own; 8]), 51840, budget);
+        let identity = Identity::new(key(own).x25519_secret(), true, true, true, Instance([own; 8]), 51840, budget);
         let mut peer = Peer::new(now, identity.clone(), peer_id(other), key(other).x25519_public().0, 0, rng(own));
         peer.set_addresses(now, vec![address(other)]);
         peer.set_wanted(now, own == 1);

@@ -138,7 +138,7 @@ impl Datagrams {
     pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
         let uplink = egress::choose(&self.egress.borrow(), way.remote.ip(), way.local)?;
         let mut unsent = datagrams;
-        let mut send = || self.send_some(uplink, way, ecn, &mut unsent, size);
+        let mut send = || self.send_some(uplink, way, ecn & 0b11, &mut unsent, size);
         consume_budget().await;
         match send() {
             Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
@@ -149,16 +149,16 @@ impl Datagrams {
     }
 
     /// Does [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without
-    /// an interface, the routing table decides.
+    /// an interface, the routing table decides. `tos` may have a DSCP above the ECN bits.
     pub fn try_send_marked(
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
-        ecn: u8,
+        tos: u8,
         mut datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
-        self.send_some(uplink, way, ecn, &mut datagrams, size)
+        self.send_some(uplink, way, tos, &mut datagrams, size)
     }
 
     /// Does [`Self::try_send_marked`] without ECN.
@@ -171,7 +171,7 @@ impl Datagrams {
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
-        ecn: u8,
+        tos: u8,
         unsent: &mut &[u8],
         size: usize,
     ) -> io::Result<()> {
@@ -184,7 +184,7 @@ impl Datagrams {
             self.egress.borrow().links.iter().flatten().any(|link| link.index == index && link.has_best_ipv6_route)
         };
         let source = way.local.filter(|ip| ip.is_ipv4() || uplink.is_none_or(is_heeded));
-        let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, ecn & 0b11);
+        let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, tos);
         let send = |bytes: &[u8], control: &[u8]| {
             let buffers = [IoSlice::new(bytes)];
             let message = MsgHdr::new().with_addr(&remote).with_buffers(&buffers).with_control(control);

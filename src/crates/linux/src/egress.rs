@@ -87,7 +87,7 @@ pub(crate) fn control_messages(
     remote: IpAddr,
     uplink: Option<InterfaceId>,
     source: Option<IpAddr>,
-    ecn: u8,
+    tos: u8,
 ) -> Vec<u8> {
     let (mut control, index) = (Vec::with_capacity(96), uplink.unwrap_or(0).to_ne_bytes());
     let any = if remote.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
@@ -100,10 +100,10 @@ pub(crate) fn control_messages(
         }
         None => {}
     }
-    if ecn != 0 {
+    if tos != 0 {
         let (level, kind) =
             if remote.is_ipv4() { (libc::IPPROTO_IP, libc::IP_TOS) } else { (libc::IPPROTO_IPV6, libc::IPV6_TCLASS) };
-        put_control(&mut control, level, kind, &[&i32::from(ecn).to_ne_bytes()]);
+        put_control(&mut control, level, kind, &[&i32::from(tos).to_ne_bytes()]);
     }
     control
 }

@@ -69,7 +69,7 @@ pub(crate) use notifications::{Notifier, Webhook};
 pub(crate) use process::identity::mint as mint_identity;
 pub use process::{
     backup,
-    config::{Config, ConfigError, LogFormat, OnStop, SETTINGS, is_public_address},
+    config::{Config, ConfigError, LogFormat, OUTER_DSCP, OnStop, SETTINGS, is_public_address, shows_dscp},
     data_dir::{DataDirError, check_data_dir, lock_data_dir, made_in},
     handover,
     identity::{Identity, IdentityError},

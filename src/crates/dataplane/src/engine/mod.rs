@@ -85,6 +85,15 @@ impl Engine {
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> Result<Engine, EngineError> {
+        Self::start_showing(config, forwarding, true).await
+    }
+
+    /// Does [`Self::start`]. `shows_dscp` says whether the DSCP of an IP packet appears in its outer header.
+    async fn start_showing(
+        config: EngineSetup,
+        forwarding: Snapshots,
+        shows_dscp: bool,
+    ) -> Result<Engine, EngineError> {
         let intercept = Intercept::listen(config.own_mark)
             .map_err(|ListenError { addr, source }| EngineError::Intercept { addr, source })?;
         let timing = Timing::default();
@@ -98,7 +107,7 @@ impl Engine {
         #[cfg(feature = "compat")]
         let config =
             EngineSetup { ports: arctic_core::model::DataPorts { kcp: released.port(), ..config.ports }, ..config };
-        let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors)?;
+        let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors, shows_dscp)?;
         #[cfg(feature = "compat")]
         engine.source.protocols.start_released(released, &config, seed()?);
         // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic
@@ -113,7 +122,7 @@ impl Engine {
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> Result<Engine, EngineError> {
-        Self::start_with(&config, forwarding, Timing::default(), None, Predecessors::default())
+        Self::start_with(&config, forwarding, Timing::default(), None, Predecessors::default(), true)
     }
 
     pub(crate) fn start_with(
@@ -122,6 +131,7 @@ impl Engine {
         timing: Timing,
         intercept: Option<Intercept>,
         predecessors: Predecessors,
+        shows_dscp: bool,
     ) -> Result<Engine, EngineError> {
         let port = config.ports.tproxy;
         let listen = |source| EngineError::Listen { port, source };
@@ -140,6 +150,7 @@ impl Engine {
         };
         let resources = Resources {
             platform: Platform::Linux,
+            shows_dscp,
             rng: data_plane_rng(seed()?),
             memory_bytes: sockets::memory_bytes().map_err(EngineError::Memory)?,
             stream_port,
@@ -171,7 +182,8 @@ impl Engine {
         predecessors: Predecessors,
         resources: Resources,
     ) -> Result<Engine, EngineError> {
-        let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports } = resources;
+        let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports, shows_dscp } =
+            resources;
         let uses_kcp_port = ports.is_none();
         let kcp_port = if uses_kcp_port { port } else { config.ports.kcp };
         let mut own_ports = config.forbidden_ports.clone();
@@ -193,6 +205,7 @@ impl Engine {
             rng,
             port,
             uses_kcp_port,
+            shows_dscp,
         };
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone())?;
@@ -340,6 +353,7 @@ impl Engine {
 
 /// What an engine has got from its host before its parts start.
 struct Resources {
+    shows_dscp: bool,
     platform: Platform,
     rng: Rng,
     memory_bytes: u64,

@@ -108,7 +108,9 @@ impl Sessions {
             }
             Path::Relayed { relay } => {
                 if let Some(relay) = self.existing(relay).filter(|_| !is_delegated()) {
-                    relay.tell(|relay, now| datagrams.chunks(size).for_each(|datagram| relay.relay(now, to, datagram)));
+                    relay.tell(|relay, now| {
+                        datagrams.chunks(size).for_each(|datagram| relay.relay(now, to, transmit.tos >> 2, datagram))
+                    });
                 }
             }
             Path::Tcp { connection } => {

@@ -39,6 +39,11 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 /// How often a draining process checks which sessions its flows by `tcp` depend on.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A datagram of one byte on this path, which no connection has, names the uplinks on which the new process carries calls.
+/// Version 0.3.0 drops it as malformed.
+const CALLS_PATH: Path = Path::Tcp { connection: u64::MAX };
+const CALLS_INTERVAL: Duration = Duration::from_millis(500);
+
 const MAIN_PORT: u8 = 0;
 const SPARE_PORT: u8 = 1;
 const RELAYED: u8 = 2;
@@ -133,10 +138,23 @@ impl Sessions {
         lock(&self.processes).predecessors.push((instance, outbox.clone()));
         self.spawn(async move {
             let (reader, writer) = split(stream);
-            let _ = tokio::try_join!(biased; outbox.write_to(writer), sessions.send_for_predecessor(reader));
+            let _ = tokio::try_join!(biased; outbox.write_to(writer), sessions.send_for_predecessor(reader), sessions.report_calls(&outbox));
             lock(&sessions.processes).predecessors.retain(|(other, _)| *other != instance);
             sessions.tell_all(|peer, _| peer.set_predecessors(lock(&sessions.processes).predecessors()));
         });
+    }
+
+    /// Calls move to the new process at once, while the transfers that must make room for them stay in the old one.
+    async fn report_calls(&self, outbox: &Outbox) -> io::Result<Infallible> {
+        loop {
+            sleep(CALLS_INTERVAL).await;
+            if let uplinks @ 1.. = self.identity.uplinks_with_calls(self.now()) {
+                outbox.push(|out| {
+                    put_path(out, CALLS_PATH);
+                    put_datagram(out, &[uplinks]);
+                });
+            }
+        }
     }
 
     async fn send_for_predecessor(self: &Arc<Self>, mut reader: impl AsyncRead + Unpin) -> io::Result<Infallible> {
@@ -183,7 +201,10 @@ impl Sessions {
         loop {
             let arrival = read_path(&mut reader).await?;
             read_datagram(&mut reader, &mut datagram).await?;
-            self.receive(arrival, 0, None, &datagram);
+            match (arrival, &datagram[..]) {
+                (CALLS_PATH, [uplinks]) => self.identity.add_calls(self.now(), *uplinks),
+                _ => self.receive(arrival, 0, None, &datagram),
+            }
             tokio::task::coop::consume_budget().await;
         }
     }

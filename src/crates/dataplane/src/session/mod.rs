@@ -85,6 +85,7 @@ pub(crate) struct Setup {
     pub port: u16,
     /// Whether the peers listen on their `kcp` port, as engines without an IP tunnel do.
     pub uses_kcp_port: bool,
+    pub shows_dscp: bool,
 }
 
 /// The sessions with all peers.
@@ -119,9 +120,27 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
-        let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port, uses_kcp_port } = setup;
-        let identity =
-            Identity::new(config.key.x25519_secret(), has_aes(), config.parity, instance, port, budget.clone());
+        let Setup {
+            platform,
+            forwarding,
+            lifecycle,
+            counters,
+            budget,
+            instance,
+            mut rng,
+            port,
+            uses_kcp_port,
+            shows_dscp,
+        } = setup;
+        let identity = Identity::new(
+            config.key.x25519_secret(),
+            has_aes(),
+            config.parity,
+            shows_dscp,
+            instance,
+            port,
+            budget.clone(),
+        );
         Arc::new(Self {
             local: config.local,
             responder: Mutex::new(Responder::new(identity.clone(), rng.fork())),

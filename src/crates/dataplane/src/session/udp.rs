@@ -98,7 +98,7 @@ impl Socket {
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
-        Transmit { hop_limit, ecn, may_fragment, .. }: Transmit,
+        Transmit { hop_limit, tos, may_fragment, .. }: Transmit,
         datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
@@ -111,7 +111,7 @@ impl Socket {
         self.with_options(may_fragment, hop_limit, |socket| {
             datagrams
                 .chunks(size * socket.train_max())
-                .try_for_each(|run| socket.try_send_marked(uplink, way, ecn, run, size))
+                .try_for_each(|run| socket.try_send_marked(uplink, way, tos, run, size))
         })
     }
 

@@ -137,7 +137,8 @@ impl Peer {
             usage: Arc::default(),
             retired: Arc::new(Vec::new),
         };
-        self.engine = Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired).unwrap());
+        self.engine =
+            Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired, true).unwrap());
     }
     pub fn path(&self) -> PeerPath {
         let tproxy = self.engine.as_ref().map_or(1, Engine::stream_port);

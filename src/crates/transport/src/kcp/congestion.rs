@@ -45,7 +45,7 @@ use mode::Mode;
 use pacer::Pacer;
 use random_loss::Tally;
 use rate::{DeliveryState, RateSampler};
-use rtt::RttEstimator;
+pub(super) use rtt::RttEstimator;
 use std::time::Duration;
 
 const PACKET_BYTES: f64 = MTU_BYTES as f64;
@@ -58,6 +58,9 @@ pub(super) struct SentPacket {
     pub bytes: u64,
     /// Whether the packet exceeds the confirmed MTU. Its loss then says nothing about congestion (RFC 9000 §14.4).
     pub is_mtu_probe: bool,
+    pub dscp: u8,
+    /// Whether the packet may take another queue than most, so that its time in flight says nothing about theirs.
+    pub is_aside: bool,
     delivery: DeliveryState,
     /// Whether the packet left regardless of the controller, and the size of all packets so far that did not.
     is_exempt: bool,
@@ -98,6 +101,8 @@ pub(super) struct CongestionController {
     is_exempt: bool,
     /// The packets of the ACK frame that is being processed: the one that was sent last, and the size of all of them.
     newly_acked: Option<(SentPacket, u64)>,
+    /// The acknowledged bytes of other classes, which count with the next ones of the leading class.
+    acked_aside: u64,
 }
 
 impl CongestionController {
@@ -113,6 +118,7 @@ impl CongestionController {
             in_flight: 0,
             is_exempt: false,
             newly_acked: None,
+            acked_aside: 0,
         };
         controller.update_pacer();
         controller
@@ -203,6 +209,10 @@ impl CongestionController {
         if self.bbr.expire(now) || self.mode.low_delay.as_mut().is_some_and(|low| low.ends_drain(now)) {
             self.update_pacer();
         }
+        if self.in_flight == 0 {
+            // The next sample of the rate begins now.
+            self.acked_aside = 0;
+        }
         let delivery = self.sampler.on_sent(now, self.in_flight);
         self.in_flight += bytes;
         if self.is_exempt {
@@ -215,7 +225,18 @@ impl CongestionController {
         let is_below_rate = self.bbr.is_below_rate(delivery.is_app_limited, self.in_flight);
         let probes_rtt = self.bbr.on_sent(now);
         let Self { is_exempt, paced_bytes, .. } = *self;
-        SentPacket { at: now, bytes, is_mtu_probe: false, delivery, is_exempt, paced_bytes, is_below_rate, probes_rtt }
+        SentPacket {
+            at: now,
+            bytes,
+            is_mtu_probe: false,
+            dscp: 0,
+            is_aside: false,
+            delivery,
+            is_exempt,
+            paced_bytes,
+            is_below_rate,
+            probes_rtt,
+        }
     }
 
     /// Records that the session has nothing to send.
@@ -242,9 +263,12 @@ impl CongestionController {
             self.mode.loss.on_late();
             self.bbr.count(packet, Tally { packets: 0.0, lost: -1.0 });
         }
+        if packet.is_aside {
+            return self.acked_aside += packet.bytes;
+        }
         self.bbr.on_acked(now, packet);
         let (newest, bytes) = self.newly_acked.get_or_insert((*packet, 0));
-        *bytes += packet.bytes;
+        *bytes += packet.bytes + std::mem::take(&mut self.acked_aside);
         if packet.at >= newest.at {
             *newest = *packet;
         }

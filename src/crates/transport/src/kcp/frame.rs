@@ -68,6 +68,16 @@ pub(super) struct Fragment<'a> {
     pub data: &'a [u8],
 }
 
+/// A datagram, or a part of one, that is delivered after those with lower numbers in its sequence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Piece<'a> {
+    pub sequence: u64,
+    pub number: u64,
+    pub is_first: bool,
+    pub is_last: bool,
+    pub data: &'a [u8],
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Frame<'a> {
     Ping,
@@ -96,7 +106,7 @@ pub(super) enum Frame<'a> {
     /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next three frames.
     Datagram(&'a [u8]),
     Fragment(Fragment<'a>),
-    /// DATAGRAM and FRAGMENT frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
+    /// DATAGRAM, FRAGMENT and PIECE frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
     Protected {
         number: u32,
         frames: &'a [u8],
@@ -108,6 +118,10 @@ pub(super) enum Frame<'a> {
         number: u64,
         frames: &'a [u8],
     },
+    /// Only a peer that has announced the extensions gets this frame and the next.
+    Piece(Piece<'a>),
+    /// The times of the packet's ACK frame refer to this packet number, and not to its highest.
+    Latest(u64),
     /// The sender finds its queue overloaded while the receiver has other senders.
     Crowded,
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
@@ -143,6 +157,8 @@ const FRAGMENT: u8 = 17;
 const ACK_WITH_FEEDBACK: u8 = 18;
 const COPY: u8 = 19;
 const CROWDED: u8 = 20;
+const PIECE: u8 = 21;
+const LATEST: u8 = 22;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -157,19 +173,33 @@ pub(super) const FRAGMENTS_MAX: u8 = 64;
 
 impl Frame<'_> {
     pub fn is_ack_eliciting(&self) -> bool {
-        !matches!(self, Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. } | Frame::Crowded)
+        !matches!(
+            self,
+            Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. } | Frame::Crowded | Frame::Latest(_)
+        )
     }
 
     pub fn is_for_datagrams(&self) -> bool {
         matches!(
             self,
-            Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) | Frame::Copy { .. }
+            Frame::Datagram(_)
+                | Frame::Fragment(_)
+                | Frame::Protected { .. }
+                | Frame::Repair(_)
+                | Frame::Piece(_)
+                | Frame::Copy { .. }
         )
     }
 
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Frame::Ping => out.push(PING),
+            Frame::Latest(number) => put_all(out, LATEST, &[*number]),
+            Frame::Piece(Piece { sequence, number, is_first, is_last, data }) => {
+                let length = 4 * data.len() as u64 + 2 * u64::from(*is_first) + u64::from(*is_last);
+                put_all(out, PIECE, &[*sequence, *number, length]);
+                out.extend_from_slice(data);
+            }
             Frame::Crowded => out.push(CROWDED),
             Frame::Copy { path, number, frames } => {
                 put_all(out, COPY, &[*number]);
@@ -220,7 +250,7 @@ impl Frame<'_> {
     }
 }
 
-/// Returns the header size in bytes of a STREAM frame that fills a packet.
+/// Returns the header size in bytes of a STREAM or PIECE frame that fills a packet.
 pub(super) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
     let bytes = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
     1 + bytes(stream) + bytes(offset) + 2
@@ -246,6 +276,8 @@ pub(super) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         frames.push(match kind {
             PING => Frame::Ping,
             CROWDED => Frame::Crowded,
+            PIECE => Frame::Piece(take_piece(input)?),
+            LATEST => Frame::Latest(take(input)?),
             COPY => Frame::Copy { number: take(input)?, path: take_bytes(input, 1)?[0], frames: std::mem::take(input) },
             UPLINKS => Frame::Uplinks(take_uplinks(input)?),
             SUSPECT => take_bytes(input, 1).map(|_| Frame::Ping)?,
@@ -295,8 +327,15 @@ pub(super) fn decode_padded(mut input: &[u8]) -> impl Iterator<Item = Frame<'_>>
     std::iter::from_fn(move || match *input.split_off_first()? {
         DATAGRAM => take_counted(&mut input).ok().map(Frame::Datagram),
         FRAGMENT => take_fragment(&mut input).ok().map(Frame::Fragment),
+        PIECE => take_piece(&mut input).ok().map(Frame::Piece),
         _ => None,
     })
+}
+
+fn take_piece<'a>(input: &mut &'a [u8]) -> Result<Piece<'a>, FrameError> {
+    let (sequence, number, length) = (take(input)?, take(input)?, take(input)?);
+    let data = take_bytes(input, usize::try_from(length / 4).map_err(|_| FrameError::Number)?)?;
+    Ok(Piece { sequence, number, is_first: length & 2 != 0, is_last: length & 1 != 0, data })
 }
 
 fn take_fragment<'a>(input: &mut &'a [u8]) -> Result<Fragment<'a>, FrameError> {

@@ -1,8 +1,9 @@
 //! Loss detection (RFC 9002 §6). This module tracks sent packets by number until they are acknowledged or lost.
 
 use super::{
-    ACK_DELAY, PACKET_THRESHOLD,
-    congestion::{CongestionController, SentPacket},
+    ACK_DELAY, PACKET_THRESHOLD, PTO_MAX,
+    classes::{Class, Classes},
+    congestion::{CongestionController, RttEstimator, SentPacket},
     frame::StreamId,
     ranges::RangeSet,
     reordering::{Lateness, Reordering},
@@ -12,6 +13,9 @@ use arctic_core::model::Mono;
 use smallvec::SmallVec;
 use std::{collections::VecDeque, time::Duration};
 
+/// The class of a DSCP is forgotten this many packets after its last one.
+const CLASS_KEPT_PACKETS: u64 = 4096;
+
 /// A frame that is retransmitted if its packet is lost.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum SentFrame {
@@ -19,6 +23,15 @@ pub(super) enum SentFrame {
     ResetStream(StreamId),
     MaxStreamData(StreamId),
     Uplinks,
+    /// The piece of a datagram with this index.
+    Piece(u64),
+}
+
+/// How long the peer has held an ACK frame back since the arrival of the packet `latest`, or else of the highest.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Timing {
+    pub latest: Option<u64>,
+    pub delay: Duration,
 }
 
 /// The retransmittable frames of one packet. Most packets have at most two.
@@ -32,6 +45,16 @@ struct Packet {
     /// and this packet's own number if it gets no parity.
     parity_end: u64,
     lost: bool,
+}
+
+impl Packet {
+    /// Returns when the packet at a class's cursor is lost by the time threshold.
+    fn lost_at(&self, class: &Class, congestion: &CongestionController, lateness: Duration) -> Mono {
+        let rtt = class.rtt.as_ref().filter(|_| self.sent.is_aside).unwrap_or(&congestion.rtt);
+        // If only other classes have overtaken the packet, its own queue may have grown.
+        self.sent.at
+            + if class.cursor < class.largest_acked { rtt.loss_delay(lateness) } else { 2 * rtt.probe_timeout() }
+    }
 }
 
 /// Totals of the ack-eliciting packets of a session. MTU probes are left out.
@@ -50,7 +73,8 @@ pub(super) struct SentPackets {
     /// The packet numbers that are already acknowledged, kept so that they can be skipped when later ACK frames repeat
     /// them.
     acked: RangeSet,
-    /// The packet number at which loss detection resumes. Every earlier packet has been acknowledged or declared lost.
+    pub classes: Classes,
+    /// The lowest cursor of those classes.
     cursor: u64,
     largest_acked: Option<u64>,
     reordering: Reordering,
@@ -98,6 +122,7 @@ impl SentPackets {
         if let Some((sent, ..)) = &packet {
             self.last_sent_at = Some(sent.at);
             self.outstanding += 1;
+            self.classes.of(sent.dscp, number).last_sent = number;
         }
         self.packets.push_back(packet.map(|(sent, frames, grouped)| Packet {
             sent,
@@ -142,14 +167,19 @@ impl SentPackets {
         &mut self,
         now: Mono,
         ranges: &[(u64, u64)],
-        delay: Duration,
+        Timing { latest, delay }: Timing,
         rebuilt: u64,
         congestion: &mut CongestionController,
         report: &mut AckReport,
     ) {
         let Some(&(_, highest)) = ranges.first() else { return };
         let newly_largest = self.largest_acked.is_none_or(|largest| highest > largest);
-        let largest_before = self.largest_acked.unwrap_or(0);
+        let timed = latest.or(newly_largest.then_some(highest));
+        self.classes.all.iter_mut().for_each(|class| class.largest_before = class.largest_acked);
+        // While all packets have one class, those that elicit no acknowledgement show losses too.
+        if let [only @ Class { dscp: 0, .. }] = &mut self.classes.all[..] {
+            only.largest_acked = only.largest_acked.max(highest);
+        }
         self.largest_acked = self.largest_acked.max(Some(highest));
         self.reordering.forget_old(now);
         for &(low, high) in ranges {
@@ -158,8 +188,13 @@ impl SentPackets {
                 for number in start..stop {
                     let Some(packet) = self.packets[(number - self.base) as usize].take() else { continue };
                     let counted = u64::from(!packet.sent.is_mtu_probe);
-                    if packet.parity_end < largest_before {
-                        let time = (now - packet.sent.at).saturating_sub(congestion.rtt.smoothed());
+                    let class = self.classes.of(packet.sent.dscp, number);
+                    let (largest_before, in_flight) = (class.largest_before, now - packet.sent.at);
+                    class.largest_acked = class.largest_acked.max(number);
+                    if packet.sent.is_aside {
+                        class.rtt.get_or_insert_with(|| RttEstimator::new(now, in_flight)).update(now, in_flight);
+                    } else if packet.parity_end < largest_before {
+                        let time = in_flight.saturating_sub(congestion.rtt.smoothed());
                         self.reordering.record(Lateness { packets: largest_before - packet.parity_end, time });
                     }
                     if packet.lost {
@@ -173,9 +208,9 @@ impl SentPackets {
                     self.acked_bytes += packet.sent.bytes;
                     report.acked_largest = report.acked_largest.max(packet.sent.bytes);
                     report.acked.extend(packet.frames);
-                    if number == highest && newly_largest {
+                    if Some(number) == timed && !packet.sent.is_aside {
                         congestion.on_highest_acked(now, &packet.sent);
-                        let (rtt, delay) = (now - packet.sent.at, delay.min(ACK_DELAY * 2));
+                        let (rtt, delay) = (in_flight, delay.min(ACK_DELAY * 2));
                         congestion.rtt.update(now, rtt.checked_sub(delay).filter(|r| !r.is_zero()).unwrap_or(rtt));
                     }
                 }
@@ -190,19 +225,22 @@ impl SentPackets {
     /// Declares packets lost by the packet threshold or the time threshold.
     pub fn find_lost(&mut self, now: Mono, congestion: &mut CongestionController, report: &mut AckReport) {
         let Some(largest) = self.largest_acked else { return };
-        let (threshold, delay) = (PACKET_THRESHOLD + self.reordering.get().packets, self.loss_delay(congestion));
-        self.memory = delay * 2;
-        while self.cursor < largest {
-            let at = (self.cursor.max(self.base) - self.base) as usize;
-            match self.packets.get_mut(at) {
-                Some(Some(packet)) if !packet.lost => {
-                    let overtaken = packet.parity_end.saturating_add(threshold) <= largest;
-                    if !overtaken && packet.sent.at + delay > now {
+        let Lateness { packets, time } = self.reordering.get();
+        self.memory = congestion.rtt.loss_delay(time) * 2;
+        for class in &mut self.classes.all {
+            class.cursor = class.cursor.max(self.base);
+            while class.cursor < largest {
+                let number = class.cursor;
+                if let Some(Some(packet)) = self.packets.get_mut((number - self.base) as usize)
+                    && !packet.lost
+                    && packet.sent.dscp == class.dscp
+                {
+                    let overtaken = packet.parity_end.saturating_add(PACKET_THRESHOLD + packets) <= class.largest_acked;
+                    if !overtaken && packet.lost_at(class, congestion, time) > now {
                         break;
                     }
                     packet.lost = true;
                     if !packet.sent.is_mtu_probe {
-                        let number = self.cursor.max(self.base);
                         if self.burst.0 != number {
                             report.bursts.extend(Some(self.burst.1).filter(|packets| *packets > 0));
                             self.burst.1 = 0;
@@ -217,9 +255,13 @@ impl SentPackets {
                     report.lost.extend(packet.frames.iter().copied());
                     congestion.on_lost(&packet.sent);
                 }
-                _ => {}
+                class.cursor += 1;
             }
-            self.cursor = self.cursor.max(self.base) + 1;
+        }
+        self.cursor = self.classes.all.iter().map(|class| class.cursor).min().unwrap_or(largest);
+        self.classes.all.retain(|class| class.dscp == 0 || class.last_sent + CLASS_KEPT_PACKETS >= self.base);
+        if self.classes.all.len() > 1 {
+            self.memory = self.memory.max(PTO_MAX);
         }
         self.trim(now);
     }
@@ -236,14 +278,12 @@ impl SentPackets {
 
     /// Returns when the time threshold will next declare a packet lost.
     pub fn loss_due(&self, congestion: &CongestionController) -> Option<Mono> {
-        if self.cursor >= self.largest_acked? {
-            return None;
-        }
-        self.outstanding().next().map(|packet| packet.sent.at + self.loss_delay(congestion))
-    }
-
-    fn loss_delay(&self, congestion: &CongestionController) -> Duration {
-        congestion.rtt.loss_delay(self.reordering.get().time)
+        let waiting = self.classes.all.iter().filter(|class| Some(class.cursor) < self.largest_acked);
+        let due = |class: &Class| {
+            let packet = self.packets.get(class.cursor.checked_sub(self.base)? as usize)?.as_ref()?;
+            Some(packet.lost_at(class, congestion, self.reordering.get().time))
+        };
+        waiting.filter_map(due).min()
     }
 
     /// Returns the retransmittable frames of the oldest unacknowledged packet that has any. The session sends them
@@ -307,9 +347,9 @@ mod tests {
         }
         let soon = now + Duration::from_millis(10);
         let mut report = AckReport::default();
-        sent.on_ack(soon, &[(late + 1, last), (first, late - 1)], Duration::ZERO, 0, congestion, &mut report);
+        sent.on_ack(soon, &[(late + 1, last), (first, late - 1)], Timing::default(), 0, congestion, &mut report);
         let lost = report.lost_packets.len() as u64;
-        sent.on_ack(soon, &[(first, last)], Duration::ZERO, 0, congestion, &mut report);
+        sent.on_ack(soon, &[(first, last)], Timing::default(), 0, congestion, &mut report);
         lost
     }
 
@@ -333,7 +373,7 @@ mod tests {
         for minutes in 1..=2 {
             let (now, mut report) = (now + Duration::from_secs(60 * minutes), AckReport::default());
             sent.push(now, first, Some((congestion.on_sent(now, 1000), SentFrames::new(), false)));
-            sent.on_ack(now + rtt, &[(0, first)], Duration::ZERO, 0, &mut congestion, &mut report);
+            sent.on_ack(now + rtt, &[(0, first)], Timing::default(), 0, &mut congestion, &mut report);
             first += 1;
         }
         let later = now + Duration::from_secs(121);

@@ -7,7 +7,7 @@
 //! | `multiplexer` | Builds and processes the packets of one session, with its streams and datagrams. |
 //! | `limits` | Limits the rate of handshakes. |
 //! | `stream`, `frame` | Ordered byte streams in both directions, and the wire format. |
-//! | `loss`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
+//! | `loss`, `classes`, `reordering`, `congestion`, `mtu` | Loss detection, congestion control and MTU discovery. |
 //! | `fec`, `repair` | Forward error correction. |
 //!
 //! # Why not the `kcp` crate
@@ -17,6 +17,7 @@
 //! update stalls a stream for 7 s, it sends a whole window without pacing, and each conversation costs 24 bytes per
 //! segment plus an acknowledgement.
 
+mod classes;
 mod congestion;
 #[cfg(test)]
 mod costs;

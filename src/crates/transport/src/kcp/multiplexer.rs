@@ -28,7 +28,7 @@ use super::{
     congestion::SavedRate,
     fec::Parity,
     frame::{self, Ack, End, Frame, FrameError, StreamId},
-    loss::{AckReport, SentFrame},
+    loss::{AckReport, SentFrame, Timing},
     stream::{Spare, Stream, StreamState},
 };
 use crate::{Role, budget::Budget};
@@ -464,16 +464,18 @@ impl Multiplexer {
             self.spaces[path].loss.record_burst(burst);
         }
         self.receive_datagrams(now, path, number, frames, is_rebuilt);
+        let latest =
+            frames.iter().find_map(|frame| if let Frame::Latest(number) = frame { Some(*number) } else { None });
         for frame in frames {
-            self.apply(now, path, frame);
+            self.apply(now, path, frame, latest);
         }
     }
 
-    fn apply(&mut self, now: Mono, path: PathId, frame: &Frame<'_>) {
+    fn apply(&mut self, now: Mono, path: PathId, frame: &Frame<'_>, latest: Option<u64>) {
         match frame {
-            Frame::Ping | Frame::Parity { .. } => {}
+            Frame::Ping | Frame::Parity { .. } | Frame::Piece(_) | Frame::Latest(_) => {}
             Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) => {}
-            Frame::Ack(ack) => self.on_ack(now, path, ack),
+            Frame::Ack(ack) => self.on_ack(now, path, ack, latest),
             Frame::ConnectionClose => self.abort(),
             Frame::Crowded => self.spaces[path].presence.is_crowded[uplink_load::Direction::In as usize] = true,
             Frame::Copy { path, number, frames } => self.receive_copy(now, PathId(*path), *number, frames),
@@ -534,8 +536,8 @@ impl Multiplexer {
         }
     }
 
-    fn on_ack(&mut self, now: Mono, path: PathId, ack: &Ack) {
-        let delay = Duration::from_micros(ack.delay_us);
+    fn on_ack(&mut self, now: Mono, path: PathId, ack: &Ack, latest: Option<u64>) {
+        let timing = Timing { latest, delay: Duration::from_micros(ack.delay_us) };
         let mut report = std::mem::take(&mut self.report);
         report.clear();
         let recovered =
@@ -546,7 +548,7 @@ impl Multiplexer {
         if let Some(feedback) = ack.feedback {
             space.congestion.on_feedback(now, feedback, space.presence.outbound);
         }
-        space.sent_packets.on_ack(now, &ack.ranges, delay, recovered, &mut space.congestion, &mut report);
+        space.sent_packets.on_ack(now, &ack.ranges, timing, recovered, &mut space.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
             if space.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
@@ -576,6 +578,8 @@ impl Multiplexer {
                     (self.acknowledged_bytes + u64::from(range.length), Some(now));
                 stream.sending.on_acked(range, &mut self.spare);
                 self.forget_if_delivered(range.stream);
+            } else if let SentFrame::Piece(index) = *frame {
+                self.datagrams.on_piece_acked(index);
             }
         }
         let round_trip = self.spaces[path].congestion.rtt.min();
@@ -592,6 +596,7 @@ impl Multiplexer {
 
     fn retransmit(&mut self, frame: SentFrame) {
         match frame {
+            SentFrame::Piece(index) => self.datagrams.on_piece_lost(index),
             SentFrame::Uplinks => self.uplinks.is_due = true,
             SentFrame::ResetStream(id) => self.resets_due.push_back(id),
             SentFrame::MaxStreamData(id) => {

@@ -39,6 +39,7 @@ pub struct Identity {
     pub(super) public: StaticKey,
     pub(super) aes: bool,
     pub(super) parity: bool,
+    pub(super) shows_dscp: bool,
     pub(super) instance: Instance,
     pub(super) port: u16,
     pub(super) budget: Arc<Budget>,
@@ -66,11 +67,13 @@ pub(super) struct Hello {
     pub parity: bool,
     /// Whether the sessions with earlier processes on the sender's host must stay open, because they are draining.
     pub keeps_previous: bool,
+    /// Whether the sender understands the frames PIECE and LATEST, which version 0.3.0 does not.
+    pub has_extensions: bool,
 }
 
 impl Hello {
     fn encode(&self) -> Vec<u8> {
-        let flags = [self.aes, self.parity, self.keeps_previous, self.receiver.is_some()];
+        let flags = [self.aes, self.parity, self.keeps_previous, self.receiver.is_some(), self.has_extensions];
         let mut out = vec![flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set))];
         out.extend(self.index.to_be_bytes());
         for tag in std::iter::once(self.sender).chain(self.receiver) {
@@ -81,10 +84,10 @@ impl Hello {
 
     fn decode(mut input: &[u8]) -> Option<Self> {
         let ([flags], index) = (take(&mut input)?, u32::from_be_bytes(take(&mut input)?));
-        let [aes, parity, keeps_previous, has_receiver] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
+        let [aes, parity, keeps_previous, has_receiver, has_extensions] = [1, 2, 4, 8, 16].map(|bit| flags & bit != 0);
         let mut tag = || Some(Tag { instance: Instance(take(&mut input)?), random: take(&mut input)? });
         let (sender, receiver) = (tag()?, if has_receiver { Some(tag()?) } else { None });
-        Some(Self { index, sender, receiver, aes, parity, keeps_previous })
+        Some(Self { index, sender, receiver, aes, parity, keeps_previous, has_extensions })
     }
 }
 
@@ -94,6 +97,7 @@ impl Identity {
         secret: StaticSecret,
         aes: bool,
         parity: bool,
+        shows_dscp: bool,
         instance: Instance,
         port: u16,
         budget: Arc<Budget>,
@@ -107,7 +111,18 @@ impl Identity {
             port,
             budget,
             uplinks: Default::default(),
+            shows_dscp,
         })
+    }
+
+    /// Returns a bit for each uplink that carries a call.
+    pub fn uplinks_with_calls(&self, now: Mono) -> u8 {
+        self.uplinks.iter().rfold(0, |bits, uplink| (bits << 1) | u8::from(uplink.has_call(now)))
+    }
+
+    /// Makes the sessions protect the calls of another process, which has returned `bits` from [`Self::uplinks_with_calls`].
+    pub fn add_calls(&self, now: Mono, bits: u8) {
+        (0..).zip(&self.uplinks).filter(|(slot, _)| bits >> slot & 1 != 0).for_each(|(_, uplink)| uplink.add_call(now));
     }
 
     /// Appends an initiation to `out`. Returns `None` if the peer's key is invalid.

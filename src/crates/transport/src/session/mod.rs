@@ -38,15 +38,15 @@ pub type Handle = u64;
 pub struct Transmit {
     pub path: Path,
     pub hop_limit: Option<u8>,
-    /// The two bits of the IP header's ECN field.
-    pub ecn: u8,
+    /// The IP header's byte with the DSCP and the ECN field.
+    pub tos: u8,
     /// Whether the datagram may be fragmented although it exceeds the base MTU, because relaying has made it longer.
     pub may_fragment: bool,
 }
 
 impl From<Path> for Transmit {
     fn from(path: Path) -> Self {
-        Self { path, hop_limit: None, ecn: 0, may_fragment: false }
+        Self { path, hop_limit: None, tos: 0, may_fragment: false }
     }
 }
 

@@ -40,8 +40,8 @@ pub struct Peer {
     next: Session,
     /// The sessions that have ended, until their streams have been released.
     lost: Vec<(Handle, Multiplexer)>,
-    /// The datagrams that are ready to be sent.
-    outbox: VecDeque<(Path, Vec<u8>)>,
+    /// The datagrams that are ready to be sent, each with its path and its DSCP.
+    outbox: VecDeque<(Path, u8, Vec<u8>)>,
     /// The earlier processes of this host that are still draining.
     predecessors: Vec<Instance>,
     /// The members whose datagrams this host has relayed to the peer.
@@ -377,9 +377,13 @@ impl Peer {
 
     /// Appends the next datagram to `out`.
     pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
-        if let Some((path, datagram)) = self.outbox.pop_front() {
+        if let Some((path, dscp, datagram)) = self.outbox.pop_front() {
             out.extend_from_slice(&datagram);
-            return Some(Transmit { may_fragment: datagram.len() <= BASE_MTU_BYTES + RELAYING_BYTES, ..path.into() });
+            return Some(Transmit {
+                tos: dscp << 2,
+                may_fragment: datagram.len() <= BASE_MTU_BYTES + RELAYING_BYTES,
+                ..path.into()
+            });
         }
         let start = out.len();
         let sent = self.sessions.iter_mut().rev().find_map(|session| session.poll_transmit(now, out));
@@ -390,7 +394,7 @@ impl Peer {
 
     fn queue(&mut self, path: Path, datagram: Vec<u8>) {
         self.usage.bytes_sent += wire_bytes(path, datagram.len());
-        self.outbox.push_back((path, datagram));
+        self.outbox.push_back((path, 0, datagram));
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {

@@ -143,6 +143,9 @@ impl Session {
         if self.peer.is_none() {
             self.peer = Some(phase.hello);
             self.multiplexer.set_parity(facts.identity.parity && phase.hello.parity);
+            if phase.hello.has_extensions {
+                self.multiplexer.use_extensions(facts.identity.shows_dscp);
+            }
             self.paths.on_established(now, facts);
         }
         self.rekey_at = Some(phase.since + if facts.leads() { REKEY_AFTER } else { REKEY_AT_LATEST });
@@ -214,6 +217,6 @@ impl Session {
         };
         let path = self.paths.path_of(id)?;
         phase.seal(id.0, number, out, |out| out.extend_from_slice(&self.payload));
-        Some(Transmit { ecn: self.multiplexer.sent_ecn(), ..path.into() })
+        Some(Transmit { tos: self.multiplexer.sent_tos(), ..path.into() })
     }
 }

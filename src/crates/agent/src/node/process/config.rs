@@ -23,7 +23,7 @@ pub struct ConfigError {
     pub reason: String,
 }
 
-/// The variable name, the default and the description of every setting.
+/// The variable name, the default and the description of every setting of [`Config`].
 pub const SETTINGS: [(&str, &str, &str); 20] = [
     ("API_PORT", "8080", "TCP port of the API"),
     ("API_BIND", "any", "IP address on which the API listens"),
@@ -46,6 +46,15 @@ pub const SETTINGS: [(&str, &str, &str); 20] = [
     ("ON_STOP", "clear", "clear or keep the kernel state when the agent stops"),
     ("PARITY", "on", "on, or off to save traffic on a metered link"),
 ];
+
+/// The setting that only the data plane reads, with [`shows_dscp`].
+pub const OUTER_DSCP: (&str, &str, &str) =
+    ("OUTER_DSCP", "copy", "copy the DSCP of datagrams to the uplink, or hide it");
+
+/// Reads [`OUTER_DSCP`] in the same way as [`Config::read`] reads the other settings.
+pub fn shows_dscp(get: impl Fn(&str) -> Option<String>) -> Result<bool, ConfigError> {
+    Setting::read(OUTER_DSCP.0, get).map_or(Ok(true), |setting| setting.choose(&[("copy", true), ("hide", false)]))
+}
 
 /// What happens to the kernel state when the agent shuts down cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -127,10 +136,7 @@ impl Config {
     /// them in.
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self::default();
-        let set = |variable: &'static str| {
-            let value = get(variable).map(|v| without_quotes(&v).to_owned()).filter(|v| !v.is_empty())?;
-            Some(Setting { variable, value })
-        };
+        let set = |variable| Setting::read(variable, &get);
         if let Some(s) = set("API_PORT") {
             config.api_bind.set_port(s.port()?);
         }
@@ -237,6 +243,10 @@ struct Setting {
 }
 
 impl Setting {
+    fn read(variable: &'static str, get: impl Fn(&str) -> Option<String>) -> Option<Self> {
+        let value = get(variable).map(|v| without_quotes(&v).to_owned()).filter(|v| !v.is_empty())?;
+        Some(Self { variable, value })
+    }
     fn error(&self, reason: impl Into<String>) -> ConfigError {
         ConfigError { variable: self.variable, value: self.value.clone(), reason: reason.into() }
     }
@@ -276,12 +286,12 @@ mod tests {
     #[test]
     fn the_list_of_settings_matches_the_parser_and_the_specification() {
         let asked = std::cell::RefCell::new(std::collections::BTreeSet::new());
-        let read = Config::read(|variable| {
+        let get = |variable: &str| {
             asked.borrow_mut().insert(variable.to_owned());
             None
-        });
-        read.unwrap();
-        let listed = SETTINGS.iter().map(|(variable, ..)| (*variable).to_owned()).collect();
+        };
+        Config::read(get).and(shows_dscp(get)).unwrap();
+        let listed = SETTINGS.iter().chain([&OUTER_DSCP]).map(|(variable, ..)| (*variable).to_owned()).collect();
         assert_eq!(*asked.borrow(), listed);
         let spec = include_str!("../../../../../../docs/spec/operations.md");
         let table = spec.split("## 2.").next().unwrap();

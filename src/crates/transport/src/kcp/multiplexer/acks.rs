@@ -26,10 +26,16 @@ const RUN_DELAY: Duration = Duration::from_millis(8);
 /// The number of recent gaps in the packet numbers that reordered packets may still fill.
 const GAPS_UNSETTLED: usize = 8;
 
+/// How long after a datagram with a DSCP a router's priorities may still explain reordering.
+const OVERTAKING_LASTS: Duration = Duration::from_secs(3);
+
 pub(super) struct Acks {
     received: RangeSet,
     /// The highest packet number received, and when it arrived.
     largest: Option<(u64, Mono)>,
+    /// The same for the ack-eliciting packet that has arrived last, while packets may overtake each other.
+    latest: Option<(u64, Mono)>,
+    overtaking_until: Mono,
     /// The number of ack-eliciting packets since the last ACK.
     unacked: u32,
     due: Option<Mono>,
@@ -41,7 +47,16 @@ pub(super) struct Acks {
 impl Acks {
     pub fn new(now: Mono) -> Self {
         let received = RangeSet::default();
-        Self { received, largest: None, unacked: 0, due: None, sent_at: now, lowest: [u64::MAX; REPEATS] }
+        Self {
+            received,
+            largest: None,
+            latest: None,
+            overtaking_until: now,
+            unacked: 0,
+            due: None,
+            sent_at: now,
+            lowest: [u64::MAX; REPEATS],
+        }
     }
 
     pub fn largest(&self) -> Option<u64> {
@@ -54,6 +69,10 @@ impl Acks {
 
     pub fn due(&self) -> Option<Mono> {
         self.due
+    }
+
+    pub fn expect_overtaking(&mut self, now: Mono) {
+        self.overtaking_until = now + OVERTAKING_LASTS;
     }
 
     /// Records a received packet. If it opens a gap, this returns the length of an older gap, which is a loss burst.
@@ -69,6 +88,7 @@ impl Acks {
         }
         if is_ack_eliciting {
             self.unacked += 1;
+            self.latest = (now < self.overtaking_until).then_some((number, now));
             let due = match self.unacked {
                 ACK_EVERY.. => self.sent_at + (rtt / 16).min(ACK_PAUSE),
                 _ if number != expected => self.sent_at + (rtt / 16).min(ACK_DELAY),
@@ -78,16 +98,17 @@ impl Acks {
             };
             self.due = Some(self.due.map_or(due, |earlier| earlier.min(due)));
         }
-        if number <= expected {
+        if number <= expected || now < self.overtaking_until {
             return None;
         }
         let mut settled = self.received.descending().skip(GAPS_UNSETTLED);
         settled.next().zip(settled.next()).map(|((end, _), (_, start))| end - start)
     }
 
-    /// Returns an ACK frame if a packet awaits one. `recovered` counts the packets rebuilt from parity so far.
-    pub fn poll(&mut self, now: Mono, recovered: u64, company: Option<Company>) -> Option<Ack> {
-        let (_, arrived) = self.largest.filter(|_| self.unacked > 0)?;
+    /// Returns an ACK frame if a packet awaits one, and the number for a LATEST frame.
+    /// `recovered` counts the packets rebuilt from parity so far.
+    pub fn poll(&mut self, now: Mono, recovered: u64, company: Option<Company>) -> Option<(Ack, Option<u64>)> {
+        let (timed, arrived) = self.latest.or(self.largest).filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
         let left_out = recent().len().saturating_sub(ACK_RANGES_MAX);
@@ -103,7 +124,9 @@ impl Acks {
         (self.lowest[0], self.unacked, self.due, self.sent_at) = (u64::MAX, 0, None, now);
         let feedback =
             company.map(|company| Feedback { arrived_us: arrived.since_start().as_micros() as u32, company });
-        Some(Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback })
+        let ack =
+            Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback };
+        Some((ack, Some(timed).filter(|timed| Some(*timed) != self.largest())))
     }
 }
 
@@ -119,7 +142,7 @@ mod tests {
         acks.on_packet(now, 0, true, RTT);
         let mut ranges_after = |number| {
             acks.on_packet(now, number, true, RTT);
-            acks.poll(now, 0, None).unwrap().ranges.len()
+            acks.poll(now, 0, None).unwrap().0.ranges.len()
         };
         let counts: Vec<usize> = (5..25).map(&mut ranges_after).collect();
         assert_eq!(counts, [[2; REPEATS].as_slice(), &[1; 4]].concat());

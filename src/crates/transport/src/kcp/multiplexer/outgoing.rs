@@ -185,8 +185,9 @@ impl Multiplexer {
     pub(super) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
         let company = self.ids.is_two_way().then_some(space.presence.inbound);
-        if let Some(ack) = space.acks.poll(now, space.decoder.rebuilt, company) {
+        if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, company) {
             Frame::Ack(ack).encode(out);
+            latest.into_iter().for_each(|number| Frame::Latest(number).encode(out));
         }
     }
 
@@ -343,7 +344,13 @@ impl Multiplexer {
     }
 
     /// Sends a payload of datagrams. It joins an open parity group only to keep that group's packet numbers consecutive.
-    pub(super) fn send_datagrams(&mut self, now: Mono, path: PathId, is_ack_eliciting: bool, payload: &[u8]) -> u64 {
+    pub(super) fn send_datagrams(
+        &mut self,
+        now: Mono,
+        path: PathId,
+        frames: Option<SentFrames>,
+        payload: &[u8],
+    ) -> u64 {
         let space = &mut self.spaces[path];
         space.mtu.is_needed |= payload.len() > LARGE_BYTES;
         // Parity is as long as the longest packet of its group, so a datagram stays out of a short message's.
@@ -352,7 +359,7 @@ impl Multiplexer {
         {
             self.close_group(now, path);
         }
-        self.send(now, path, is_ack_eliciting.then(SentFrames::new), Urgency::Low, payload)
+        self.send(now, path, frames, Urgency::Low, payload)
     }
 
     /// Records a sent packet. `frames` is `None` if the packet is not ack-eliciting.
@@ -362,6 +369,8 @@ impl Multiplexer {
             space.probes = space.probes.saturating_sub(1);
             space.unanswered_since.get_or_insert(now);
             let mut sent = space.congestion.on_sent(now, space.mtu.wire_bytes(payload.len()));
+            sent.dscp = self.datagrams.sent_tos >> 2;
+            sent.is_aside = !space.sent_packets.classes.leads(sent.dscp, sent.bytes);
             sent.is_mtu_probe = !space.mtu.fits(sent.bytes);
             space.mtu.is_needed |= !frames.is_empty() && payload.len() > LARGE_BYTES;
             (sent, frames, grouped)

@@ -53,7 +53,8 @@ impl Multiplexer {
             self.review_copies(now);
             self.watch_bottlenecks(now);
         }
-        self.datagrams.sent_ecn = 0;
+        self.place_lost_pieces();
+        self.datagrams.sent_tos = 0;
         let (count, turn) = (self.spaces.all.len(), self.scheduler.turn);
         (turn..turn + count).map(|index| index % count).find_map(|index| {
             let Space { id, is_open: true, .. } = self.spaces.all[index] else { return None };
@@ -180,7 +181,7 @@ impl Multiplexer {
                 let (number, sent_at, frames) =
                     space.sent_packets.first_from(space.overtaken_to.max(space.rescued_to))?;
                 space.overtaken_to = number + 1;
-                if sent_at + one_way > copy_arrives {
+                if sent_at + one_way > copy_arrives && !matches!(frames[..], [SentFrame::Piece(_), ..]) {
                     return Some(frames.clone());
                 }
             }

@@ -45,7 +45,7 @@ impl Space {
 
 impl Multiplexer {
     pub fn handle_timeout(&mut self, now: Mono) {
-        self.datagrams.handle_timeout(now);
+        self.expire_datagrams(now);
         self.publish_load(now);
         if !self.spaces.is_single() {
             self.update_leads();
@@ -105,7 +105,7 @@ impl Multiplexer {
         match self.lifetime {
             Lifetime::Open => {
                 let open = self.spaces.all.iter().filter(|space| space.is_open);
-                open.filter_map(|space| self.timeout_of(space)).min()
+                open.filter_map(|space| self.timeout_of(space)).chain(self.datagrams.poll_timeout()).min()
             }
             Lifetime::Closing { next, .. } => Some(next),
             Lifetime::Closed => None,

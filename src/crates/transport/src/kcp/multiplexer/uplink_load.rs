@@ -47,6 +47,14 @@ pub struct UplinkLoad {
 }
 
 impl UplinkLoad {
+    pub(crate) fn has_call(&self, now: Mono) -> bool {
+        period_of(now) < self.call_until.load(Relaxed)
+    }
+
+    pub(crate) fn add_call(&self, now: Mono) {
+        self.call_until.fetch_max(period_of(now) + CALL_PERIODS, Relaxed);
+    }
+
     fn add(&self, direction: Direction, period: u64, peers: u64, bytes: u64) {
         let add = |sum| Some((period << PERIOD_SHIFT) | (counts(sum, period) + (peers << PEERS_SHIFT) + bytes / 1000));
         _ = self.sums[direction as usize][period as usize % 2].fetch_update(Relaxed, Relaxed, add);

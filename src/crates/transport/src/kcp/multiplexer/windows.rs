@@ -11,6 +11,9 @@ use crate::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
+/// A stream buffers this much time's worth of unsent data, which a reply in a busy connection has to wait for.
+const UNSENT_TIME: Duration = Duration::from_millis(50);
+
 impl Multiplexer {
     pub(super) fn add_stream(&mut self, now: Mono, id: StreamId) {
         let mut stream = Stream::new(now, self.budget.share(Pool::Streams));
@@ -38,7 +41,12 @@ impl Multiplexer {
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.
     pub(super) fn unsent_max(&self) -> usize {
-        (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, UNSENT_MAX_BYTES)
+        // A slower path takes data only from a backlog that exceeds its lead, and the writer wakes at half of the limit.
+        let needed = |space: &Space| space.congestion.expected_within(UNSENT_TIME) + 2 * space.lead;
+        let needed = 2 * UNSENT_MIN_BYTES + self.spaces.active().map(needed).sum::<u64>() as usize;
+        let is_measured = self.spaces.active().any(|space| space.congestion.saved_rate().is_some());
+        let most = if is_measured { needed.min(UNSENT_MAX_BYTES) } else { UNSENT_MAX_BYTES };
+        (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, most)
     }
 
     /// Lowers one stream's limit on unsent bytes below the session's limit.
@@ -81,7 +89,7 @@ mod tests {
             session.set_duty(path, Duty { takes_streams: path != standby, ..Duty::default() });
         }
         assert_eq!(session.window_round_trip(now), short);
-        session.apply(now, standby, &Frame::Stream { stream: 1, offset: 0, end: None, data: &[0] });
+        session.apply(now, standby, &Frame::Stream { stream: 1, offset: 0, end: None, data: &[0] }, None);
         assert_eq!(session.window_round_trip(now), long);
     }
 }

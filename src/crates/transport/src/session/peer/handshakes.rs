@@ -94,6 +94,14 @@ impl Peer {
             }
         };
         let (identity, keeps_previous) = (&self.facts.identity, !self.predecessors.is_empty());
-        Hello { index, sender, receiver, aes: identity.aes, parity: identity.parity, keeps_previous }
+        Hello {
+            index,
+            sender,
+            receiver,
+            aes: identity.aes,
+            parity: identity.parity,
+            keeps_previous,
+            has_extensions: true,
+        }
     }
 }

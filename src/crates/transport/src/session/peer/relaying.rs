@@ -44,9 +44,9 @@ impl Consent {
 
 impl Peer {
     /// Asks this peer to pass a datagram on to another member.
-    pub fn relay(&mut self, now: Mono, to: PeerId, datagram: &[u8]) {
+    pub fn relay(&mut self, now: Mono, to: PeerId, dscp: u8, datagram: &[u8]) {
         let sealed = self.wrap(now, datagram, &Message::ToRelay { to, datagram });
-        self.outbox.extend(sealed);
+        self.outbox.extend(sealed.map(|(path, sealed)| (path, dscp, sealed)));
     }
 
     pub fn handle_note(&mut self, now: Mono, from: PeerId, note: Note) {

@@ -1,6 +1,7 @@
 //! Recognizes calls, which need no marking. A call is a steady exchange of datagrams at a moderate rate, so games and remote
 //! desktops count too. Both directions are judged together, because the acknowledgements of a download are steady as well.
 
+use super::headers::{hash_of, is_media, may_be_tunnelled_speech};
 use crate::kcp::multiplexer::uplink_load::{Direction, period_of};
 use arctic_core::model::Mono;
 
@@ -17,6 +18,10 @@ const FULL_PACKET_BYTES: u32 = 1220;
 const DOWNLOAD_RATIO: u32 = 8;
 /// An exchange becomes a call after this many periods, so that the start of a download does not.
 const STEADY_PERIODS: u8 = 2;
+/// A direction keeps its order for this many periods after its last full packet.
+const ORDERED_PERIODS: u64 = 3;
+/// A call has had packets in both directions within this many periods, even if one side is muted.
+const ANSWERED_PERIODS: u64 = 20;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -27,6 +32,18 @@ pub(super) enum Kind {
     Download,
 }
 
+/// What is known about the exchange of a packet.
+#[derive(Clone, Copy)]
+pub(super) struct Seen {
+    pub kind: Kind,
+    /// Whether somebody probably waits for each packet, which nobody does for a one-way trickle such as a log.
+    pub is_interactive: bool,
+    /// Whether the sender would probably take loss or reordering for congestion.
+    pub wants_order: bool,
+    /// Whether the packet belongs to a call inside a VPN.
+    pub is_tunnelled: bool,
+}
+
 #[derive(Clone, Copy, Default)]
 struct Exchange {
     hash: u32,
@@ -35,16 +52,68 @@ struct Exchange {
     bytes: [u32; 2],
     steady_periods: u8,
     was_download: bool,
+    full_packets: [u32; 2],
+    packets_before: [u32; 2],
+    /// Whether the last two periods have had about as many packets, as speech does and requests rarely do.
+    is_regular: [bool; 2],
+    last_period: [Option<u64>; 2],
+    ordered_until: [u64; 2],
+    /// A bit for each of the latest packets, which is set if it looked like media.
+    media: [u16; 2],
 }
 
 impl Exchange {
+    fn count(&mut self, period: u64, way: usize, packet: &[u8]) -> Seen {
+        if self.period != period {
+            let goes_on = self.period + 1 == period && self.is_steady();
+            self.steady_periods = if goes_on { self.steady_periods.saturating_add(1) } else { 0 };
+            self.was_download = !self.is_moderate() || (self.is_lopsided() && !self.packets.contains(&0));
+            let (packets, before) = (self.packets, std::mem::replace(&mut self.packets_before, self.packets));
+            self.is_regular = [0, 1]
+                .map(|way| packets[way] >= PACKETS_MIN && packets[way].abs_diff(before[way]) <= 2 + packets[way] / 8);
+            (self.period, self.packets, self.bytes, self.full_packets) = (period, [0; 2], [0; 2], [0; 2]);
+        }
+        self.packets[way] += 1;
+        self.full_packets[way] += u32::from(packet.len() as u32 >= FULL_PACKET_BYTES);
+        self.bytes[way] = self.bytes[way].saturating_add(packet.len() as u32);
+        let looks_like_media = is_media(packet);
+        let before = if self.last_period[way].is_none() && looks_like_media { u16::MAX } else { self.media[way] };
+        self.media[way] = (before << 1) | u16::from(looks_like_media);
+        self.last_period[way] = Some(period);
+        if packet.len() as u32 >= FULL_PACKET_BYTES && !looks_like_media {
+            self.ordered_until[way] = period + ORDERED_PERIODS;
+        }
+        let kind = match self.steady_periods {
+            _ if !self.is_moderate() => Kind::Download,
+            STEADY_PERIODS.. => Kind::Call,
+            _ if self.was_download => Kind::Download,
+            _ => Kind::Other,
+        };
+        let (answered, is_media) = (self.last_period[1 - way], self.is_media());
+        Seen {
+            kind,
+            is_interactive: is_media || answered.is_some_and(|last| period < last + ANSWERED_PERIODS),
+            wants_order: period < self.ordered_until[way] && answered.is_some() && kind != Kind::Call && !is_media,
+            is_tunnelled: false,
+        }
+    }
+
     fn is_steady(&self) -> bool {
         self.packets[0].max(self.packets[1]) >= PACKETS_MIN && self.is_moderate() && !self.is_lopsided()
     }
 
     fn is_lopsided(&self) -> bool {
         let Self { packets, bytes, .. } = self;
-        (0..2).any(|way| bytes[way] / FULL_PACKET_BYTES >= packets[way] && bytes[way] / DOWNLOAD_RATIO > bytes[1 - way])
+        let is_full = |way: usize| {
+            bytes[way] / FULL_PACKET_BYTES >= packets[way]
+                || (10 * self.full_packets[way] > 9 * packets[way] && !self.is_media())
+        };
+        (0..2).any(|way| is_full(way) && bytes[way] / DOWNLOAD_RATIO > bytes[1 - way])
+    }
+
+    /// Random bytes sometimes look like the start of RTP, so nearly all packets must.
+    fn is_media(&self) -> bool {
+        self.media.iter().any(|bits| bits.count_zeros() <= 2)
     }
 
     fn is_moderate(&self) -> bool {
@@ -71,61 +140,60 @@ impl Calls {
         &mut set[at]
     }
 
-    /// Counts an IP packet, and returns the kind of its exchange.
-    pub fn count(&mut self, now: Mono, direction: Direction, packet: &[u8]) -> Kind {
+    pub fn count(&mut self, now: Mono, direction: Direction, packet: &[u8]) -> Seen {
         let (hash, period, way) = (hash_of(packet), period_of(now), direction as usize);
-        let exchange = self.find(hash, period);
-        if exchange.period != period {
-            let goes_on = exchange.period + 1 == period && exchange.is_steady();
-            let steady_periods = if goes_on { exchange.steady_periods.saturating_add(1) } else { 0 };
-            let was_download = !exchange.is_moderate() || (exchange.is_lopsided() && !exchange.packets.contains(&0));
-            *exchange = Exchange { hash, period, steady_periods, was_download, ..Exchange::default() };
+        if may_be_tunnelled_speech(packet) {
+            let inside = self.find(!hash, period);
+            let seen = inside.count(period, way, packet);
+            if seen.kind == Kind::Call && seen.is_interactive && inside.is_regular[way] {
+                return Seen { is_tunnelled: true, ..seen };
+            }
         }
-        exchange.packets[way] += 1;
-        exchange.bytes[way] = exchange.bytes[way].saturating_add(packet.len() as u32);
-        match exchange.steady_periods {
-            _ if !exchange.is_moderate() => Kind::Download,
-            STEADY_PERIODS.. => Kind::Call,
-            _ if exchange.was_download => Kind::Download,
-            _ => Kind::Other,
-        }
+        self.find(hash, period).count(period, way, packet)
     }
-}
-
-/// Hashes the addresses of a packet and its UDP ports, with the same result for both directions.
-fn hash_of(packet: &[u8]) -> u32 {
-    const UDP: u8 = 17;
-    let (protocol_at, start, end) =
-        if packet.first().is_some_and(|byte| byte >> 4 == 6) { (6, 8, 40) } else { (9, 12, 20) };
-    let end = if packet.get(protocol_at) == Some(&UDP) { end + 4 } else { end };
-    let words = packet.get(start..end).unwrap_or_default().as_chunks().0;
-    let sum: u32 = words.iter().map(|word| u32::from(u16::from_be_bytes(*word))).sum();
-    sum.wrapping_mul(0x9e37_79b9)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    /// Exchanges packets of these sizes for two seconds, and returns whether the last outbound one belonged to a call.
-    fn is_call(every_ms: usize, outbound: usize, inbound: usize) -> bool {
-        let (mut calls, mut is_call) = (Calls::default(), false);
-        let packet = |ends: [u8; 2], bytes: usize| {
-            let mut packet = vec![0; bytes];
-            [packet[0], packet[9], packet[15], packet[19], packet[21], packet[23]] =
-                [0x45, 17, ends[0], ends[1], ends[0], ends[1]];
-            packet
-        };
-        for now in (0..2000).step_by(every_ms).map(Mono::from_ms) {
-            calls.count(now, Direction::In, &packet([2, 1], inbound));
-            is_call = calls.count(now, Direction::Out, &packet([1, 2], outbound)) == Kind::Call;
-        }
-        is_call
+    fn udp(start: &[u8], bytes: usize) -> Vec<u8> {
+        let mut packet = vec![0; bytes];
+        (packet[0], packet[9]) = (0x45, 17);
+        packet[28..][..start.len()].copy_from_slice(start);
+        packet
     }
 
     #[test]
-    fn voice_and_video_are_calls_but_pings_floods_and_the_acknowledgements_of_downloads_are_not() {
-        assert!(is_call(20, 200, 200) && is_call(4, 1228, 1228) && is_call(4, 60, 1100));
-        assert!(!is_call(200, 84, 84) && !is_call(1, 1000, 1000) && !is_call(10, 60, 1228));
+    fn answered_full_packets_want_order_unless_they_are_media() {
+        let (quic, greased, rtp, srt_control) = (&[0x41][..], &[0x80, 0, 0, 0, 1][..], &[0x90, 96][..], &[0x80, 2][..]);
+        for (reply, data, wants_order) in [
+            (Some(greased), quic, true),
+            (None, quic, false),
+            (Some(quic), rtp, false),
+            (Some(srt_control), quic, false),
+        ] {
+            let (mut calls, now) = (Calls::default(), Mono::default());
+            reply.inspect(|reply| _ = calls.count(now, Direction::In, &udp(reply, 80)));
+            assert_eq!(
+                calls.count(now, Direction::Out, &udp(data, 1280)).wants_order,
+                wants_order,
+                "{reply:?} {data:?}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_call_inside_wireguard_is_told_from_the_download_beside_it() {
+        let mut calls = Calls::default();
+        for ms in (0..2000).step_by(20) {
+            let mut count = |direction, bytes| calls.count(Mono::from_ms(ms), direction, &udp(&[4], bytes));
+            let [ack, _] = [124, 268].map(|bytes| count(Direction::In, bytes));
+            let [speech, .., full] = [268, 1400, 1400, 1400, 1400].map(|bytes| count(Direction::Out, bytes));
+            assert!(
+                ms < 1500 || (speech.is_tunnelled && !speech.wants_order && full.wants_order && !ack.is_tunnelled),
+                "{ms}"
+            );
+        }
     }
 }

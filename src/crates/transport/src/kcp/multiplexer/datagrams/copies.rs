@@ -3,6 +3,7 @@
 
 use crate::kcp::{
     frame::{self, Frame},
+    loss::SentFrames,
     multiplexer::{Multiplexer, PathId, space::Space},
 };
 use arctic_core::model::Mono;
@@ -10,7 +11,7 @@ use std::{collections::VecDeque, time::Duration};
 
 /// A packet that is older than this could no longer be played.
 const PLAYABLE_FOR: Duration = Duration::from_millis(150);
-/// A path is doubtful while it is suspect or its RTT is this far above its minimum, and for the second time afterwards.
+/// A path is doubtful while it is suspect or packets wait this long on their way to the peer, and for the second time afterwards.
 const DOUBTFUL_DELAY: Duration = Duration::from_millis(80);
 const DOUBT_LASTS: Duration = Duration::from_secs(2);
 const COPY_OVERHEAD_BYTES: usize = 1 + 9 + 1;
@@ -20,6 +21,7 @@ struct Original {
     number: u64,
     sent_at: Mono,
     avoids_metered: bool,
+    dscp: u8,
     frames: Vec<u8>,
 }
 
@@ -34,9 +36,9 @@ pub(super) struct Copies {
 
 impl Space {
     /// Keeps the datagram frames of the next packet.
-    pub(super) fn keep_for_copy(&mut self, now: Mono, avoids_metered: bool, frames: &[u8]) {
+    pub(super) fn keep_for_copy(&mut self, now: Mono, avoids_metered: bool, dscp: u8, frames: &[u8]) {
         let (path, number, frames) = (self.id, self.next_number, frames.to_vec());
-        self.lane.copies.originals.push_back(Original { path, number, sent_at: now, avoids_metered, frames });
+        self.lane.copies.originals.push_back(Original { path, number, sent_at: now, avoids_metered, dscp, frames });
     }
 
     fn may_copy(&self, now: Mono, original: &Original) -> bool {
@@ -52,8 +54,7 @@ impl Space {
     }
 
     fn is_troubled(&self) -> bool {
-        let rtt = &self.congestion.rtt;
-        self.duty.is_suspect || (self.sent_packets.is_outstanding() && rtt.latest() > rtt.min() + DOUBTFUL_DELAY)
+        self.duty.is_suspect || (self.sent_packets.is_outstanding() && self.congestion.queue_delay() > DOUBTFUL_DELAY)
     }
 }
 
@@ -96,7 +97,8 @@ impl Multiplexer {
         space.presence.has_call = true;
         space.congestion.spare_next();
         space.lane.load.on_sent(true);
-        Some(self.send_datagrams(now, path, true, out))
+        self.datagrams.sent_tos = original.dscp << 2;
+        Some(self.send_datagrams(now, path, Some(SentFrames::new()), out))
     }
 
     pub(in crate::kcp::multiplexer) fn receive_copy(&mut self, now: Mono, path: PathId, number: u64, frames: &[u8]) {

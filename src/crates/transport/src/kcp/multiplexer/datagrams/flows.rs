@@ -1,6 +1,6 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
-use super::calls::Kind;
+use super::{calls::Kind, live::Rate};
 use crate::{iptun::packet::Ecn, kcp::PathId};
 use arctic_core::model::{Mono, TrafficClass};
 use std::{
@@ -15,7 +15,7 @@ const QUEUED_MAX_BYTES: usize = 4 << 20;
 /// The number of buffers that are kept for later packets, which covers a batch from the TUN device.
 const SPARE_MAX: usize = 256;
 /// The rate in bytes per second up to which traffic is light. It has room for a voice call and its parity.
-const LIGHT_RATE: u64 = 32_000;
+pub(super) const LIGHT_RATE: u64 = 32_000;
 /// Light traffic may be this far ahead of that rate, and heavy traffic is light again after at most the second time.
 const LIGHT_BURST: Duration = Duration::from_millis(250);
 const HEAVY_MEMORY: Duration = Duration::from_secs(1);
@@ -45,6 +45,9 @@ pub(super) struct Packet {
     pub bytes: Vec<u8>,
     pub queued_at: Mono,
     expires: Mono,
+    /// The flow in whose sequence the packet travels, if it does, and the bytes of it that have left.
+    pub ordered_in: Option<u64>,
+    pub sent_bytes: usize,
 }
 
 impl Packet {
@@ -65,8 +68,14 @@ pub(super) struct Flow {
     pub packets: VecDeque<Packet>,
     pub path: Option<PathId>,
     pub placed_at: Mono,
-    /// Whether the flow is in one of its path's lists.
-    pub is_listed: bool,
+    /// A bit for each path that has the flow in one of its lists.
+    pub listed_on: u32,
+    pub rate: Rate,
+    pub is_live: bool,
+    /// Whether the flow looks like a download or is ECN-capable, so that its sender probably slows down.
+    pub looks_elastic: bool,
+    /// Since when the flow has had no backlog and has not grown, and its rate at that time.
+    pub calm: (Mono, f64),
     pub allowance: Allowance,
     pub kind: Kind,
     pub class: TrafficClass,
@@ -74,10 +83,14 @@ pub(super) struct Flow {
     pub turn_bytes: usize,
     /// When CoDel gives its next signal, unless the wait falls below the target before, and how many it has given.
     next_signal: Option<Mono>,
-    signals: u32,
+    pub signals: u32,
 }
 
 impl Flow {
+    pub fn is_ordered(&self) -> bool {
+        self.packets.back().is_some_and(|packet| packet.ordered_in.is_some())
+    }
+
     pub fn is_congested(&self) -> bool {
         self.signals > 0
     }
@@ -100,12 +113,17 @@ impl Flow {
         if now >= packet.expires {
             return true;
         }
+        if packet.sent_bytes > 0 {
+            return false;
+        }
         let waited = now - packet.queued_at;
         let Some(Patience { target, interval }) = patience.filter(|patience| waited > patience.target) else {
             self.forget_congestion();
             return false;
         };
-        if now < *self.next_signal.get_or_insert(now + interval) || is_last {
+        // This queue is all that stops a download's slow start, which doubles it in each RTT.
+        let first = if packet.ordered_in.is_some() && !self.is_live { interval / 3 } else { interval };
+        if now < *self.next_signal.get_or_insert(now + first) || is_last {
             // CoDel alone would take minutes to catch up with a sender that ignores its signals.
             return self.signals > 1 && waited > 2 * target && !is_last;
         }
@@ -115,10 +133,10 @@ impl Flow {
         Ecn::of(&packet.bytes) == Ecn::NotCapable
     }
 
-    pub fn push(&mut self, now: Mono, expires: Mono, packet: &[u8], buffers: &mut Buffers) {
+    pub fn push(&mut self, now: Mono, expires: Mono, packet: &[u8], ordered_in: Option<u64>, buffers: &mut Buffers) {
         let mut bytes = buffers.spare.pop().unwrap_or_default();
         packet.clone_into(&mut bytes);
-        let packet = Packet { bytes, queued_at: now, expires };
+        let packet = Packet { bytes, queued_at: now, expires, ordered_in, sent_bytes: 0 };
         buffers.used_bytes += packet.memory();
         self.packets.push_back(packet);
     }
@@ -169,7 +187,7 @@ impl Flows {
                 self.buffers.dropped += 1;
                 flow.pop(&mut self.buffers);
             }
-            flow.is_listed || !flow.packets.is_empty() || now - flow.allowance.0 < HEAVY_MEMORY
+            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0 < HEAVY_MEMORY
         });
         if self.all.is_empty() {
             self.buffers.spare = vec![];

@@ -1,5 +1,6 @@
 //! Holds received datagrams until the caller takes them, and joins those that were split.
 
+use super::{resequencer::Resequencer, sequences::MEMORY_MAX_BYTES};
 use crate::{
     iptun::packet::Ecn,
     kcp::frame::{Fragment, Frame},
@@ -10,14 +11,23 @@ use std::{collections::VecDeque, time::Duration};
 /// The limits on what waits for the caller, who normally takes everything after each batch of packets.
 const WAITING_MAX_BYTES: usize = 8 << 20;
 const WAITING_MAX: usize = 1 << 16;
+/// The memory that an empty inbox keeps.
+const KEPT_BYTES: usize = 1 << 20;
 /// The limits on the number and the age of fragments that wait for the rest of their datagram.
 const PARTS_MAX: usize = 256;
 const PART_AGE_MAX: Duration = Duration::from_secs(1);
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 pub(super) struct Arrival {
     pub is_repaired: bool,
     pub is_marked: bool,
+}
+
+impl Arrival {
+    /// Returns the arrival of a datagram that has these two parts.
+    pub fn or(self, other: Self) -> Self {
+        Self { is_repaired: self.is_repaired || other.is_repaired, is_marked: self.is_marked || other.is_marked }
+    }
 }
 
 struct Part {
@@ -35,6 +45,7 @@ pub(super) struct Inbox {
     /// Where each datagram ends in `bytes`.
     ends: Vec<(usize, Arrival)>,
     parts: VecDeque<Part>,
+    pub resequencer: Resequencer,
     pub dropped: u64,
 }
 
@@ -43,13 +54,18 @@ impl Inbox {
         let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX;
         match *frame {
             Frame::Datagram(_) | Frame::Fragment(_) if is_full => self.dropped += 1,
-            Frame::Datagram(datagram) => {
-                self.bytes.extend_from_slice(datagram);
-                self.ends.push((self.bytes.len(), arrival));
-            }
+            Frame::Datagram(datagram) => append_to(&mut self.bytes, &mut self.ends)(datagram, arrival),
             Frame::Fragment(fragment) => self.push_fragment(now, fragment, arrival),
+            Frame::Piece(_) if self.bytes.len() >= WAITING_MAX_BYTES + MEMORY_MAX_BYTES => self.dropped += 1,
+            Frame::Piece(piece) if !piece.data.is_empty() => {
+                self.resequencer.push(now, piece, arrival, append_to(&mut self.bytes, &mut self.ends))
+            }
             _ => {}
         }
+    }
+
+    pub fn handle_timeout(&mut self, now: Mono) {
+        self.resequencer.handle_timeout(now, append_to(&mut self.bytes, &mut self.ends));
     }
 
     fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut arrival: Arrival) {
@@ -65,8 +81,7 @@ impl Inbox {
         }
         for part in (0..count).map(find) {
             self.bytes.extend_from_slice(part.map_or(data, |part| &part.data));
-            arrival.is_repaired |= part.is_some_and(|part| part.arrival.is_repaired);
-            arrival.is_marked |= part.is_some_and(|part| part.arrival.is_marked);
+            arrival = part.map_or(arrival, |part| part.arrival.or(arrival));
         }
         self.ends.push((self.bytes.len(), arrival));
         self.parts.retain(|part| part.datagram != datagram);
@@ -93,5 +108,14 @@ impl Inbox {
             start = end;
         }
         self.bytes.clear();
+        // A gap that is filled can release many megabytes at once.
+        self.bytes.shrink_to(KEPT_BYTES);
+    }
+}
+
+fn append_to(bytes: &mut Vec<u8>, ends: &mut Vec<(usize, Arrival)>) -> impl FnMut(&[u8], Arrival) {
+    move |datagram, arrival| {
+        bytes.extend_from_slice(datagram);
+        ends.push((bytes.len(), arrival));
     }
 }

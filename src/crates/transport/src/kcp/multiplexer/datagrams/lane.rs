@@ -1,17 +1,17 @@
-//! Decides when a path sends datagrams, and builds those packets.
+//! Decides when a path sends datagrams.
+
+mod packing;
 
 use super::{
-    Datagrams,
-    calls::Kind,
     copies::Copies,
-    flows::{Allowance, Flow, FlowKey, Flows, Patience},
+    flows::{Allowance, Flow, FlowKey, Patience},
+    live::Rate,
     load::{Load, Totals},
-    repair::{self, Protector, Repairer},
+    repair::{Protector, Repairer},
 };
-use crate::iptun::packet::Ecn;
 use crate::kcp::{
     MTU_BYTES,
-    frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
+    loss::SentFrames,
     multiplexer::{
         Multiplexer, PathId,
         space::Space,
@@ -27,16 +27,22 @@ const TARGET_MAX: Duration = Duration::from_millis(150);
 const INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// How far light flows may run ahead of the pacer, which bounds how long they can keep streams waiting.
 const OVERDRAFT_MAX: Duration = Duration::from_millis(250);
-/// Above this many packets per second, heavy flows get no parity, because their losses come from overflowing queues.
-const PARITY_RATE_MAX: f64 = 20_000.0;
+/// Live flows may send this many bytes for each byte of the streams.
+const LIVE_WEIGHT: u64 = 9;
+/// The lists of flows, in the order in which they are served.
+const LIGHT: usize = 0;
+const LIVE: usize = 1;
+const HEAVY: usize = 2;
 
 /// The datagrams of one path.
 #[derive(Default)]
 pub(in crate::kcp::multiplexer) struct Lane {
-    /// The flows with waiting packets. The light ones go first, and those of one list take turns.
-    pub(super) light: Turns<FlowKey>,
-    pub(super) heavy: Turns<FlowKey>,
-    /// The encoded fragments of the datagram that is being sent, each with its ECN bits.
+    /// The flows with waiting packets. Those of one list take turns.
+    lists: [Turns<FlowKey>; 3],
+    pub(super) live_rate: Rate,
+    /// The indexes of the pieces that this path must send again.
+    pub(super) lost: VecDeque<u64>,
+    /// The encoded fragments of the datagram that is being sent, each with its DSCP and ECN bits.
     fragments: VecDeque<(Vec<u8>, u8)>,
     /// What the light flows may send together regardless of the controller.
     allowance: Allowance,
@@ -57,21 +63,35 @@ pub(in crate::kcp::multiplexer) struct Lane {
 }
 
 impl Lane {
-    pub(super) fn list(&mut self, key: FlowKey, flow: &mut Flow) {
+    pub(super) fn list(&mut self, path: PathId, key: FlowKey, flow: &mut Flow) {
         self.is_ready = true;
-        if let Some(packet) = flow.packets.back().filter(|_| !flow.is_listed) {
-            (flow.is_listed, flow.turn_bytes) = (true, 0);
-            if flow.allowance.is_left(packet.queued_at) || self.load.spares(packet.queued_at, flow) {
-                &mut self.light
-            } else {
-                &mut self.heavy
-            }
-            .push_back(key, flow.class);
+        if let Some(packet) = flow.packets.back().filter(|_| flow.listed_on & (1 << path.0) == 0) {
+            (flow.listed_on, flow.turn_bytes) = (flow.listed_on | (1 << path.0), 0);
+            let rank =
+                if flow.allowance.is_left(packet.queued_at) { LIGHT } else { self.rank_of(packet.queued_at, flow) };
+            self.lists[rank].push_back(key, flow.class);
         }
     }
 
+    /// Returns the list for a flow that is busy.
+    fn rank_of(&self, now: Mono, flow: &Flow) -> usize {
+        match flow.is_live {
+            _ if self.load.spares(now, flow) => LIGHT,
+            true => LIVE,
+            false => HEAVY,
+        }
+    }
+
+    pub(super) fn retain(&mut self, keeps: impl Fn(&FlowKey) -> bool) {
+        self.lists.iter_mut().for_each(|list| list.retain(&keeps));
+    }
+
+    pub(super) fn busy_flows(&self) -> usize {
+        self.lists[LIVE].len() + self.lists[HEAVY].len()
+    }
+
     fn has_packets(&self) -> bool {
-        !self.light.is_empty() || !self.heavy.is_empty() || !self.fragments.is_empty()
+        !self.lists[LIGHT].is_empty() || self.busy_flows() > 0 || !self.fragments.is_empty() || !self.lost.is_empty()
     }
 
     pub fn has_work(&self, now: Mono) -> bool {
@@ -79,7 +99,7 @@ impl Lane {
     }
 
     pub fn has_backlog(&self) -> bool {
-        self.load.held_since.is_some() && !self.heavy.is_empty()
+        self.load.held_since.is_some() && self.busy_flows() > 0
     }
 
     pub fn is_overloaded(&self, now: Mono) -> bool {
@@ -98,72 +118,6 @@ impl Lane {
     pub fn on_stream_packet(&mut self, bytes: usize) {
         self.advance = (self.advance - bytes as isize).max(-(MTU_BYTES as isize));
     }
-
-    /// Appends the frames of as many datagrams from one list as fit. `patience` is `None` while nothing holds them back.
-    fn put_frames(
-        &mut self,
-        now: Mono,
-        datagrams: &mut Datagrams,
-        patience: Option<Patience>,
-        room: usize,
-        out: &mut Vec<u8>,
-    ) {
-        let (Flows { all, buffers, .. }, is_light) = (&mut datagrams.flows, !self.light.is_empty());
-        let start = out.len();
-        while self.fragments.is_empty() {
-            let list = if is_light { &mut self.light } else { &mut self.heavy };
-            let Some((key, flow)) = list.front().and_then(|key| Some((*key, all.get_mut(key)?))) else { return };
-            flow.prune(now, patience, buffers);
-            if let Some(packet) = flow.packets.front() {
-                let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
-                let ecn = Ecn::of(&packet.bytes) as u8;
-                if out.len() + bytes <= room && (out.len() == start || ecn == datagrams.sent_ecn) {
-                    datagrams.sent_ecn = ecn;
-                    Frame::Datagram(&packet.bytes).encode(out);
-                } else if out.is_empty() {
-                    datagrams.last_split = datagrams.last_split.wrapping_add(1);
-                    self.fragments.extend(split(datagrams.last_split, &packet.bytes, room).map(|frame| (frame, ecn)));
-                } else {
-                    return;
-                }
-                if !is_light {
-                    let is_held = patience.is_some() && waited > TARGET_MIN;
-                    self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
-                }
-                if patience.is_some_and(|patience| waited > patience.target) {
-                    self.load.prolong(now);
-                    self.protector.pause(now);
-                }
-                flow.turn_bytes += bytes;
-                self.load.has_download |= flow.kind == Kind::Download;
-                self.holds = (self.holds.0 || flow.kind == Kind::Call, self.holds.1 || key.1);
-                flow.pop(buffers);
-            }
-            if flow.packets.is_empty() {
-                list.remove(0);
-                flow.is_listed = false;
-            } else if flow.turn_bytes >= MTU_BYTES && (is_light || patience.is_some()) {
-                // While nothing has to wait, a flow's packets stay together, so that the receiver can coalesce them.
-                flow.turn_bytes %= MTU_BYTES;
-                list.remove(0);
-                if self.load.spares(now, flow) { &mut self.light } else { &mut self.heavy }.push_back(key, flow.class);
-            }
-        }
-        if let Some((frame, ecn)) = self.fragments.pop_front_if(|_| out.is_empty()) {
-            out.extend(frame);
-            datagrams.sent_ecn = ecn;
-        }
-    }
-}
-
-/// Returns FRAGMENT frames of about equal size, which leave room for parity in a payload of `room` bytes.
-fn split(id: u32, packet: &[u8], room: usize) -> impl Iterator<Item = Vec<u8>> {
-    let count = packet.len().div_ceil(room - FRAGMENT_OVERHEAD_BYTES - repair::OVERHEAD_BYTES);
-    packet.chunks(packet.len().div_ceil(count)).zip(0..).map(move |(data, index)| {
-        let mut frame = Vec::with_capacity(FRAGMENT_OVERHEAD_BYTES + data.len());
-        Frame::Fragment(Fragment { id, index, count: count as u8, data }).encode(&mut frame);
-        frame
-    })
 }
 
 impl Space {
@@ -215,19 +169,21 @@ impl Multiplexer {
             let may_overdraw = is_free || space.congestion.next_send() <= now + OVERDRAFT_MAX;
             let lane = &mut self.spaces[path].lane;
             let parity = lane.protector.due().filter(|(due, _)| *due <= now);
-            let is_light =
-                (!lane.light.is_empty() || parity.is_some_and(|(_, is_light)| is_light)) && lane.allowance.is_left(now);
-            let first = lane.light.front().and_then(|key| self.datagrams.flows.all.get(key));
+            let is_light = (!lane.lists[LIGHT].is_empty() || parity.is_some_and(|(_, is_light)| is_light))
+                && lane.allowance.is_left(now);
+            let first = lane.lists[LIGHT].front().and_then(|key| self.datagrams.flows.all.get(key));
             let is_spared = ((parity.is_some() || !lane.fragments.is_empty()) && lane.was_spared)
                 || first.is_some_and(|flow| lane.load.spares(now, flow));
             lane.is_ready = is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
             if !lane.is_ready {
                 return None;
             }
-            let [own, rival] =
-                [lane.heavy.front_class(), self.sendable.front_class()].map(|class| cost(class.unwrap_or_default()));
+            let live = lane.lists[LIVE].front_class();
+            let [own, rival] = [live.or(lane.lists[HEAVY].front_class()), self.sendable.front_class()]
+                .map(|class| cost(class.unwrap_or_default()));
+            let rival = if live.is_some() { LIVE_WEIGHT * rival } else { rival };
             lane.was_spared = is_spared;
-            let is_ack_eliciting = match parity {
+            let frames = match parity {
                 Some(_) => self.put_repair(now, path, out),
                 None => self.put_datagrams(now, path, is_light, patience, out),
             };
@@ -242,47 +198,16 @@ impl Multiplexer {
                 if is_spared {
                     self.spaces[path].congestion.spare_next();
                 }
-                return Some(self.send_datagrams(now, path, is_ack_eliciting, out));
+                return Some(self.send_datagrams(now, path, frames, out));
             }
+            self.datagrams.sent_tos = 0;
         }
         None
     }
 
-    fn put_repair(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> bool {
-        self.spaces[path].lane.protector.put_parity(now, out);
+    fn put_repair(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<SentFrames> {
+        self.datagrams.sent_tos = self.spaces[path].lane.protector.put_parity(now, out) << 2;
         self.datagrams.parity_bytes += out.len() as u64;
-        true
-    }
-
-    /// Returns false if there was room only for an acknowledgement.
-    fn put_datagrams(
-        &mut self,
-        now: Mono,
-        path: PathId,
-        is_light: bool,
-        patience: Option<Patience>,
-        out: &mut Vec<u8>,
-    ) -> bool {
-        // Packets of equal size leave in one GSO batch, so a heavy flow carries an ACK only when that is due.
-        if self.spaces[path].acks.due().is_some_and(|due| is_light || due <= now) {
-            self.put_ack(now, path, out);
-        }
-        let Space { lane, mtu, .. } = &mut self.spaces[path];
-        let (start, room) = (out.len(), mtu.payload_max());
-        lane.put_frames(now, &mut self.datagrams, patience, room, out);
-        if !lane.fragments.is_empty() {
-            mtu.want_exact();
-        }
-        let is_wanted =
-            lane.protector.is_wanted(now, is_light) && (is_light || lane.load.packets_per_second <= PARITY_RATE_MAX);
-        if self.sends_parity && is_wanted && (start + 1..=room - repair::OVERHEAD_BYTES).contains(&out.len()) {
-            lane.protector.protect(now, is_light, out, start);
-        }
-        let (has_call, avoids_metered) =
-            if lane.fragments.is_empty() { std::mem::take(&mut lane.holds) } else { lane.holds };
-        if has_call && out.len() > start && !self.spaces.is_single() {
-            self.spaces[path].keep_for_copy(now, avoids_metered, &out[start..]);
-        }
-        out.len() > start
+        Some(SentFrames::new())
     }
 }

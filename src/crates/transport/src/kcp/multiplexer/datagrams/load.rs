@@ -28,6 +28,8 @@ const SHORT_QUEUE: Duration = Duration::from_millis(5);
 const OVERFLOW_LOSS: f64 = 0.02;
 /// A policer has no queue, so this loss is enough by itself.
 const POLICED_LOSS: f64 = 0.25;
+/// A download does not see the loss that retransmission hides, so this much on average is enough while one runs.
+const HIDDEN_LOSS: f64 = 0.04;
 /// How long datagrams obey the controller after the last sign of an overload.
 const LIMITED_FOR: Duration = Duration::from_secs(2);
 /// How long a queue without loss is ignored once it has proved to be that of other senders.
@@ -53,6 +55,7 @@ pub(super) struct Load {
     /// Of the datagrams beyond that allowance, the number from voice or video calls minus the number from other flows.
     call_majority: i64,
     pub has_download: bool,
+    pub has_ordered: bool,
     /// How far the smoothed RTT is above its minimum, and the moving average of that.
     pub delay: Duration,
     usual_delay: Duration,
@@ -99,6 +102,9 @@ impl Load {
             self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
+        if std::mem::take(&mut self.has_ordered) && (self.usual_loss > HIDDEN_LOSS || self.held_since.is_some()) {
+            self.limit(totals.at);
+        }
         self.is_beside_call = is_beside_call;
         let step = if lost > CALLS_LOSS * packets as f64 { 1 } else { -1 };
         self.lossy_samples = self.lossy_samples.saturating_add_signed(step).min(self.full_samples);
@@ -124,9 +130,14 @@ impl Load {
         (self.is_heavy, self.call_majority) = (true, self.call_majority + if is_call { 1 } else { -1 });
     }
 
+    /// Makes datagrams obey the controller for a while.
+    pub fn limit(&mut self, now: Mono) {
+        self.limited_until = self.limited_until.max(now + LIMITED_FOR);
+    }
+
     /// Keeps up the limits, because datagrams have a backlog.
     pub fn prolong(&mut self, now: Mono) {
-        self.limited_until = self.limited_until.max(now + LIMITED_FOR);
+        self.limit(now);
         if now < self.calls_limited_until {
             self.calls_limited_until = now + LIMITED_FOR;
         }
@@ -135,7 +146,8 @@ impl Load {
     /// Returns whether a flow leaves at once, and the other traffic makes room for it.
     pub fn spares(&self, now: Mono, flow: &Flow) -> bool {
         // Beside a call, the controller yields to any queue, which a flow with a fixed rate cannot do.
-        let is_inelastic = flow.kind == Kind::Call || (flow.kind == Kind::Other && self.is_beside_call);
+        let is_inelastic =
+            flow.kind == Kind::Call || (flow.kind == Kind::Other && self.is_beside_call && !flow.is_ordered());
         is_inelastic && now >= self.calls_limited_until.min(self.limited_until)
     }
 

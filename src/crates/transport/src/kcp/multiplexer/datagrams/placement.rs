@@ -1,4 +1,4 @@
-//! Chooses the path of each datagram flow. A flow takes one path at a time, because spreading it would reorder it.
+//! Chooses the path of each datagram flow. Only a flow whose order the receiver restores takes several at a time.
 
 use super::flows::{Flow, FlowKey};
 use crate::kcp::multiplexer::{
@@ -6,6 +6,7 @@ use crate::kcp::multiplexer::{
     space::{Space, Spaces},
 };
 use arctic_core::model::Mono;
+use smallvec::SmallVec;
 use std::time::Duration;
 
 /// The least time between two moves away from a path that works.
@@ -14,7 +15,26 @@ const MOVE_PAUSE: Duration = Duration::from_millis(500);
 const GAIN_FACTOR: f64 = 1.25;
 const GAIN_TIME: Duration = Duration::from_millis(5);
 
+/// An ordered flow spreads to the paths whose RTT exceeds that of its own by at most this, since it waits for the slowest.
+const SPREAD_RTT: Duration = Duration::from_millis(120);
+
 impl Spaces {
+    /// Lets other paths take from the queue of an ordered flow that its own path holds back. Returns whether any could.
+    pub(super) fn spread(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) -> bool {
+        let Some(own) = flow.path.filter(|_| flow.is_ordered() && !flow.allowance.is_left(now)) else { return false };
+        let longest = self[own].congestion.rtt.min() + SPREAD_RTT;
+        let others = self
+            .for_datagrams(key.1)
+            .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
+        let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
+        let is_held = flow.packets.front().is_some_and(|packet| now - packet.queued_at > GAIN_TIME);
+        for &path in others.iter().filter(|_| is_held) {
+            self[path].lane.load.limit(now);
+            self[path].lane.list(path, key, flow);
+        }
+        !others.is_empty()
+    }
+
     /// Returns the paths that a flow may take. A path for streams serves if the flow has no other.
     fn for_datagrams(&self, avoids_metered: bool) -> impl Iterator<Item = &Space> {
         let usable = self.all.iter().filter(move |s| s.takes_data() && !(avoids_metered && s.duty.is_metered));
@@ -45,8 +65,8 @@ impl Spaces {
             && now >= current.lane.next_move
             && (flow.is_congested() || current.lane.load.is_overloaded(now))
         {
-            let share = current.capacity(now) / current.lane.heavy.len().max(1) as f64;
-            let room = |other: &Space| other.capacity(now) / (other.lane.heavy.len() + 1) as f64;
+            let share = current.capacity(now) / current.lane.busy_flows().max(1) as f64;
+            let room = |other: &Space| other.capacity(now) / (other.lane.busy_flows() + 1) as f64;
             let roomier = self.for_datagrams(key.1).filter(|other| room(other) > GAIN_FACTOR * share);
             roomier.min_by(|a, b| a.cost().cmp(&b.cost()).then(room(b).total_cmp(&room(a))))
         } else {
@@ -54,9 +74,10 @@ impl Spaces {
         };
         let Some(to) = better.map(|space| space.id) else { return };
         let lane = &mut self[from].lane;
-        [&mut lane.light, &mut lane.heavy].into_iter().for_each(|list| list.retain(|other| *other != key));
+        lane.retain(|other| *other != key);
         lane.next_move = now + MOVE_PAUSE;
-        (flow.path, flow.placed_at, flow.is_listed) = (Some(to), now, false);
+        (flow.path, flow.placed_at) = (Some(to), now);
+        flow.listed_on &= !(1 << from.0);
         flow.forget_congestion();
     }
 }
@@ -72,19 +93,31 @@ impl Space {
 }
 
 impl Multiplexer {
+    /// Hands each lost piece to the quickest path that may carry it.
+    pub(in crate::kcp::multiplexer) fn place_lost_pieces(&mut self) {
+        let sequences = &mut self.datagrams.sequences;
+        for index in std::mem::take(&mut sequences.lost) {
+            let Some(piece) = sequences.get(index) else { continue };
+            match self.spaces.first_choice(piece.origin.avoids_metered).map(|space| space.id) {
+                Some(path) => self.spaces[path].lane.lost.push_back(index),
+                None => sequences.lost.push(index),
+            }
+        }
+    }
+
     /// Finds another path for each flow whose path no longer takes it.
     pub(in crate::kcp::multiplexer) fn place_flows(&mut self) {
         for space in &mut self.spaces.all {
-            space.lane.light.retain(|_| false);
-            space.lane.heavy.retain(|_| false);
+            space.lane.retain(|_| false);
+            self.datagrams.sequences.lost.extend(space.lane.lost.drain(..));
         }
         for (key, flow) in &mut self.datagrams.flows.all {
             if !self.spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
                 flow.path = self.spaces.first_choice(key.1).map(|space| space.id);
             }
-            flow.is_listed = false;
+            flow.listed_on = 0;
             if let Some(path) = flow.path {
-                self.spaces[path].lane.list(*key, flow);
+                self.spaces[path].lane.list(path, *key, flow);
             }
         }
     }

@@ -1,6 +1,6 @@
 //! Forward error correction for the datagrams of one path (dataplane.md §3).
 //!
-//! Streams can retransmit what their parity groups fail to rebuild. Datagrams cannot, so they use the sliding-window code,
+//! Streams can retransmit what their parity groups fail to rebuild. Most datagrams cannot wait for that, so they use the sliding-window code,
 //! in which several parity packets cover each packet. The packets that it covers have numbers of their own.
 
 use crate::{
@@ -30,8 +30,29 @@ const LATEST_PACKETS: f64 = 128.0;
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(32);
 
+/// A path is taken to lose this share until it has carried this many packets. One early loss would cost a download its slow
+/// start, and a DNS lookup five seconds.
+const ASSUMED_LOSS: f64 = 0.02;
+const KNOWN_FROM: u64 = 768;
+
+/// What a packet holds, which decides how much parity it gets.
+#[derive(Clone, Copy)]
+pub(super) enum Content {
+    Light {
+        has_message: bool,
+    },
+    Heavy,
+    /// Parity never pauses for a download, because the wait for retransmissions would double the RTT that its sender sees.
+    /// Only the loss counts that the congestion controller has found to be random.
+    Ordered {
+        random_loss: Option<f64>,
+        is_held: bool,
+    },
+}
+
 #[derive(Default)]
 struct SizeClass {
+    dscp: u8,
     window: Window,
     /// The bytes of parity that the packets so far have earned.
     owed: f64,
@@ -51,7 +72,7 @@ pub(super) struct Protector {
     /// The numbers of packets and of lost packets.
     older: (f64, f64),
     latest: (f64, f64),
-    ratio: f64,
+    loss: f64,
     pause: Duration,
     paused_until: Mono,
     classes: [SizeClass; 2],
@@ -80,7 +101,7 @@ impl Protector {
             return;
         }
         *latest = (0.0, 0.0);
-        self.ratio = (2.0 * rate(*older) + MARGIN * rate(*older).sqrt()).min(RATIO_MAX);
+        self.loss = rate(*older);
     }
 
     /// Stops the parity of heavy flows, because on a full path it would displace data (RFC 8085 §3.1.11).
@@ -92,18 +113,34 @@ impl Protector {
         self.paused_until = now + self.pause;
     }
 
-    pub fn is_wanted(&self, now: Mono, is_light: bool) -> bool {
-        self.ratio > 0.0 && (is_light || now >= self.paused_until)
+    fn ratio_for(&self, now: Mono, content: Content, bytes: usize) -> f64 {
+        let is_new = self.counted.settled < KNOWN_FROM;
+        let feared = if is_new { self.loss.max(ASSUMED_LOSS) } else { self.loss };
+        let loss = match content {
+            Content::Light { has_message: true } if bytes <= SMALL_MAX_BYTES => feared,
+            Content::Heavy if now < self.paused_until => 0.0,
+            Content::Light { .. } | Content::Heavy => self.loss,
+            Content::Ordered { random_loss: Some(random), is_held } if is_held || !is_new => random.min(self.loss),
+            Content::Ordered { .. } => feared,
+        };
+        (2.0 * loss + MARGIN * loss.sqrt()).min(RATIO_MAX)
     }
 
-    /// Wraps the frames from `start` on in a PROTECTED frame, which the next parity covers.
-    pub fn protect(&mut self, now: Mono, is_light: bool, out: &mut Vec<u8>, start: usize) {
+    /// Wraps the frames from `start` on in a PROTECTED frame, which the next parity covers, if they need that.
+    pub fn protect(&mut self, now: Mono, content: Content, dscp: u8, out: &mut Vec<u8>, start: usize) {
         let (end, frames) = (out.len(), &out[start..]);
+        let ratio = self.ratio_for(now, content, frames.len());
+        if ratio == 0.0 {
+            return;
+        }
         let class = &mut self.classes[usize::from(frames.len() > SMALL_MAX_BYTES)];
         class.window.push(now, self.next_number, frames);
-        class.owed += self.ratio * datagram_bytes(frames.len()) as f64;
-        class.due = if class.owed >= class.parity_bytes() { Some(now) } else { class.due.or(Some(now + PARITY_DELAY)) };
-        class.is_light = is_light;
+        class.owed += ratio * datagram_bytes(frames.len()) as f64;
+        // On a slow path that is full, early parity would displace much of a download.
+        let delay =
+            if matches!(content, Content::Ordered { is_held: true, .. }) { 4 * PARITY_DELAY } else { PARITY_DELAY };
+        class.due = if class.owed >= class.parity_bytes() { Some(now) } else { class.due.or(Some(now + delay)) };
+        (class.is_light, class.dscp) = (matches!(content, Content::Light { .. }), dscp);
         Frame::Protected { number: self.next_number as u32, frames: &[] }.encode(out);
         out[start..].rotate_left(end - start);
         self.next_number += 1;
@@ -114,9 +151,11 @@ impl Protector {
         self.classes.iter().filter_map(|class| Some((class.due?, class.is_light))).min()
     }
 
-    /// Appends a REPAIR frame if one is due.
-    pub fn put_parity(&mut self, now: Mono, out: &mut Vec<u8>) {
-        let Some(class) = self.classes.iter_mut().find(|class| class.due.is_some_and(|due| due <= now)) else { return };
+    /// Appends a REPAIR frame if one is due, and returns the DSCP of the last packet that it covers.
+    pub fn put_parity(&mut self, now: Mono, out: &mut Vec<u8>) -> u8 {
+        let Some(class) = self.classes.iter_mut().find(|class| class.due.is_some_and(|due| due <= now)) else {
+            return 0;
+        };
         (class.owed, class.due) = ((class.owed - class.parity_bytes()).max(0.0), None);
         self.row = self.row.wrapping_add(1);
         if let Some(parity) = class.window.sum(self.row, self.next_number - 1) {
@@ -124,6 +163,7 @@ impl Protector {
             parity.encode_to(out);
             self.next_number += 1;
         }
+        class.dscp
     }
 
     /// Forgets the packets sent so far, which would be stale when parity repaired them.

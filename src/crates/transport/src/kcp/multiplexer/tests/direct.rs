@@ -44,7 +44,7 @@ impl Pair {
             self.ends[from].handle_timeout(self.now);
             while let Some((path, number)) = self.ends[from].poll_packet(self.now, &mut self.payload) {
                 // A router marks every packet that is ECN-capable.
-                let is_capable = self.ends[from].sent_ecn() != 0;
+                let is_capable = self.ends[from].sent_tos() != 0;
                 self.ends[1 - from].mark_next(is_capable);
                 self.ends[1 - from].receive(self.now, path, number, &self.payload).unwrap();
             }

@@ -147,7 +147,15 @@ impl World {
         let keys = [0, 1].map(|i| x25519_dalek::PublicKey::from(&secrets[i]).to_bytes());
         let identities = [0, 1].map(|side| {
             let (instance, budget) = (Instance([side as u8; 8]), Budget::for_memory(4 << 30));
-            Identity::new(secrets[side].clone(), seed.is_multiple_of(2), true, instance, address(side).port(), budget)
+            Identity::new(
+                secrets[side].clone(),
+                seed.is_multiple_of(2),
+                true,
+                true,
+                instance,
+                address(side).port(),
+                budget,
+            )
         });
         let (now, id) = (Mono::from_ms(1000), |side| PeerId::from_bytes([side as u8; 16]));
         Self {
