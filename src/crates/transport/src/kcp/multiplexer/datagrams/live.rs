@@ -8,10 +8,11 @@ use std::time::Duration;
 const SHARE_MAX: f64 = 0.86;
 /// A rate is the mean of about this many seconds, which spans the key frames of a video.
 const MEMORY: f64 = 2.0;
-/// A flow does not slow down if its queue outlasts this many of CoDel's signals. The queue of a slow start lasts longer.
+/// A flow does not slow down if its queue outlasts this many of CoDel's signals. A flow that has just grown may be
+/// in slow start, so it gets four times as many.
 const IGNORED_SIGNALS: u32 = 6;
-/// A flow that looks like a download, or has not fitted, becomes live once it has had neither this backlog nor this growth
-/// for the third value.
+/// A flow that looks like a download, or has not fitted, becomes live after `CALM_FOR` in which no packet has waited
+/// longer than `BACKLOG`, and its rate has grown by no more than the factor `GROWTH_MAX`.
 const BACKLOG: Duration = Duration::from_millis(15);
 const GROWTH_MAX: f64 = 1.25;
 const CALM_FOR: Duration = Duration::from_secs(2);
