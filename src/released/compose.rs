@@ -369,16 +369,16 @@ structs! {
     ClusterFile [license] [peers services] [policy]
     Peer [name endpoints qos_enabled api_access uplinks site] [] [options]
     Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
-        bandwidth_limit_mbps] [routes] [class]
-    Route [source dest ports priority] [] [class]
+        bandwidth_limit_mbps] [routes] [class fail_open]
+    Route [source dest ports priority] [] [class direct]
     Live [cluster_id] [peers services] [policy rules_with_ids policy_version]
     LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
     LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
-        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class]
-    LiveRoute [id version source dest ports priority is_applied] [] [class]
+        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class fail_open]
+    LiveRoute [id version source dest ports priority is_applied] [] [class direct]
     Plan [warnings] [changes] []
     Change [symbol kind name about fields peers cuts_flows command] [routes steps] []
-    RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class]
+    RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class direct]
     Step [title needs makes position] [work] []
     SavedPlan [format directory prune extras contacts digests] [file] []
 }

@@ -95,6 +95,7 @@ const LINES: &[&str] = &[
     "status",
     "doctor",
     "doctor --all",
+    "usage",
     "capture get",
     "capture set forward",
     "notifications list",
@@ -209,6 +210,7 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("GET /v1/license", 200, license.clone())
         .on("PUT /v1/license", 200, license)
         .on("GET /readyz", 200, json!({"status":"ok","checks":[]}))
+        .on("GET /v1/usage?by=client&limit=20", 200, json!({"rows":[{"kind":"traffic","client":"10.0.0.1","bytes":1}]}))
         .on("GET /v1/flows?limit=1000", 200, json!({"flows":[{"client":"10.0.0.1:1","state":"open"}],"open":1}))
         .on("GET /v1/audit?limit=1000", 200, json!({"entries":[{"time":"2026-01-01T00:00:00Z","verb":"peers_add"}]}))
         .on_text(

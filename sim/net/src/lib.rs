@@ -12,6 +12,7 @@
 //! | `transfer` | A download over one or several uplinks. |
 //! | `crowd` | Several senders at one bottleneck. |
 //! | `office` | A call beside transfers and pages on one link. |
+//! | `timeline` | The mode, the rate and the window of a download over time. |
 //! | `mesh` | Two sites and two relays under random faults. |
 
 #![forbid(unsafe_code)]
@@ -29,6 +30,7 @@ pub mod path;
 mod random;
 #[cfg(test)]
 mod tests;
+mod timeline;
 pub mod trace;
 mod transfer;
 mod world;
@@ -38,4 +40,5 @@ pub use crowd::{Crowd, CrowdOutcome, Sender};
 pub use link::Link;
 pub use load::{DatagramFlow, FlowOutcome};
 pub use office::{Office, OfficeOutcome};
+pub use timeline::Timeline;
 pub use transfer::{Outcome, Transfer};

@@ -1,7 +1,7 @@
 //! `scripts/sweep --links` runs the session over many links in virtual time, and lists those on which it does worst.
 //! `scripts/sweep --sessions` runs it under random faults.
 
-use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Transfer, mesh};
+use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Timeline, Transfer, mesh};
 use clap::Parser;
 use std::{
     num::NonZero,
@@ -54,6 +54,9 @@ struct Options {
     /// The number of links to list
     #[arg(long, default_value = "20")]
     worst: usize,
+    /// Draw the mode, the rate and the window of the download on the first selected link or office instead
+    #[arg(long, conflicts_with_all = ["shared", "sessions"])]
+    timeline: bool,
 }
 
 /// The runs on one link, from the lowest throughput to the highest.
@@ -120,6 +123,9 @@ fn main() -> ExitCode {
         eprintln!("Error: no link is selected. Raise --generated or --up-to, or add --named or --trace.");
         return ExitCode::from(2);
     }
+    if options.timeline {
+        return draw(&links[0], &Timeline::of_transfer(Transfer::new(&links[0], 1), time));
+    }
     let runs = || 1..=options.runs.get();
     if options.shared {
         let crowds = seeds.map(Crowd::generated).filter(|crowd| is_selected(&crowd.link));
@@ -136,6 +142,11 @@ fn main() -> ExitCode {
         Runs(link, outcomes)
     });
     report(results, options.worst)
+}
+
+fn draw(title: impl std::fmt::Display, timeline: &Timeline) -> ExitCode {
+    print!("{title}\n\n{timeline}");
+    ExitCode::SUCCESS
 }
 
 fn run_all<'a, C: Sync, R: Send>(cases: &'a [C], run: impl Fn(&'a C) -> R + Sync) -> Vec<R> {
@@ -176,6 +187,9 @@ fn report_offices(options: &Options) -> ExitCode {
     let is_selected = |office: &Office| office.link.capacity_bytes(Duration::from_secs(80)) <= options.up_to * 1e7;
     let runs = |office: Office| (1..=options.runs.get()).map(move |seed| (office.clone(), seed));
     let cases: Vec<_> = offices.filter(is_selected).flat_map(runs).collect();
+    if let Some((office, _)) = cases.first().filter(|_| options.timeline) {
+        return draw(office, &Timeline::of_office(office, Duration::from_secs(options.seconds.get())));
+    }
     let mut results = run_all(&cases, |(office, seed)| {
         let [loaded, idle] = [office, &office.with_only_the_call()].map(|mix| mix.run(*seed, options.seconds.get()));
         let call = CallQuality::compared(loaded.call, idle.call);

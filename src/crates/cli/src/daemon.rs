@@ -79,6 +79,7 @@ pub fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> BoxFuture<'static,
 async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
     let mut config = Config::read(|variable| std::env::var(variable).ok())?;
     let shows_dscp = arctic_agent::node::shows_dscp(|variable| std::env::var(variable).ok())?;
+    let records_clients = arctic_agent::node::records_clients(|variable| std::env::var(variable).ok())?;
     start_log(&config);
     restore_process_name();
     arctic_linux::raise_open_files();
@@ -118,6 +119,11 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let checking = tokio::spawn(report_settings(node.findings().clone()));
     let handover = node.start_handover(takeover);
     let joining = tokio::spawn(first_start::join(node.clone()));
+    if !records_clients {
+        arctic_agent::node::hide_clients(&node);
+    }
+    let drained = CancellationToken::new();
+    let recording = arctic_agent::node::record_until(&node, drained.clone());
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
     joining.abort();
@@ -125,7 +131,11 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         // From here on, the new process owns the data directory, the host lock and the kernel state.
         drop((held, claim));
         tracing::info!("draining: open connections continue until they close");
-        if handover.drain(stop).await.is_err() {
+        let draining = async {
+            let _drained = drained.drop_guard();
+            handover.drain(stop).await
+        };
+        if tokio::join!(draining, recording).0.is_err() {
             return Err(DaemonError::NoSuccessor(start_again()));
         }
     }

@@ -149,21 +149,30 @@ impl Datagrams {
     }
 
     /// Does [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without
-    /// an interface, the routing table decides. `tos` may have a DSCP above the ECN bits.
+    /// an interface, the routing table decides.
     pub fn try_send_marked(
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
-        tos: u8,
+        ecn: u8,
         mut datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
-        self.send_some(uplink, way, tos, &mut datagrams, size)
+        self.send_some(uplink, way, ecn & 0b11, &mut datagrams, size)
     }
 
     /// Does [`Self::try_send_marked`] without ECN.
     pub fn try_send_by(&self, uplink: Option<InterfaceId>, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
         self.try_send_marked(uplink, way, 0, datagrams, size)
+    }
+
+    fn source_for(&self, uplink: Option<InterfaceId>, way: Way) -> Option<IpAddr> {
+        let (Some(index), IpAddr::V6(remote)) = (uplink, way.remote.ip().to_canonical()) else { return way.local };
+        // Given an IPv6 source address, Linux heeds the interface only among the routes with the lowest metric. Without one, it
+        // overlooks the routes that have a source prefix.
+        let egress = self.egress.borrow();
+        let link = egress.links.iter().flatten().find(|link| link.index == index && link.has_best_ipv6_route)?;
+        way.local.or_else(|| link.addresses.iter().copied().find(|ip| ip.is_ipv6() && !remote.is_unique_local()))
     }
 
     /// Sends without waiting. After an error, `unsent` holds the datagrams that have not left.
@@ -179,11 +188,7 @@ impl Datagrams {
             SocketAddr::V4(v4) if self.bound.is_ipv6() => (v4.ip().to_ipv6_mapped(), v4.port()).into(),
             other => other,
         });
-        // Given an IPv6 source address, Linux heeds the interface only among the routes with the lowest metric.
-        let is_heeded = |index| {
-            self.egress.borrow().links.iter().flatten().any(|link| link.index == index && link.has_best_ipv6_route)
-        };
-        let source = way.local.filter(|ip| ip.is_ipv4() || uplink.is_none_or(is_heeded));
+        let source = self.source_for(uplink, way);
         let mut control = egress::control_messages(way.remote.ip().to_canonical(), uplink, source, tos);
         let send = |bytes: &[u8], control: &[u8]| {
             let buffers = [IoSlice::new(bytes)];
@@ -217,6 +222,18 @@ impl Datagrams {
 
     /// Does nothing, because a rejected batch no longer disables GSO.
     pub fn try_trains_again(&self) {}
+}
+
+/// Does [`Datagrams::try_send_marked`] with a DSCP above the ECN bits.
+pub fn try_send_with_tos(
+    socket: &Datagrams,
+    uplink: Option<InterfaceId>,
+    way: Way,
+    tos: u8,
+    mut datagrams: &[u8],
+    size: usize,
+) -> io::Result<()> {
+    socket.send_some(uplink, way, tos, &mut datagrams, size)
 }
 
 /// Returns whether a source address is gone, or is not usable yet.

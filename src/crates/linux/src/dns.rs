@@ -6,11 +6,14 @@
 //! straight to the upstream servers.
 
 use super::egress::udp_socket_to;
-use arctic_core::model::InterfaceId;
-use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, TYPE, rdata::RData};
+use arctic_core::{model::InterfaceId, routing::is_private};
+use arctic_host::race;
+use simple_dns::{CLASS, Name, Packet, PacketFlag, Question, RCODE, TYPE, rdata::RData};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
+    os::unix::fs::MetadataExt,
+    path::Path,
     time::Duration,
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
@@ -22,6 +25,9 @@ const RESOLVER_FILES: [&str; 4] = [
     "/run/NetworkManager/no-stub-resolv.conf",
     "/run/dnsmasq/resolv.conf",
 ];
+/// The files in which OpenWrt and pppd list the name servers of the providers.
+const PROVIDER_FILES: [&str; 3] =
+    ["/tmp/resolv.conf.d/resolv.conf.auto", "/tmp/resolv.conf.auto", "/etc/ppp/resolv.conf"];
 const PORT: u16 = 53;
 const TIMEOUT: Duration = Duration::from_secs(3);
 const MAX_SERVERS: usize = 6;
@@ -35,6 +41,24 @@ struct ResolverConfig {
 }
 
 impl ResolverConfig {
+    fn read(files: &[&str]) -> Self {
+        let mut config = Self::default();
+        // Every user can create the files below /tmp on a host that does not have them.
+        let is_of_root = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.uid() == 0);
+        for file in
+            files.iter().map(Path::new).filter(|file| !file.starts_with("/tmp") || file.ancestors().all(is_of_root))
+        {
+            config.add_file(&String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()));
+        }
+        config
+    }
+
+    async fn read_all() -> Self {
+        tokio::task::spawn_blocking(|| Self::read(&[&RESOLVER_FILES[..], &PROVIDER_FILES].concat()))
+            .await
+            .unwrap_or_default()
+    }
+
     fn add_file(&mut self, text: &str) {
         for mut words in text.lines().map(|line| line.split(['#', ';']).next().unwrap_or_default().split_whitespace()) {
             match words.next() {
@@ -60,19 +84,44 @@ impl ResolverConfig {
     }
 }
 
+/// Returns the name servers that may answer only the provider's customers. A private address in the host's own configuration
+/// is more likely to be at another site.
+pub fn provider_servers() -> Vec<IpAddr> {
+    let public = ResolverConfig::read(&RESOLVER_FILES).servers.into_iter().filter(|ip| !is_private(*ip));
+    public.chain(ResolverConfig::read(&PROVIDER_FILES).servers).take(2 * MAX_SERVERS).collect()
+}
+
+/// Returns whether a name server knows through this uplink that a new name does not exist. A modem whose line is dead also
+/// responds, but only from its cache or with a failure.
+pub async fn responds(mark: u32, uplink: InterfaceId) -> bool {
+    let name = format!("arctic-{}.example.com", super::since_boot().as_micros());
+    let servers =
+        Vec::from_iter(ResolverConfig::read_all().await.servers.into_iter().filter(IpAddr::is_ipv4).take(MAX_SERVERS));
+    let ask = |server| {
+        let name = name.clone();
+        async move {
+            query(server, &name, TYPE::A, mark, Some(uplink))
+                .await
+                .ok()
+                .filter(|(is_known, found)| *is_known && found.is_empty())
+                .ok_or(())
+        }
+    };
+    matches!(timeout(TIMEOUT, race::first(servers, Duration::ZERO, ask)).await, Ok(Some(Ok(_))))
+}
+
 /// Queries the upstream DNS servers for the addresses of a host name. Returns `None` if no server returns any.
 /// Without an uplink, the queries follow the routing table.
 pub async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Option<Vec<IpAddr>> {
-    let mut config = ResolverConfig::default();
-    for file in RESOLVER_FILES {
-        config.add_file(&String::from_utf8_lossy(&tokio::fs::read(file).await.unwrap_or_default()));
-    }
+    let config = ResolverConfig::read_all().await;
     for name in config.candidates(host) {
         let mut queries = JoinSet::new();
         for server in config.servers.iter().copied().take(MAX_SERVERS) {
             let name = name.clone();
             queries.spawn(async move {
-                let ask = async |kind| timeout(TIMEOUT, query(server, &name, kind, mark, uplink)).await.ok()?.ok();
+                let ask = async |kind| {
+                    timeout(TIMEOUT, query(server, &name, kind, mark, uplink)).await.ok()?.ok().map(|(_, found)| found)
+                };
                 let (v4, v6) = tokio::join!(ask(TYPE::A), ask(TYPE::AAAA));
                 (v4.is_some() || v6.is_some()).then(|| v4.into_iter().chain(v6).flatten().collect::<Vec<_>>())
             });
@@ -92,13 +141,14 @@ pub async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Opti
     None
 }
 
+/// Returns whether the server knew the answer, and the addresses in it.
 async fn query(
     server: IpAddr,
     name: &str,
     kind: TYPE,
     mark: u32,
     uplink: Option<InterfaceId>,
-) -> io::Result<Vec<IpAddr>> {
+) -> io::Result<(bool, Vec<IpAddr>)> {
     let socket = UdpSocket::from_std(udp_socket_to(SocketAddr::new(server, PORT), mark, uplink)?.into())?;
 
     let mut id = [0; 2];
@@ -124,7 +174,7 @@ async fn query(
                 RData::AAAA(aaaa) => Some(Ipv6Addr::from(aaaa.address).to_canonical()),
                 _ => None,
             });
-            return Ok(addresses.collect());
+            return Ok((matches!(response.rcode(), RCODE::NoError | RCODE::NameError), addresses.collect()));
         }
     }
 }

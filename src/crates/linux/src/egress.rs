@@ -52,13 +52,28 @@ pub(crate) fn wan_socket(addr: SocketAddr, mark: u32) -> io::Result<Socket> {
 
 /// Opens a tuned data plane connection to a peer. Without an uplink, the routing table decides.
 pub async fn connect_wan(dest: SocketAddr, mark: u32, uplink: Option<InterfaceId>) -> io::Result<TcpStream> {
-    let open = || wan_socket(dest, mark).and_then(|socket| bind(&socket, uplink).map(|()| socket));
+    let open = || wan_socket(dest, mark).and_then(|socket| bind_towards(&socket, dest, mark, uplink).map(|()| socket));
     ports::connect(open, dest, |_| ()).await.map(|(connected, ())| connected)
 }
 
 /// Binds a socket of either family to an uplink's interface.
 pub fn bind(socket: &impl AsFd, uplink: Option<InterfaceId>) -> io::Result<()> {
     uplink.map_or(Ok(()), |index| SockRef::from(socket).bind_device_by_index_v4(NonZeroU32::new(index)))
+}
+
+/// Like [`bind`], and also chooses the source address if the uplink's routes apply only to certain sources. The kernel would
+/// take one of any interface.
+pub(crate) fn bind_towards(
+    socket: &impl AsFd,
+    remote: SocketAddr,
+    mark: u32,
+    uplink: Option<InterfaceId>,
+) -> io::Result<()> {
+    bind(socket, uplink)?;
+    if remote.is_ipv4() || uplink.is_none() || connected(None, remote, mark, uplink).is_ok() {
+        return Ok(());
+    }
+    source_towards(remote, mark, uplink).map_or(Ok(()), |ip| SockRef::from(socket).bind(&SocketAddr::new(ip, 0).into()))
 }
 
 /// Returns the interface to which a socket of either family is bound.
@@ -68,11 +83,27 @@ pub fn uplink_of(socket: &impl AsFd) -> Option<InterfaceId> {
 
 /// Opens a UDP socket for which the kernel has chosen the route and the source address. No packet is sent.
 pub(crate) fn udp_socket_to(remote: SocketAddr, mark: u32, uplink: Option<InterfaceId>) -> io::Result<Socket> {
+    connected(None, remote, mark, uplink).or_else(|e| {
+        if remote.is_ipv4() || uplink.is_none() {
+            return Err(e);
+        }
+        let is_global = |ip: &IpAddr| matches!(ip, IpAddr::V6(ip) if !ip.is_loopback() && !ip.is_unicast_link_local());
+        sockets::local_addresses()?
+            .into_iter()
+            .rev()
+            .filter(is_global)
+            .find_map(|ip| connected(Some(ip), remote, mark, uplink).ok())
+            .ok_or(e)
+    })
+}
+
+fn connected(source: Option<IpAddr>, remote: SocketAddr, mark: u32, uplink: Option<InterfaceId>) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(remote), Type::DGRAM.nonblocking().cloexec(), None)?;
     if mark != 0 {
         socket.set_mark(mark)?;
     }
     bind(&socket, uplink)?;
+    source.map_or(Ok(()), |ip| socket.bind(&SocketAddr::new(ip, 0).into()))?;
     socket.connect(&remote.into())?;
     Ok(socket)
 }

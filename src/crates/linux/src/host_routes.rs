@@ -90,10 +90,10 @@ fn look_up(rtnl: &Rtnl, ip: IpAddr) -> Result<Option<RouteMessage>, KernelError>
 }
 
 /// Returns a request that restricts neither the table, nor the protocol, nor the type of the routes.
-fn query(family: Family) -> RouteMessageBuilder {
+pub(crate) fn query(family: Family) -> RouteMessageBuilder {
     route::builder(family, 0).protocol(RouteProtocol::Unspec).kind(RouteType::Unspec)
 }
 
-fn only_hop(route: &RouteMessage) -> Option<NextHop> {
+pub(crate) fn only_hop(route: &RouteMessage) -> Option<NextHop> {
     Some(NextHop { link: *attribute!(route.attributes, RouteAttribute::Oif)?, gateway: gateway(&route.attributes) })
 }

@@ -11,6 +11,7 @@ mod dns;
 pub mod egress;
 pub mod heap;
 mod host_routes;
+mod host_routing;
 mod interface;
 mod link;
 pub mod listener;
@@ -31,6 +32,7 @@ mod route;
 mod rtnl;
 mod rule;
 pub mod sockets;
+mod spare_routes;
 mod sysctl;
 pub mod tun;
 mod uplinks;
@@ -48,9 +50,9 @@ use arctic_core::{
     routing::{KernelRoute, NextHop},
 };
 use arctic_host::kernel::{
-    Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts, HostSetting,
-    Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Obstacle, Owned, PolicyChange,
-    PolicyRouting, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
+    Adaptation, Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts,
+    HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Obstacle,
+    Owned, PolicyChange, PolicyRouting, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
 };
 use main_table::MainTableReader;
 use monitor::Monitor;
@@ -80,6 +82,7 @@ pub struct LinuxKernel {
     /// A large routing table takes seconds to read, and must not hold up the requests on `sockets`.
     host_routes: Arc<Mutex<Rtnl>>,
     main_table: Arc<Mutex<MainTableReader>>,
+    host_routing: Arc<Mutex<host_routing::Reader>>,
     monitor: Monitor,
 }
 
@@ -90,6 +93,8 @@ struct Sockets {
     tables: nft::Written,
     /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
     has_all_expressions: bool,
+    has_tftp_helper: Option<bool>,
+    can_rewrite_headers: Option<bool>,
 }
 
 impl LinuxKernel {
@@ -100,12 +105,19 @@ impl LinuxKernel {
 
     fn open_sockets() -> io::Result<Self> {
         let (netfilter, route) = (Netlink::open(NETLINK_NETFILTER)?, Rtnl::open_strict()?);
-        let sockets = Sockets { netfilter, route, tables: nft::Written::default(), has_all_expressions: false };
+        let sockets = Sockets {
+            netfilter,
+            route,
+            tables: nft::Written::default(),
+            has_all_expressions: false,
+            has_tftp_helper: None,
+            can_rewrite_headers: None,
+        };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
         let host_routes = Arc::new(Mutex::new(Rtnl::open_strict()?));
         let main_table = Arc::new(Mutex::new(MainTableReader::new(Rtnl::open_strict()?, monitor.route_changes())));
-        Ok(Self { sockets, sysctls: Arc::default(), host_routes, main_table, monitor })
+        Ok(Self { sockets, sysctls: Arc::default(), host_routes, main_table, host_routing: Arc::default(), monitor })
     }
 
     /// Sets `file` as the place where the original values of changed sysctls are saved, so that they can be restored
@@ -143,15 +155,15 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        self.replace_tables_for(ruleset, TcpEntry::Input)
+        Box::pin(async { self.replace_tables_for(ruleset, &Adaptation::default()).await })
     }
 
     fn replace_tables_for<'a>(
         &'a self,
         ruleset: &'a Ruleset,
-        entry: TcpEntry,
+        adaptation: &'a Adaptation,
     ) -> BoxFuture<'a, Result<(), KernelError>> {
-        let tables = ruleset.program(entry);
+        let tables = ruleset.adapted(adaptation);
         self.run("replacing the nftables tables", move |s| s.tables.replace(&s.netfilter, tables))
     }
 
@@ -291,6 +303,33 @@ impl Kernel for LinuxKernel {
         self.run("checking the host's firewall rules", |_| nft::check_readable())
     }
 
+    fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
+        let reader = self.host_routing.clone();
+        run_with(self.host_routes.clone(), "reading the host's routing", move |rtnl| lock(&reader).read(rtnl))
+    }
+
+    fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
+        let asked = self.run("checking for the TFTP helper", |s| {
+            Ok(*s.has_tftp_helper.get_or_insert_with(|| nft::has_tftp_helper(&s.netfilter)))
+        });
+        Box::pin(async { asked.await == Ok(true) })
+    }
+
+    fn can_rewrite_headers(&self) -> BoxFuture<'_, bool> {
+        let asked = self.run("checking whether rules may change packets", |s| {
+            Ok(*s.can_rewrite_headers.get_or_insert_with(|| nft::can_rewrite_headers(&s.netfilter)))
+        });
+        Box::pin(async { asked.await == Ok(true) })
+    }
+
+    fn set_direct_line(&self, link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("choosing the line for plain routing", move |s| spare_routes::set_direct_line(&s.route, link))
+    }
+
+    fn route_aliases(&self, on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("routing the IPv6 aliases", move |s| spare_routes::route_aliases(&s.route, on))
+    }
+
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         self.run("checking the host's firewall rules", |s| nft::has_ufw(&s.netfilter))
     }
@@ -322,11 +361,11 @@ impl Kernel for LinuxKernel {
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
-        self.fingerprint_for(ruleset, TcpEntry::Input)
+        self.fingerprint_for(ruleset, &Adaptation::default())
     }
 
-    fn fingerprint_for(&self, ruleset: &Ruleset, entry: TcpEntry) -> Fingerprint {
-        nft::expected(&ruleset.program(entry))
+    fn fingerprint_for(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> Fingerprint {
+        nft::expected(&ruleset.adapted(adaptation))
     }
 
     fn changes(&self) -> watch::Receiver<Hints> {

@@ -58,6 +58,8 @@ pub struct MainTable {
     /// The same for only the first next hop of each.
     first_hops: Vec<(Family, u32, DefaultRoute)>,
     by_link: BTreeMap<u32, Networks>,
+    /// The interfaces with a default route for a source prefix, which competes with no other route.
+    pub with_source_prefix: BTreeSet<u32>,
 }
 
 #[derive(Default)]
@@ -114,6 +116,7 @@ impl MainTable {
             let Some(network) = network.filter(|network| network.prefix_len() > 0) else {
                 let route = DefaultRoute { link, gateway: value(libc::RTA_GATEWAY).and_then(ip::address) };
                 self.defaults.push((family, number(libc::RTA_PRIORITY).unwrap_or(0), route));
+                self.with_source_prefix.extend((header.source_prefix_length > 0).then_some(link));
                 self.first_hops.extend(self.defaults.last().filter(|_| n == 0));
                 continue;
             };

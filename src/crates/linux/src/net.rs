@@ -35,7 +35,7 @@ use tokio::{
 };
 
 /// Documentation addresses, which stand for any host in the Internet when the kernel is asked for a route.
-const FAR_AWAY: [IpAddr; 2] =
+pub(crate) const FAR_AWAY: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1))];
 
 /// A data plane connection from a peer, with its remote address.
@@ -100,7 +100,7 @@ impl TokioNet {
             let socket = race::plain_socket(addr)?;
             let options = SockRef::from(&socket);
             mark.map_or(Ok(()), |mark| options.set_mark(mark))?;
-            egress::bind(&socket, uplink)?;
+            egress::bind_towards(&socket, addr, mark.unwrap_or(0), uplink)?;
             if is_plain {
                 return Ok(socket);
             }
@@ -202,6 +202,10 @@ impl Net for TokioNet {
     fn source_addresses(&self, uplink: InterfaceId) -> Vec<IpAddr> {
         let source = |ip| egress::source_towards(SocketAddr::new(ip, 9), self.own_mark.unwrap_or(0), Some(uplink));
         FAR_AWAY.into_iter().filter_map(source).collect()
+    }
+
+    fn reaches_name_server(&self, uplink: InterfaceId) -> BoxFuture<'_, bool> {
+        Box::pin(super::dns::responds(self.own_mark.unwrap_or(0), uplink))
     }
 
     fn take_fallback_uplink(&self) -> Option<u32> {

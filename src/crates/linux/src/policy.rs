@@ -63,5 +63,8 @@ pub fn set(rtnl: &Rtnl, policy: &PolicyRouting) -> Result<PolicyChange, KernelEr
     for item in &change.deleted {
         installed.delete(rtnl, item)?;
     }
+    if policy.items.is_empty() {
+        Family::BOTH.into_iter().try_for_each(|family| super::spare_routes::set(rtnl, family, None))?;
+    }
     Ok(change)
 }

@@ -19,7 +19,7 @@ const LOOPBACK_INDEX: u32 = 1;
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
     let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];
-    for table in POLICY_TABLES {
+    for table in POLICY_TABLES.filter(|table| *table != super::spare_routes::TABLE) {
         let routes = list(rtnl, family, table, is_ours, "reading routes")?;
         found.extend(routes.into_iter().map(|route| (policy_item(family, table, &route), route)));
     }

@@ -2,13 +2,15 @@
 
 use super::rtnl::{Rtnl, address_family, attribute, opaque};
 use arctic_host::kernel::{
-    Family, ForeignRule, KernelError, POLICY_LAST_RESORT, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule,
+    Family, ForeignRule, HostRule, KernelError, POLICY_LAST_RESORT, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem,
+    PolicyRule, Selector,
 };
 use ipnet::IpNet;
 use rtnetlink::{
     IpVersion,
     packet_core::Nla,
     packet_route::{
+        IpProtocol,
         route::RouteHeader,
         rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
     },
@@ -20,6 +22,7 @@ const FRA_IIFNAME: u16 = 3;
 const FRA_OIFNAME: u16 = 17;
 const FRA_DSCP: u16 = 25;
 const FRA_FLOWLABEL: u16 = 26;
+const MAIN_PRIORITY: u32 = 32_766;
 /// The priorities at which earlier releases installed policy rules that select no routing table. Rules with Arctic's
 /// protocol number at these priorities still count as Arctic's, so that they are cleaned up.
 const FORMER_PRIORITIES: RangeInclusive<u32> = 10_000..=10_099;
@@ -35,7 +38,7 @@ pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)
 pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
         let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
-        !rule.is_ours() && !is_for_vrfs && rule.0.header.action != RuleAction::Nop
+        !rule.is_ours() && !rule.is_spare() && !is_for_vrfs && rule.0.header.action != RuleAction::Nop
     };
     let describe = |rule: Listed| ForeignRule {
         family,
@@ -47,6 +50,28 @@ pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, Ker
         text: rule.text(),
     };
     Ok(list(rtnl, family)?.into_iter().filter(is_relevant).map(describe).collect())
+}
+
+pub fn read_spare(rtnl: &Rtnl, family: Family) -> Result<Vec<RuleMessage>, KernelError> {
+    Ok(list(rtnl, family)?.into_iter().filter(Listed::is_spare).map(|rule| rule.0).collect())
+}
+
+/// Returns the rules of other programs that precede the main table, as far as nftables can match the same packets.
+pub fn read_selective(rtnl: &Rtnl, family: Family) -> Result<Vec<HostRule>, KernelError> {
+    let early = list(rtnl, family)?
+        .into_iter()
+        .filter(|rule| rule.protocol() != POLICY_PROTOCOL && rule.priority() < MAIN_PRIORITY);
+    let deciding = early.filter(|rule| !matches!(rule.0.header.action, RuleAction::Nop | RuleAction::Goto));
+    let describe = |rule: Listed| {
+        Some(HostRule {
+            family,
+            priority: rule.priority(),
+            selector: rule.selector()?,
+            table: rule.table(),
+            suppresses_default: rule.suppressed_prefix_length().is_some(),
+        })
+    };
+    Ok(deciding.filter_map(describe).collect())
 }
 
 fn list(rtnl: &Rtnl, family: Family) -> Result<Vec<Listed>, KernelError> {
@@ -128,9 +153,50 @@ impl Listed {
     fn suppressed_prefix_length(&self) -> Option<u32> {
         attribute!(self.0.attributes, RuleAttribute::SuppressPrefixLen).copied().filter(|length| *length != u32::MAX)
     }
+    fn selector(&self) -> Option<Selector> {
+        let is_unknown = |attribute: &RuleAttribute| match attribute {
+            RuleAttribute::TunId(_)
+            | RuleAttribute::UidRange(_)
+            | RuleAttribute::SourcePortRange(_)
+            | RuleAttribute::L3MDev(true) => true,
+            other => [FRA_DSCP, FRA_FLOWLABEL, FRA_OIFNAME].contains(&other.kind()),
+        };
+        if self.is_inverted() || self.0.header.tos != 0 || self.0.attributes.iter().any(is_unknown) {
+            return None;
+        }
+        let protocols: &[&str] = match attribute!(self.0.attributes, RuleAttribute::IpProtocol) {
+            None => &["tcp", "udp"],
+            Some(IpProtocol::Tcp) => &["tcp"],
+            Some(IpProtocol::Udp) => &["udp"],
+            Some(_) => return None,
+        };
+        let ports = match (attribute!(self.0.attributes, RuleAttribute::DestinationPortRange), protocols) {
+            (None, [only]) => (*only).to_owned(),
+            (None, _) => "any".to_owned(),
+            (Some(range), _) => {
+                Vec::from_iter(protocols.iter().map(|name| format!("{name}/{}-{}", range.start, range.end))).join(",")
+            }
+        };
+        Some(Selector {
+            source: self.source().map(|net| net.trunc()),
+            dest: self.dest().map(|net| net.trunc()),
+            ports: ports.parse().ok()?,
+            interface: self.interface(FRA_IIFNAME),
+            mark: self.mark().filter(|(value, _)| *value != 0),
+            // An unbound socket has the address of an uplink only because the default route leads there.
+            is_only_forwarded: self.source().is_some(),
+        })
+    }
+
+    fn is_spare(&self) -> bool {
+        self.protocol() == POLICY_PROTOCOL && super::spare_routes::PRIORITIES.contains(&self.priority())
+    }
+
     fn is_ours(&self) -> bool {
         let leads_to_us = self.table().is_some_and(|table| POLICY_TABLES.contains(&table));
-        self.protocol() == POLICY_PROTOCOL && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
+        self.protocol() == POLICY_PROTOCOL
+            && !self.is_spare()
+            && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
     }
 
     /// Returns whether a policy rule has a condition that Arctic never writes. Unknown attributes are not counted,

@@ -32,7 +32,8 @@ pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelEr
         for (metric, route) in table.default_routes(family) {
             let Some(facts) = found.get_mut(&route.link) else { continue };
             facts.default_routes.insert(family);
-            facts.has_best_ipv6_route |= family == Family::V6 && Some(metric) == lowest;
+            facts.has_best_ipv6_route |=
+                family == Family::V6 && (Some(metric) == lowest || table.with_source_prefix.contains(&route.link));
         }
     }
     found.values_mut().for_each(|facts| facts.networks = table.networks_of(facts.index));

@@ -18,7 +18,8 @@ pub(super) fn bypass_warnings(
     service: &ServiceBody,
     dest: Option<IpAddr>,
 ) -> Result<Vec<String>, Refused> {
-    let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
+    let (services, peers) =
+        r.node().store().read::<_, Refused>(|v| Ok((v.capturing_services()?, v.trusted_peers()?)))?;
     let mut warnings = vec![];
     for exit in peers.iter().filter(|peer| service.targets().any(|target| target == peer.peer_id)) {
         let (name, found) = (exit.display_name(), bypasses(service, exit.peer_id, &services));

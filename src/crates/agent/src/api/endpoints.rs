@@ -16,7 +16,7 @@ use super::{
     perf, policy,
     rate::RateClass,
     request::{Handler, Request},
-    routes, services, sites, ui, uplinks,
+    routes, services, sites, ui, uplinks, usage,
 };
 use crate::node::{Notifier, Reports};
 use arctic_cluster::license::EndpointGroup;
@@ -379,7 +379,11 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 listFlows
                 "List the flows through this agent, including refused ones, most recently changed first."
                 [200 Json("FlowList")] query: &["service_id", "state", "busiest", "limit"];
-            GET "/v1/traffic", Read, Scoped(ServicesRead), flows::traffic;
+            GET "/v1/usage", Read, Scoped(ServicesRead), usage::get;
+            getUsage "Get the bytes of the last 35 days by client, destination, peer, uplink, hour or day."
+            [200 Json("UsageReport")] failover: Never,
+            query: &["from", "to", "by", "client", "destination", "via", "uplink", "limit"];
+        GET "/v1/traffic", Read, Scoped(ServicesRead), flows::traffic;
                 listTraffic "Get this agent's traffic counters for each service." [200 Json("TrafficList")];
         }
         "routes" {

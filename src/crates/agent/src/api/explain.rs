@@ -13,7 +13,7 @@ use arctic_core::{
     model::{PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
 };
-use arctic_host::kernel::HostFacts;
+use arctic_host::kernel::{Arriving, HostFacts};
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -61,7 +61,8 @@ fn crossing(
 /// Explains what this agent would do with a packet, and why.
 pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
     let own_id = r.identity()?.peer_id;
-    let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.trusted_peers()?)))?;
+    let (services, peers) =
+        r.node().store().read::<_, Refused>(|v| Ok((v.capturing_services()?, v.trusted_peers()?)))?;
     let mut services: Vec<Service> = services.iter().filter(|s| s.body.source_peer_id == own_id).cloned().collect();
     let status = r.node().reconcile_status();
     for service in services.iter_mut().filter(|s| !s.body.fallback_peer_ids.is_empty()) {
@@ -69,8 +70,27 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         used.into_iter().for_each(|target| service.body.lead_to(target));
     }
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
-    let explanation = explain(&services, &status, &host, flow);
+    let mut explanation = explain(&services, &status, &host, flow);
     let names: BTreeMap<ServiceId, &Service> = services.iter().map(|s| (s.id, s)).collect();
+    let lan = host
+        .links
+        .values()
+        .find(|link| link.addresses.iter().any(|net| net.contains(&flow.source) && net.addr() != flow.source));
+    let packet = Arriving {
+        source: flow.source,
+        to: flow.destination(),
+        interface: flow.interface.as_deref().or(lan.map(|link| link.name.as_str())),
+        is_own: host.addresses().any(|own| own == flow.source),
+    };
+    if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
+        && let Some(cause) = r.node().exceptions().cause_for(&status.ruleset.captures, &packet)
+    {
+        let cause = names
+            .iter()
+            .fold(cause.to_string(), |text, (id, service)| text.replace(&id.to_string(), &service.body.name));
+        best.reason = Reason::Excluded;
+        explanation.outcome = CaptureVerdict::Excluded(format!("the traffic goes direct, because {cause}"));
+    }
     let winner = explanation.winner().and_then(|route| Some((route, *names.get(&route.service)?)));
     let target = winner.and_then(|(route, _)| peers.iter().find(|p| p.peer_id == route.target));
     let bypassed = match winner {

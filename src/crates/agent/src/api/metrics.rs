@@ -246,7 +246,7 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
         "Bandwidth limit of a service in bits per second; 0 means unlimited.",
         limits,
     );
-    let classes = r.node().store().read(|v| v.classes())?;
+    let classes = r.node().store().read(|v| v.service_options())?;
     let class = |service: &Service| classes.get(&service.id)?.service;
     let transports = ViewContext::with(r, |context| {
         Ok(split("transport", &|(_, s, _)| vec![(context.effective_transport(s, class(s)).text(), 1)]))

@@ -78,6 +78,7 @@ mod token;
 mod transaction;
 mod ui;
 mod uplinks;
+mod usage;
 
 #[cfg(test)]
 pub(crate) mod tests;

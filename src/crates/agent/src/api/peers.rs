@@ -41,7 +41,8 @@ pub(super) async fn get(r: Request) -> ApiResult {
 
 fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> {
     let queue_delay_ms = r.node().queue_delay(view.id).map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
-    let best = r.node().session(view.id).and_then(|session| session.preferred().copied());
+    let session = r.node().session(view.id).unwrap_or_default();
+    let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
     let session_path = best.map(|best| match best.path {
         Path::Udp { .. } => "udp",
         Path::Relayed { .. } => "relay",
@@ -51,7 +52,15 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
         r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
     Extended {
         view,
-        more: PeerDelayView { queue_delay_ms, session_path, uplink: uplink.map(|uplink| uplink.named.name) },
+        more: PeerDelayView {
+            queue_delay_ms,
+            session_path,
+            uplink: uplink.map(|uplink| uplink.named.name),
+            congestion_mode: congestion.map(|c| c.mode.text()),
+            congestion_reason: congestion.map(|c| c.mode.reason()),
+            window_bytes: congestion.map(|c| c.window_bytes),
+            pacing_bps: congestion.map(|c| c.pacing_bps),
+        },
     }
 }
 

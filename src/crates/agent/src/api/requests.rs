@@ -252,8 +252,15 @@ request! {
     }
 }
 request! {
-    /// A further field of a service and of a route. `Some(None)` removes the class.
-    struct ClassSetting {
+    /// Further fields of a service. `Some(None)` removes the class.
+    struct ServiceOptionsRequest {
         class: Option<TrafficClass> = CLASS,
+        fail_open: bool = FLAG,
+    }
+}
+request! {
+    struct RouteOptionsRequest {
+        class: Option<TrafficClass> = CLASS,
+        direct: bool = FLAG,
     }
 }

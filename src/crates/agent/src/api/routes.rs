@@ -6,17 +6,21 @@ use super::{
     bypass::bypass_warnings,
     fields::Fields,
     request::Request,
-    requests::{ClassSetting, Settable},
-    responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
-    services::{check_version, class_notice, find, finish, if_match, in_order, to_source, with_class, with_notices},
+    requests::{RouteOptionsRequest, Settable},
+    responses::{AddedRoutesView, RouteList, key, sorted},
+    services::{
+        check_options, check_version, class_notice, find, finish, if_match, in_order, shown_route, to_source,
+        with_notices,
+    },
     transaction,
 };
+use crate::store::PeerRow;
 use arctic_core::{
     model::{
-        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteSettings, Service, ServiceBody,
-        TrafficClass, UnixTime, check_route, default_priority,
+        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings, Service,
+        ServiceBody, TrafficClass, UnixTime, check_route, default_priority,
     },
-    routing::covers_among_others,
+    routing::{covers_among_others, is_default_route},
 };
 use ipnet::IpNet;
 use serde_json::json;
@@ -32,6 +36,7 @@ pub(super) struct RouteRequest {
     priority: u16,
     /// The class of a new route.
     class: Option<TrafficClass>,
+    is_direct: bool,
 }
 
 impl RouteRequest {
@@ -39,8 +44,10 @@ impl RouteRequest {
         let routes = Fields::parse(body)?.only(&["routes"])?.objects("routes", ROUTES_PER_SERVICE_MAX)?;
         let read = |fields: Fields| {
             let fields = only_known(fields)?.without_nulls();
-            let (settings, class) = (RouteSettings::read(&fields)?, ClassSetting::read(&fields)?.class.flatten());
-            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority(), class }.with(settings)
+            let (settings, options) = (RouteSettings::read(&fields)?, RouteOptionsRequest::read(&fields)?);
+            let (class, is_direct) = (options.class.flatten(), options.direct == Some(true));
+            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority(), class, is_direct }
+                .with(settings)
         };
         routes.into_iter().map(read).collect()
     }
@@ -71,8 +78,20 @@ impl RouteRequest {
             ports: route.ports.clone(),
             priority: route.priority,
             class: None,
+            is_direct: false,
         }
         .with(settings)
+    }
+
+    fn kind(&self, target: Option<&PeerRow>) -> Option<RouteKind> {
+        let is_endpoint = |dest| {
+            target.is_some_and(|peer| peer.all_endpoints().iter().any(|at| at.ip().map(IpNet::from) == Some(dest)))
+        };
+        match self.dest {
+            _ if self.is_direct => Some(RouteKind::Direct),
+            Some(dest) if is_default_route(dest) => Some(RouteKind::Default),
+            dest => dest.is_some_and(is_endpoint).then_some(RouteKind::Peer),
+        }
     }
 
     fn is_of(&self, route: &Route) -> bool {
@@ -80,19 +99,19 @@ impl RouteRequest {
     }
 }
 
-fn read_change(body: &[u8]) -> Result<(RouteSettings, ClassSetting), Refused> {
+fn read_change(body: &[u8]) -> Result<(RouteSettings, RouteOptionsRequest), Refused> {
     let fields = only_known(Fields::parse(body)?)?;
-    Ok((RouteSettings::read(&fields)?, ClassSetting::read(&fields)?))
+    Ok((RouteSettings::read(&fields)?, RouteOptionsRequest::read(&fields)?))
 }
 
 fn only_known(fields: Fields) -> Result<Fields, Refused> {
-    fields.only(&[RouteSettings::KEYS, ClassSetting::KEYS].concat())
+    fields.only(&[RouteSettings::KEYS, RouteOptionsRequest::KEYS].concat())
 }
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let service = find(&r)?;
-    let classes = r.node().store().read(|v| v.classes_of(&service))?;
-    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&service, &classes) }))
+    let options = r.node().store().read(|v| v.options_of(&service))?;
+    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&service, &options) }))
 }
 
 pub(super) async fn add(r: Request) -> ApiResult {
@@ -107,19 +126,23 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let added = transaction::configure(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
-        let mut classes = tx.classes_of(&service)?;
-        classes.routes.extend(ids.iter().zip(&requests).filter_map(|(id, request)| Some((*id, request.class?))));
-        Ok((tx.put_with_classes(&author, service.id, &body, &classes)?, classes, ids))
+        let mut options = tx.options_of(&service)?;
+        options.routes.extend(ids.iter().zip(&requests).filter_map(|(id, request)| Some((*id, request.class?))));
+        let target = tx.peer(body.target_peer_id)?;
+        ids.iter().zip(&requests).for_each(|(id, request)| options.set_kind(*id, request.kind(target.as_ref())));
+        check_options(&body, &options)?;
+        Ok((tx.put_with_options(&author, service.id, &body, &options)?, options, ids))
     });
-    let (service, classes, ids) = added.await?;
-    let new = service.body.routes.iter().filter(|route| ids.contains(&route.id)).cloned().collect();
+    let (service, options, ids) = added.await?;
+    let captured = Vec::from_iter(ids.iter().copied().filter(|id| !options.is(*id, RouteKind::Direct)));
+    let new = service.body.routes.iter().filter(|route| captured.contains(&route.id)).cloned().collect();
     let new = ServiceBody { routes: new, ..service.body.clone() };
     warnings.extend(bypass_warnings(&r, &new, None)?);
-    warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &ids))?);
+    warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &captured))?);
     warnings.extend(r.node().doctor().missing_rules_for(&Service { body: new.clone(), ..service.clone() }).await?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
-    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &classes)?), &service).await
+    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &options)?), &service).await
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than
@@ -127,7 +150,7 @@ pub(super) async fn add(r: Request) -> ApiResult {
 /// does capture that traffic (dataplane.md §8).
 fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String> {
     let some = |is: &dyn Fn(&RouteRequest, &IpNet) -> bool| {
-        let found = networks.iter().filter(|net| requests.iter().any(|request| is(request, net)));
+        let found = networks.iter().filter(|net| requests.iter().any(|request| !request.is_direct && is(request, net)));
         found.map(IpNet::to_string).collect::<Vec<_>>().join(", ")
     };
     let left = some(&|request, net| covers_among_others(request.source, request.dest, *net));
@@ -197,7 +220,7 @@ fn append(
 
 pub(super) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let (settings, ClassSetting { class }) = read_change(&r.body)?;
+    let (settings, RouteOptionsRequest { class, direct }) = read_change(&r.body)?;
     let (service, id) = find_route(&r)?;
     let (author, now) = (r.identity()?, r.now());
     if service.body.source_peer_id != author.peer_id {
@@ -210,20 +233,30 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let at = position(&body, id)?;
         check_version(if_match, body.routes[at].version)?;
         let request = RouteRequest::changing(&body.routes[at], settings)?;
-        let (mut classes, version) = (tx.classes_of(&current)?, tx.own_version()? + 1);
+        let (mut options, version) = (tx.options_of(&current)?, tx.own_version()? + 1);
+        let was_direct = options.is(id, RouteKind::Direct);
+        let request = RouteRequest { is_direct: direct.unwrap_or(was_direct), ..request };
+        if request.is_direct != was_direct || request.dest != body.routes[at].dest_cidr {
+            options.set_kind(id, request.kind(tx.peer(body.target_peer_id)?.as_ref()));
+            check_options(&body, &options)?;
+        }
         let is_changed = change(&mut body, at, &request, version, now)?;
-        if class.is_some_and(|class| classes.set_route(id, class)) {
+        if class.is_some_and(|class| options.set_route(id, class)) || request.is_direct != was_direct {
             (body.routes[at].version, body.updated_at) = (version, now);
         } else if !is_changed {
-            return Ok((current, classes));
+            return Ok((current, options));
         }
-        Ok((tx.put_with_classes(&author, service.id, &body, &classes)?, classes))
+        Ok((tx.put_with_options(&author, service.id, &body, &options)?, options))
     });
-    let (service, classes) = updated.await?;
+    let (service, options) = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&with_class(RouteView::of(&service.body.routes[at]), classes.of_route(id)))?;
-    let hidden = r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &[id]))?;
-    let answer = with_notices(answer, class_notice(&r, &service.body, &classes)?.into_iter().chain(hidden));
+    let answer = ApiAnswer::ok(&shown_route(&service.body.routes[at], &options))?;
+    let hidden = r
+        .node()
+        .store()
+        .read(|v| crate::node::hiding_warnings(v, &service, &[id]))?
+        .filter(|_| !options.is(id, RouteKind::Direct));
+    let answer = with_notices(answer, class_notice(&r, &service.body, &options)?.into_iter().chain(hidden));
     finish(&r, answer, &service).await
 }
 

@@ -118,6 +118,14 @@ impl Node {
         self.inner.shared.engines.choice_for(target)
     }
 
+    pub(crate) fn exceptions(&self) -> arctic_host::kernel::Exceptions {
+        self.inner.shared.exceptions.borrow().clone()
+    }
+
+    pub(crate) fn usage_record(&self) -> &super::usage::UsageRecord {
+        &self.inner.shared.record
+    }
+
     pub(crate) fn choice_for_class(&self, target: PeerId, class: TrafficClass) -> Option<Choice> {
         self.inner.shared.engines.questions()?.choice_for_class(target, class)
     }

@@ -11,6 +11,7 @@
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
 //! | `diagnostics` | `ping`, `perf`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
+//! | `usage` | The record of who used the links |
 //! | `reports` | The problems and uplinks that each host reports to the administrators |
 //! | `notifications` | The webhooks, and the messages that are posted to them |
 //! | `compat` | Compatibility with agents of earlier releases |
@@ -33,6 +34,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod uplinks;
+pub(crate) mod usage;
 
 pub(crate) use apply::{applied::overridden, confirm::witnesses};
 pub use apply::{
@@ -69,7 +71,10 @@ pub(crate) use notifications::{Notifier, Webhook};
 pub(crate) use process::identity::mint as mint_identity;
 pub use process::{
     backup,
-    config::{Config, ConfigError, LogFormat, OUTER_DSCP, OnStop, SETTINGS, is_public_address, shows_dscp},
+    config::{
+        Config, ConfigError, LATER_SETTINGS, LogFormat, OnStop, SETTINGS, is_public_address, records_clients,
+        shows_dscp,
+    },
     data_dir::{DataDirError, check_data_dir, lock_data_dir, made_in},
     handover,
     identity::{Identity, IdentityError},
@@ -140,8 +145,8 @@ impl Node {
         let reachability = Reachability::new(&shared);
         let cluster = Cluster::new(&shared, &reachability);
         let observer = Observer::new(&shared, &cluster.health, &cluster.cluster_lock);
-        let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health);
         let uplinks = Uplinks::new(&shared, &reachability);
+        let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health, &uplinks);
         let apply = Apply::new(&shared, &reachability, &predecessors, &uplinks);
 
         let reports = Reports::new(&shared, &reachability, &cluster, &diagnostics, &uplinks);
@@ -166,6 +171,16 @@ impl Node {
 /// While the result lives, an agent that is alone takes the policy of the peer that it meets, even if that is alone too.
 pub fn joining(node: &Node) -> impl Send + use<> {
     node.inner.cluster.handshakes.joins.token()
+}
+
+/// Applies `USAGE_CLIENTS=off`.
+pub fn hide_clients(node: &Node) {
+    node.inner.shared.record.hide_clients();
+}
+
+/// Returns the work of recording the usage of an old process until it has `drained`.
+pub fn record_until(node: &Node, drained: tokio_util::sync::CancellationToken) -> impl Future<Output = ()> + use<> {
+    node.inner.diagnostics.figures.clone().record_until(drained)
 }
 
 /// Returns the name and the license that an agent had before it lost its database.

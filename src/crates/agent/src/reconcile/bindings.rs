@@ -7,18 +7,22 @@
 
 use arctic_core::{model::Destination, routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
-use std::sync::Arc;
+use std::{net::IpAddr, sync::Arc};
 
 /// Returns a filter that selects the conntrack entries to delete after a route change. It selects three kinds of non-TCP
 /// flow. The first uses the IP tunnel although no route in `tunnelled` matches it any more. The second is still
 /// masqueraded although a route now matches it and should send it through the tunnel. The third comes from an alias
 /// and is not masqueraded, because it began while the rules were missing.
-pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
+pub(super) fn stale(
+    mask: MarkMask,
+    tunnelled: Arc<Forwarding>,
+    is_direct: impl Fn(IpAddr, Destination) -> bool + Send + 'static,
+) -> FlowFilter {
     Box::new(move |flow: &TrackedFlow| {
         let TrackedFlow { source, dest, protocol, ports, .. } = *flow;
         let to_server = Destination { ip: dest, protocol, port: ports.map(|(_, port)| port) };
         let to_client = Destination { ip: source, protocol, port: ports.map(|(port, _)| port) };
-        let is_routed = |from, to| tunnelled.route_for(from, to, None).is_some();
+        let is_routed = |from, to| tunnelled.route_for(from, to, None).is_some() && !is_direct(from, to);
         let is_alias = alias_network(Family::of(source)).contains(&source);
         if flow.protocol == TCP {
             false
@@ -38,7 +42,7 @@ pub(super) fn stale(mask: MarkMask, tunnelled: Arc<Forwarding>) -> FlowFilter {
 /// Returns a filter for the conntrack entry of every flow that uses the IP tunnel, for use when Arctic's firewall rules
 /// are removed.
 pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
-    stale(mask, Arc::default())
+    stale(mask, Arc::default(), |_, _| false)
 }
 
 #[cfg(test)]
@@ -64,7 +68,7 @@ mod tests {
             ports,
         });
         let service = Service { id: ServiceId::mint(now, rng), version: 1, body };
-        let is_stale = stale(mask, Forwarding::new(1, [].into(), [].into(), &[service]).into());
+        let is_stale = stale(mask, Forwarding::new(1, [].into(), [].into(), &[service]).into(), |_, _| false);
         for (is_masqueraded, mark) in [(false, 0), (true, 0), (false, mask.carried()), (true, mask.carried())] {
             let (source, dest) = ([251, 97, 128, 1].into(), [10, 9, 0, 2].into());
             let flow = TrackedFlow { protocol: UDP, source, dest, ports: Some((5060, 5060)), is_masqueraded, mark };

@@ -2,7 +2,7 @@
 
 use super::neighbours;
 use arctic_host::kernel::{
-    Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset, TcpEntry,
+    Adaptation, Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset,
 };
 use std::collections::BTreeMap;
 
@@ -63,7 +63,7 @@ impl Applied {
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
-    entry: TcpEntry,
+    adaptation: Adaptation,
     /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
 }
@@ -73,8 +73,8 @@ impl Firewall {
         self.applied.as_ref()
     }
 
-    pub fn entry(&self) -> TcpEntry {
-        self.entry
+    pub fn adaptation(&self) -> &Adaptation {
+        &self.adaptation
     }
 
     /// Applies one step of a firewall update. After an error, the kernel keeps the result of the earlier steps.
@@ -82,10 +82,10 @@ impl Firewall {
         &mut self,
         kernel: &dyn Kernel,
         step: FirewallStep,
-        entry: TcpEntry,
+        adaptation: &Adaptation,
         done: &mut Applied,
     ) -> Result<(), KernelError> {
-        let entry = if matches!(step, FirewallStep::Shrink(_)) { self.entry } else { entry };
+        let adaptation = if matches!(step, FirewallStep::Shrink(_)) { &self.adaptation } else { adaptation }.clone();
         match step {
             FirewallStep::Policy(policy) => {
                 let change = kernel.set_policy(&policy).await?;
@@ -93,10 +93,10 @@ impl Firewall {
                 done.policy.deleted.extend(change.deleted);
             }
             FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
-                kernel.replace_tables_for(&ruleset, entry).await?;
+                kernel.replace_tables_for(&ruleset, &adaptation).await?;
                 done.transactions += 1;
-                if (self.applied.as_ref(), self.entry) != (Some(&ruleset), entry) {
-                    *self = Self { applied: Some(ruleset), entry, fingerprint: None };
+                if (self.applied.as_ref(), &self.adaptation) != (Some(&ruleset), &adaptation) {
+                    *self = Self { applied: Some(ruleset), adaptation, fingerprint: None };
                 }
             }
         }
@@ -107,7 +107,7 @@ impl Firewall {
     pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<&'static str>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
-        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint_for(applied, self.entry));
+        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint_for(applied, &self.adaptation));
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 

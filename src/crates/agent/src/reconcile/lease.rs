@@ -1,7 +1,7 @@
 //! DHCP leases for service interfaces that have no configured address. Each interface has a task that drives a `dhcp`
 //! client.
 
-use super::{desired::change_of, report::log, status::Reconciler::Network};
+use super::{report::log, source::change_of, status::Reconciler::Network};
 use arctic_core::{
     dhcp::Client,
     model::{Rng, ServiceId, interface_name},

@@ -10,12 +10,14 @@
 //! - `tproxy` publishes the configuration that the engines read.
 //! - `firewall` owns the two nftables tables and the policy routing.
 //! - `neighbours` adapts the firewall rules to other software on the host.
+//! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
 //! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
 //! - `tcp_entry` sends the SYNs of clients through that device.
 //!
 //! One loop (`run`) runs them all in a single pass (`run/pass`), because their order matters. An engine must know a
 //! service before its first packet arrives and until its last packet has arrived.
 
+mod adaptation;
 mod bindings;
 mod capture;
 mod conditions;
@@ -32,6 +34,7 @@ mod probe;
 mod report;
 mod run;
 pub(crate) mod samples;
+mod source;
 mod status;
 mod tcp_entry;
 mod tproxy;
@@ -41,12 +44,13 @@ mod tests;
 
 pub use bindings::bound_to_tunnel;
 pub(crate) use capture::CaptureSetting;
-pub use desired::{Change, Compiled, Desired, Marks, Source, StoreSource, TARGET_UNREACHABLE, compile};
+pub use desired::{Compiled, Desired, Marks, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};
 pub use neighbours::lacking;
 pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};
 pub use pace::Pace;
 pub use run::{Reconcile, Settings};
+pub use source::{Change, Source, StoreSource};
 pub use status::{Condition, ConditionStatus, InterfaceFacts, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};
 pub use tproxy::{EngineState, Publisher};

@@ -1,6 +1,6 @@
 //! The timing and rate limits of the reconciler loop.
 
-use super::desired::Change;
+use super::source::Change;
 use arctic_host::kernel::LIVENESS_REFRESH;
 use std::time::Duration;
 use tokio::time::Instant;

@@ -3,9 +3,10 @@
 mod pass;
 
 use super::{
+    adaptation::{Surroundings, Wishes},
     bindings,
     capture::CaptureSetting,
-    desired::{Change, Desired, Marks, Source, change_of, compile},
+    desired::{Desired, Marks, compile},
     firewall::{Firewall, TABLES_CHANGED},
     iptun::IpTunnel,
     lease::{Leased, Leases},
@@ -13,6 +14,7 @@ use super::{
     pace::{Changes, LinkChecks, Pace, Rewrite},
     probe::{ProbeResults, Probes},
     report::Report,
+    source::{Change, Source, change_of},
     status::{Reconciler, Status},
     tproxy::{EngineState, Publisher, publish},
 };
@@ -23,7 +25,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{Clock, TunnelState},
-    kernel::{FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask, TcpEntry},
+    kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask, TcpEntry},
 };
 use ipnet::IpNet;
 use std::{
@@ -112,6 +114,10 @@ pub struct Reconcile<S> {
     sites: SiteMap,
     /// The stored setting that the last pass saw.
     tcp_capture: Option<TcpCapture>,
+    wishes: Wishes,
+    surroundings: Surroundings,
+    /// Publishes the exceptions that the kernel has.
+    exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
     tunnel: IpTunnel,
     reports: Reports,
@@ -183,6 +189,9 @@ impl<S: Source> Reconcile<S> {
             kept_marks,
             network: Network::default(),
             tcp_capture: None,
+            wishes: Wishes::default(),
+            surroundings: Surroundings::default(),
+            exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
             tunnel: IpTunnel::default(),
             reports: Reports {
@@ -202,6 +211,10 @@ impl<S: Source> Reconcile<S> {
     /// Lets the reconcilers decide the capture mode if the store has none.
     pub(crate) fn with_capture(self, capture: Arc<CaptureSetting>) -> Self {
         Self { capture: Some(capture), ..self }
+    }
+
+    pub(crate) fn with_exceptions(self, exceptions: watch::Sender<Exceptions>) -> Self {
+        Self { exceptions, ..self }
     }
 
     /// Returns the watch from which the engines read their configuration. The caller starts the engines with this
@@ -229,7 +242,8 @@ impl<S: Source> Reconcile<S> {
                 // other programs' rules are known.
                 let mut marks = self.marks.clone();
                 let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
-                compiled.forwarding.set_sites(sites);
+                self.look_around().await;
+                compiled.forwarding.set_sites(self.with_public_addresses(sites));
                 compiled.forwarding.released_peers = self.source.released_peers();
                 compiled.forwarding.classes = self.source.classes();
                 compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
@@ -375,6 +389,7 @@ impl<S: Source> Reconcile<S> {
         let own_networks = &self.own_networks | &now.own_networks;
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
+            && self.source.wishes() == self.wishes
             && self.source.tcp_capture() == self.tcp_capture
             && self.source.classes() == self.settings.forwarding.borrow().classes
             && self.source.released_peers() == self.settings.forwarding.borrow().released_peers;
@@ -448,7 +463,18 @@ impl<S: Source> Reconcile<S> {
         if std::mem::take(&mut self.has_stale_bindings) {
             let has_tunnel = self.settings.status.borrow().ruleset.tunnel.is_some();
             let tunnelled = if has_tunnel { self.settings.forwarding.borrow().clone() } else { Arc::default() };
-            self.delete_flows(bindings::stale(self.settings.mask, tunnelled)).await;
+            let (exceptions, ruleset) =
+                (self.exceptions.borrow().clone(), self.settings.status.borrow().ruleset.clone());
+            let own = BTreeSet::from_iter(self.addresses.iter().map(IpNet::addr));
+            let is_direct = move |source, to| {
+                exceptions
+                    .cause_for(
+                        &ruleset.captures,
+                        &Arriving { source, to, interface: None, is_own: own.contains(&source) },
+                    )
+                    .is_some()
+            };
+            self.delete_flows(bindings::stale(self.settings.mask, tunnelled, is_direct)).await;
         }
     }
 
@@ -462,12 +488,31 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
+    /// Reads the wishes and the surroundings. After an error, the last surroundings stay until they are polled again.
+    async fn look_around(&mut self) {
+        self.wishes = self.source.wishes();
+        match Surroundings::read(&*self.kernel, &self.wishes).await {
+            Ok(found) => self.surroundings = found,
+            Err(e) => self.reports.firewall.warn(&e.to_string()),
+        }
+    }
+
+    /// Makes a policy judge a public address of this host also by the address to which it is delivered.
+    fn with_public_addresses(&self, mut sites: SiteMap) -> SiteMap {
+        self.surroundings.public_addresses.iter().for_each(|(public, own)| sites.insert_public_address(*public, *own));
+        sites
+    }
+
     async fn fits(&self) -> bool {
+        if Surroundings::read(&*self.kernel, &self.wishes).await.is_ok_and(|found| found != self.surroundings) {
+            return false;
+        }
         let fits = self.firewall.fits(&*self.kernel).await;
         fits.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).unwrap_or(true)
     }
 
     async fn stop(&mut self) {
+        self.exceptions.send_replace(Exceptions::default());
         if self.settings.hands_over.is_cancelled() {
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }

@@ -260,6 +260,12 @@ impl Gateway {
         }
     }
 
+    /// Returns the SYN of the same connection by plain routing.
+    pub fn plain_connection(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
+        let syn = traffic.packet(TCP, from.clone(), self.interfaces(&[Role::Uplink]));
+        Vec::from_iter(syn.map(|syn| Need::new(Leg::IntoTunnel, SampleStage::First, syn)))
+    }
+
     /// Returns a datagram of the clients on `from`, and its reply.
     pub fn datagrams(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
         let packet = traffic.packet(UDP, from.clone(), self.tunnel.clone()).filter(|_| !self.is_own(traffic.source));

@@ -3,6 +3,7 @@
 //!
 //! The loop runs on a paused clock, so every duration in these tests is virtual time.
 
+mod exceptions;
 mod exclusions;
 mod license;
 mod neighbours;

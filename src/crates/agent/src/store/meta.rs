@@ -3,7 +3,7 @@
 use super::{StoreError, Tx, View};
 use arctic_cluster::handshake::InvitationBook;
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
-use arctic_core::model::{ClassesByService, NamedUplink, PeerId, Policy, ServiceId, Tally, TcpCapture, UnixTime};
+use arctic_core::model::{NamedUplink, OptionsByService, PeerId, Policy, ServiceId, Tally, TcpCapture, UnixTime};
 use arctic_core::routing::Offer;
 use ipnet::IpNet;
 use rusqlite::OptionalExtension;
@@ -34,7 +34,7 @@ const UPLINK_TALLIES: &str = "uplink_tallies";
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct KeptClasses {
-    classes: ClassesByService,
+    classes: OptionsByService,
 }
 
 impl View<'_> {
@@ -84,7 +84,7 @@ impl View<'_> {
     }
 
     /// Returns the classes that the services of [`Self::pending_confirm`] had.
-    pub(crate) fn kept_classes(&self) -> Result<ClassesByService, StoreError> {
+    pub(crate) fn kept_classes(&self) -> Result<OptionsByService, StoreError> {
         Ok(self.meta::<Option<KeptClasses>>(PENDING_CONFIRM)?.flatten().unwrap_or_default().classes)
     }
 
@@ -208,10 +208,10 @@ impl Tx<'_> {
         let mut stored = serde_json::json!(pending);
         if let Some(pending) = pending {
             // A service that was saved earlier keeps the classes that it had then.
-            let (earlier, current) = (self.kept_classes()?, self.classes()?);
+            let (earlier, current) = (self.kept_classes()?, self.service_options()?);
             let ids = pending.kept.iter().filter_map(|kept| Some(kept.was.as_ref()?.id));
             let classes = ids.map(|id| (id, earlier.get(&id).or(current.get(&id)).cloned().unwrap_or_default()));
-            stored["classes"] = serde_json::json!(ClassesByService::from_iter(classes));
+            stored["classes"] = serde_json::json!(OptionsByService::from_iter(classes));
         } else {
             self.forget_kept()?;
         }

@@ -4,7 +4,7 @@
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
 use arctic_core::{
-    model::{PeerId, Service, ServiceClasses, ServiceId},
+    model::{PeerId, Service, ServiceId, ServiceOptions},
     wire::record::{PeerBody, RecordHead},
 };
 use std::{
@@ -30,7 +30,7 @@ pub(super) struct Lists {
     state: i64,
     pub services: Option<Arc<[Service]>>,
     pub counted: Option<Arc<[super::services::Classified]>>,
-    pub classes: Option<Arc<[(ServiceId, ServiceClasses)]>>,
+    pub options: Option<Arc<[(ServiceId, ServiceOptions)]>>,
     pub peers: Option<Arc<[PeerRow]>>,
 }
 

@@ -1,14 +1,14 @@
 //! Services, which are stored as records of their source peers.
 
 use super::{StoreError, Tx, View};
-use arctic_cluster::membership::{Author, LedgerView, read_classes, read_service, stored_classes, write_service};
+use arctic_cluster::membership::{Author, LedgerView, read_options, read_service, stored_options, write_service};
 use arctic_core::{
-    model::{ClassesByService, PeerId, Service, ServiceBody, ServiceClasses, ServiceId, lock},
+    model::{OptionsByService, PeerId, Service, ServiceBody, ServiceId, ServiceOptions, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
 use std::{collections::BTreeSet, sync::Arc};
 
-pub(super) type Classified = (Arc<Service>, ServiceClasses);
+pub(super) type Classified = (Arc<Service>, ServiceOptions);
 
 pub(super) struct Parsed {
     id: String,
@@ -16,7 +16,7 @@ pub(super) struct Parsed {
     head: RecordHead,
     /// The parsed service, or `None` if the record is not a valid service of its owner.
     service: Option<Arc<Service>>,
-    classes: ServiceClasses,
+    options: ServiceOptions,
 }
 
 impl View<'_> {
@@ -29,26 +29,37 @@ impl View<'_> {
         )
     }
 
+    /// Does [`Self::services`] without the direct routes, which capture nothing.
+    pub(crate) fn capturing_services(&self) -> Result<Arc<[Service]>, StoreError> {
+        let mut services = self.services()?;
+        for (at, (_, options)) in
+            self.counted_services()?.iter().enumerate().filter(|(_, (_, options))| !options.kinds.is_empty())
+        {
+            options.remove_direct_routes(&mut Arc::make_mut(&mut services)[at].body);
+        }
+        Ok(services)
+    }
+
     /// Does [`Self::services`] without copying them.
     pub(crate) fn shared_services(&self) -> Result<Vec<Arc<Service>>, StoreError> {
         Ok(self.counted_services()?.iter().map(|(s, _)| s.clone()).collect())
     }
 
-    /// Returns the classes of the services that have any.
-    pub(crate) fn classes(&self) -> Result<ClassesByService, StoreError> {
+    /// Returns the options of the services that have any.
+    pub(crate) fn service_options(&self) -> Result<OptionsByService, StoreError> {
         let read = || {
             let counted = self.counted_services()?;
             Ok(counted
                 .iter()
-                .filter(|(_, classes)| !classes.is_empty())
-                .map(|(service, classes)| (service.id, classes.clone()))
+                .filter(|(_, options)| !options.is_empty())
+                .map(|(service, options)| (service.id, options.clone()))
                 .collect())
         };
-        Ok(self.cached_or_read(|lists| &mut lists.classes, read)?.iter().cloned().collect())
+        Ok(self.cached_or_read(|lists| &mut lists.options, read)?.iter().cloned().collect())
     }
 
-    pub(crate) fn classes_of(&self, service: &Service) -> Result<ServiceClasses, StoreError> {
-        stored_classes(self, service.body.source_peer_id, service.id)
+    pub(crate) fn options_of(&self, service: &Service) -> Result<ServiceOptions, StoreError> {
+        stored_options(self, service.body.source_peer_id, service.id)
     }
 
     /// Brings the cache up to date, and returns the services in it.
@@ -71,18 +82,18 @@ impl View<'_> {
                     let source = owner.parse().map_err(|e| StoreError::corrupt("record owner", e))?;
                     let record =
                         self.record(&RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: source })?;
-                    let classes = record.as_ref().map(read_classes).unwrap_or_default();
+                    let options = record.as_ref().map(read_options).unwrap_or_default();
                     Parsed {
                         id: id.into(),
                         owner: owner.into(),
                         head,
-                        classes,
+                        options,
                         service: record.as_ref().and_then(read_service).map(Arc::new),
                     }
                 }
             });
         }
-        Ok(cache.iter().filter_map(|parsed| Some((parsed.service.clone()?, parsed.classes.clone()))).collect())
+        Ok(cache.iter().filter_map(|parsed| Some((parsed.service.clone()?, parsed.options.clone()))).collect())
     }
 
     fn counted_services(&self) -> Result<Arc<[Classified]>, StoreError> {
@@ -103,20 +114,20 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Writes a service whose source peer is `author`. It keeps its classes.
+    /// Writes a service whose source peer is `author`. It keeps its options.
     pub fn put_service(&self, author: &Author, id: ServiceId, body: &ServiceBody) -> Result<Service, StoreError> {
-        self.put_with_classes(author, id, body, &stored_classes(self, author.peer_id, id)?)
+        self.put_with_options(author, id, body, &stored_options(self, author.peer_id, id)?)
     }
 
-    pub(crate) fn put_with_classes(
+    pub(crate) fn put_with_options(
         &self,
         author: &Author,
         id: ServiceId,
         body: &ServiceBody,
-        classes: &ServiceClasses,
+        options: &ServiceOptions,
     ) -> Result<Service, StoreError> {
         self.check_caught_up()?;
-        write_service(self, author, id, body, classes)
+        write_service(self, author, id, body, options)
     }
 
     pub fn delete_service(&self, author: &Author, id: ServiceId) -> Result<(), StoreError> {

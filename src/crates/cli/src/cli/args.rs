@@ -14,6 +14,7 @@ mod reference;
 mod sites;
 mod switches;
 mod uplinks;
+mod usage;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
 pub use class::ClassArg;
@@ -30,6 +31,7 @@ pub use more::{
 pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
 pub use switches::*;
 pub use uplinks::{UplinkArgs, UplinksCommand};
+pub use usage::{DAY_S, UsageArgs};
 
 use super::values::{parse_priority, parse_rate_mbps};
 use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
@@ -148,6 +150,11 @@ pub enum Command {
     Test(TestArgs),
     /// List open, ended and refused flows with their traffic
     Flows(FlowsArgs),
+    /// Show who used the links in the last 35 days
+    ///
+    /// Without options, this lists today's largest clients. KIND is traffic, other (too small to be listed), overhead (added by
+    /// Arctic) or bypass (what an uplink carried outside Arctic). SENT and RECEIVED are as the client sees them.
+    Usage(UsageArgs),
     /// Show services and their busiest flows, refreshed every second
     ///
     /// Press q to quit, s to change the sort order and p to pause.
@@ -401,6 +408,8 @@ pub struct ServiceFields {
     pub bandwidth_limit: Option<u32>,
     #[command(flatten)]
     pub class: ClassArg,
+    #[command(flatten)]
+    pub fail_open: switches::FailOpen,
 }
 
 #[derive(Args, Clone)]
@@ -438,7 +447,7 @@ pub enum RoutesCommand {
 
 #[derive(Args, Clone)]
 pub struct RoutesAddArgs {
-    /// Destination network that the route matches; the same as --dest-cidr
+    /// Destination network that the route matches, like --dest-cidr; `default` adds routes for all of IPv4 and IPv6
     #[arg(value_name = "NETWORK", conflicts_with = "dest_cidr")]
     pub network: Option<String>,
     /// Service to add the route to, which then carries the matching traffic
@@ -461,6 +470,10 @@ pub struct RoutesAddArgs {
     pub priority: u16,
     #[command(flatten)]
     pub class: ClassArg,
+    #[command(flatten)]
+    pub direct: switches::Direct,
+    #[command(flatten)]
+    pub fail_open: switches::FailOpen,
 }
 
 #[derive(Args, Clone)]
@@ -485,6 +498,8 @@ pub struct RoutesUpdateArgs {
     pub priority: Option<u16>,
     #[command(flatten)]
     pub class: ClassArg,
+    #[command(flatten)]
+    pub direct: switches::Direct,
 }
 
 #[derive(Subcommand, Clone)]

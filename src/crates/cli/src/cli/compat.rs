@@ -113,6 +113,8 @@ pub fn explain_refused_field(error: CliError) -> CliError {
     let feature = match field {
         Some("ports") => "routes with ports",
         Some("class") => "classes",
+        Some("direct") => "direct routes",
+        Some("fail_open") => "--fail-open",
         _ => return error,
     };
     error

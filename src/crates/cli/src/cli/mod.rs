@@ -83,6 +83,7 @@ mod trust;
 mod typed;
 mod up;
 mod uplinks;
+mod usage;
 mod values;
 mod via;
 
@@ -164,6 +165,7 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Test(args) => Box::pin(ask::test(globals, args)),
         Command::Events(args) => Box::pin(events::events(globals, args)),
         Command::Logs(args) => Box::pin(logs::run(globals, args)),
+        Command::Usage(args) => Box::pin(usage::run(globals, args)),
         Command::Flows(args) => Box::pin(flows::run(globals, args)),
         Command::Top => Box::pin(top::run(globals)),
         Command::Audit(command) => Box::pin(events::audit(globals, command)),

@@ -17,7 +17,7 @@ use arctic_agent::api::responses::{
     AddedRoutes, Candidate, Class, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
 };
 use arctic_core::{
-    model::{RouteSettings, parse_route_cidr, shell_word},
+    model::{Family, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
 use serde_json::{Value, json};
@@ -35,7 +35,8 @@ const COLUMNS: [Column<Route>; 6] = [
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
     Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| {
         let class = route.json[key!(Class.class)].as_str().map(|class| format!(" class {class}"));
-        with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default()
+        let direct = if route.json[key!(Class.direct)] == true { " direct" } else { "" };
+        with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default() + direct
     }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
@@ -112,6 +113,10 @@ async fn add(globals: &Globals, args: &RoutesAddArgs) -> Result<(), CliError> {
     if let Some(peer) = &args.via {
         return add_via(globals, args, peer).await;
     }
+    if args.service.is_none() && args.direct.given() == Some(true) {
+        let (route, session) = (new_route(args)?, CliSession::open(globals).await?);
+        return add_to(&session, &via::for_direct_route(&session).await?, &route, args).await;
+    }
     let Some(service) = &args.service else {
         return Err(CliError::missing("--service")
             .with_hint("choose a service from `arctic services list`, or pass --via PEER instead"));
@@ -141,7 +146,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
         Err(error) if is_new => Err(via::withdraw(&session, &id, error).await),
         added => added,
     };
-    if added.is_ok() {
+    if added.is_ok() && !is_for_everything(args) && args.direct.given().or(args.fail_open.given()).is_none() {
         let (peer, name) = (shell_word(peer), shell_word(&name));
         let networks = [("--source-cidr", &route.source_cidr), ("--dest-cidr", &route.dest_cidr)];
         let networks = networks.map(|(flag, cidr)| cidr.flatten().map(|c| format!(" {flag} {c}")).unwrap_or_default());
@@ -161,13 +166,22 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
 }
 
 async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &RoutesAddArgs) -> Result<(), CliError> {
-    let (route, priority) = (args.class.added_to(json!(route)), args.priority);
-    let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": [route] })).applied();
+    let (mut routes, priority) = (vec![route.clone()], args.priority);
+    if is_for_everything(args) && route.source_cidr.is_none() {
+        routes.push(RouteSettings { dest_cidr: Some(Some(Family::V6.everything())), ..route.clone() });
+    }
+    let routes = Vec::from_iter(routes.iter().map(|route| args.direct.added_to(args.class.added_to(json!(route)))));
+    let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied();
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let response: AddedRoutes =
         session.write(call).await.map_err(failed).map_err(super::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
-    let route_id = response.route_ids.first().map(u32::to_string).unwrap_or_default();
+    if args.fail_open.given().is_some() && !session.writing.dry_run {
+        let call = ApiCall::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
+        let failed = |e| super::compat::explain_refused_field(e).with_fact("done", "the route was added");
+        session.write::<Service>(call).await.map_err(failed)?;
+    }
+    let route_id = Vec::from_iter(response.route_ids.iter().map(u32::to_string)).join(",");
     let text = match session.writing.dry_run {
         true => format!("Route would be added: Priority={priority}"),
         false => format!("Route added successfully: ID={route_id}, Priority={priority}"),
@@ -176,10 +190,16 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     session.writing.check(&response.json)
 }
 
+fn is_for_everything(args: &RoutesAddArgs) -> bool {
+    args.network.as_ref().is_some_and(|word| word.eq_ignore_ascii_case("default"))
+}
+
 pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
     let cidr = |given: &Option<String>| given.as_deref().map(|text| network(text, parse_route_cidr)).transpose();
     let dest = args.network.clone().or_else(|| args.dest_cidr.clone());
-    let (source, dest) = (cidr(&args.source_cidr)?, cidr(&dest)?);
+    let source = cidr(&args.source_cidr)?;
+    let everything = source.map_or(Family::V4, |net| Family::of(net.addr())).everything();
+    let dest = if is_for_everything(args) { Some(everything) } else { cidr(&dest)? };
     if source.or(dest).is_none() {
         return Err(CliError::missing("--source-cidr or --dest-cidr"));
     }
@@ -202,13 +222,16 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
         ports: args.ports.clone(),
         priority: args.priority,
     };
-    if settings == RouteSettings::default() && args.class.class.is_none() {
+    if settings == RouteSettings::default() && args.class.class.is_none() && args.direct.given().is_none() {
         return Err(CliError::missing("--source-cidr, --dest-cidr or --priority"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    let call =
-        ApiCall::put(format!("/v1/services/{id}/routes/{route}"), &args.class.added_to(json!(settings))).applied();
+    let call = ApiCall::put(
+        format!("/v1/services/{id}/routes/{route}"),
+        &args.direct.added_to(args.class.added_to(json!(settings))),
+    )
+    .applied();
     let response: Route = session.write(call).await.map_err(super::compat::explain_refused_field)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)

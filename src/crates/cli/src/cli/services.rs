@@ -62,6 +62,7 @@ fn flags(service: &Service) -> String {
         (service.fully_transparent, 'T'),
         (service.bandwidth_limit_mbps > 0, 'Q'),
         (service.fail_closed, 'C'),
+        (service.json[key!(Class.fail_open)] == true, 'O'),
         (service.automatic == Some(true), 'A'),
         (service.json[key!(Class.class)] == "realtime", 'R'),
         (service.json[key!(Class.class)] == "background", 'B'),
@@ -139,7 +140,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     let Some(target) = &args.target_peer else {
         return Err(CliError::missing("--target-peer").with_hint("arctic peers list"));
     };
-    let mut body = args.fields.class.added_to(json!(settings_of(&args.fields)?));
+    let mut body = args.fields.fail_open.added_to(args.fields.class.added_to(json!(settings_of(&args.fields)?)));
     let session = CliSession::open(globals).await?;
     let target = session.peer_id_for_write("target peer", target).await?;
     body["target_peer_id"] = json!(target);
@@ -167,13 +168,17 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
 
 async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
     let settings = settings_of(&args.fields)?;
-    if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() && args.fields.class.class.is_none() {
+    if settings == ServiceSettings::default()
+        && args.fields.fallbacks.is_empty()
+        && args.fields.class.class.is_none()
+        && args.fields.fail_open.given().is_none()
+    {
         let error = CliError::usage("nothing to update: pass at least one option to change");
         return Err(error.with_hint("arctic services update --help"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(&args.service).await?;
-    let mut body = args.fields.class.added_to(json!(settings));
+    let mut body = args.fields.fail_open.added_to(args.fields.class.added_to(json!(settings)));
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
     let service: Service = session.write(call).await.map_err(explain_refused_field)?;

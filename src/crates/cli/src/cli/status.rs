@@ -227,8 +227,10 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     let healthy = peers.iter().filter(|p| p.is_local || p.status == "healthy").count();
     report.peers = Some(Count { good: healthy, total: peers.len() });
     let services = session.services().await?;
-    report.services =
-        Some(Count { good: services.iter().filter(|service| carries_traffic(service)).count(), total: services.len() });
+    report.services = Some(Count {
+        good: services.iter().filter(|service| carries_traffic(service) && has_live_ends(service, &peers)).count(),
+        total: services.len(),
+    });
     report.service_warnings = services.iter().filter_map(problem_of).collect();
     report.hosts = match hosts::list(session).await {
         // Agents before version 0.3.0 get no reports.
@@ -265,6 +267,11 @@ fn carries_traffic(Service { state, conditions, .. }: &Service) -> bool {
         && conditions
             .iter()
             .all(|c| c.status != "failed" || (c.reason == PEER_UNREACHABLE && c.message.contains("over TCP")))
+}
+
+fn has_live_ends(service: &Service, peers: &[Peer]) -> bool {
+    let is_alive = |id: &String| peers.iter().all(|peer| peer.id != *id || peer.is_local || peer.status == "healthy");
+    is_alive(&service.source_peer_id) && service.fallback_peer_ids.iter().chain([&service.target_peer_id]).any(is_alive)
 }
 
 /// Counts the uplinks of all hosts. Those of an unreachable host do not count as working.

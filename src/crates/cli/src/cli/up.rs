@@ -69,10 +69,12 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         true => None,
         false => Some(sites::update(&session, &site, &options).await?),
     };
+    let is_changed = site.is_some() || !args.uplinks.is_empty();
     match &invitation {
-        Some(invitation) => join(&session, invitation, site.as_ref()).await?,
-        None => report_membership(&session, is_new, site.as_ref()).await?,
+        Some(invitation) => join(&session, invitation, site.as_ref(), is_changed).await?,
+        None => report_membership(&session, is_new, site.as_ref(), is_changed).await?,
     }
+    super::uplinks::add_all(&session, &args.uplinks).await.map_err(with_retry_hint)?;
     super::capture::warn_of_missing_rules(&session).await;
     let Some(site) = site.filter(|_| !args.advertise.is_empty()) else { return Ok(()) };
     if is_new && invitation.is_some() {
@@ -206,7 +208,12 @@ async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> 
     Ok(session)
 }
 
-async fn join(session: &CliSession, invitation: &Invitation, site: Option<&Site>) -> Result<(), CliError> {
+async fn join(
+    session: &CliSession,
+    invitation: &Invitation,
+    site: Option<&Site>,
+    is_changed: bool,
+) -> Result<(), CliError> {
     let identity = session.identity().await?;
     let membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     let is_member = !matches!(membership, Membership::Alone);
@@ -227,7 +234,7 @@ async fn join(session: &CliSession, invitation: &Invitation, site: Option<&Site>
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let (name, with) = (&own.name, inviter.as_ref().map_or("", |peer| &peer.name));
-    let already = if is_member { already(site) } else { "" };
+    let already = if is_member { already(is_changed) } else { "" };
     let text = format!("{name} is a member of cluster {cluster}{already}");
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
         "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
@@ -285,8 +292,8 @@ fn with_retry_hint(error: CliError) -> CliError {
     }
 }
 
-fn already(site: Option<&Site>) -> &'static str {
-    if site.is_some() { " already" } else { " already; nothing was changed" }
+fn already(is_changed: bool) -> &'static str {
+    if is_changed { " already" } else { " already; nothing was changed" }
 }
 
 fn suggest_route(session: &CliSession, peer: &str, site: Option<&Site>) {
@@ -299,13 +306,18 @@ fn suggest_route(session: &CliSession, peer: &str, site: Option<&Site>) {
 }
 
 /// Reports that the agent is a member of its cluster, and prints the command with which the next host joins.
-async fn report_membership(session: &CliSession, is_new: bool, site: Option<&Site>) -> Result<(), CliError> {
+async fn report_membership(
+    session: &CliSession,
+    is_new: bool,
+    site: Option<&Site>,
+    is_changed: bool,
+) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let name = &own.name;
     let text = match is_new {
         true => format!("{name} is the first member of cluster {cluster}"),
-        false => format!("{name} is a member of cluster {cluster}{}", already(site)),
+        false => format!("{name} is a member of cluster {cluster}{}", already(is_changed)),
     };
     if own.restricted.is_some() {
         let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,

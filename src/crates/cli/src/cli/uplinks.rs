@@ -69,6 +69,20 @@ pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliE
     }
 }
 
+/// Names the uplinks of `arctic up`. Those that exist keep their settings.
+pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Result<(), CliError> {
+    let mut warnings = None;
+    for name in interfaces {
+        let uplink: Uplink = session.write(ApiCall::put(path_of(name.trim()), &json!({})).no_failover()).await?;
+        session.log.hint(&format!("{} is an uplink with the role {}.", uplink.name, uplink.role));
+        session.log.warn_all(uplink.reason.iter());
+        // Those about the first uplink name the lines that are still to come.
+        warnings = uplink.warnings;
+    }
+    session.log.warn_all(warnings.iter().flatten());
+    Ok(())
+}
+
 async fn list(session: &CliSession) -> Result<Vec<Uplink>, CliError> {
     let list = session.call::<UplinkList>(ApiCall::get(PATH).no_failover()).await;
     list.map(|list| list.uplinks).map_err(super::compat::explain_missing_uplinks)

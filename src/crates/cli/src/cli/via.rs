@@ -73,3 +73,22 @@ pub async fn find_or_create(session: &CliSession, peer: &str) -> Result<ViaServi
         }
     }
 }
+
+/// Returns the id of the service that should hold a direct route. Any would do, so it is the one with the widest route.
+pub async fn for_direct_route(session: &CliSession) -> Result<String, CliError> {
+    let (own, mut found) = (session.own_peer().await?, session.services_with_routes().await?);
+    found.retain(|s| s.source_peer_id == own.id && s.automatic.is_none());
+    let rank = |service: &Service| {
+        let lengths = service
+            .routes
+            .iter()
+            .flatten()
+            .map(|route| super::values::parsed(&route.dest_cidr).map_or(0, |net: ipnet::IpNet| net.prefix_len()));
+        (service.fail_closed || service.requires_interface, lengths.min().unwrap_or(u8::MAX))
+    };
+    let none = || {
+        CliError::usage("a direct route belongs to a service, and this host has none of its own")
+            .with_hint("add --via PEER")
+    };
+    found.into_iter().min_by_key(rank).map(|service| service.id).ok_or_else(none)
+}

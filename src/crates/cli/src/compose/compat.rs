@@ -1,7 +1,7 @@
 //! Keeps requests and saved plans in the formats of earlier releases.
 
 use super::model::{ClusterFile, SiteKeys};
-use arctic_core::model::ServiceClasses;
+use arctic_core::model::{RouteKind, ServiceOptions};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ pub fn omit_default_flags(body: &mut Map<String, Value>) {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedSettings {
     /// The id of a route is its index in the file's list.
-    classes: BTreeMap<String, ServiceClasses>,
+    classes: BTreeMap<String, ServiceOptions>,
     sites: BTreeMap<String, SiteKeys>,
     cluster_policy: Option<Vec<String>>,
 }
@@ -29,8 +29,7 @@ impl SavedSettings {
         let with_options = file.peers.iter().filter(|peer| !peer.options.is_empty());
         saved.sites.extend(with_options.map(|peer| (peer.name.clone(), peer.options.clone())));
         for service in &file.services {
-            let routes = (0..).zip(&service.routes).filter_map(|(index, route)| Some((index, route.class?))).collect();
-            let classes = ServiceClasses { service: service.class, routes };
+            let classes = service.options();
             saved.classes.extend((!classes.is_empty()).then(|| (service.name.clone(), classes)));
         }
         (saved != Self::default()).then_some(saved)
@@ -41,8 +40,10 @@ impl SavedSettings {
         file.peers.iter_mut().for_each(|peer| peer.options = self.sites.get(&peer.name).cloned().unwrap_or_default());
         for service in &mut file.services {
             let Some(classes) = self.classes.get(&service.name) else { continue };
-            service.class = classes.service;
-            (0..).zip(&mut service.routes).for_each(|(index, route)| route.class = classes.of_route(index));
+            (service.class, service.fail_open) = (classes.service, classes.fail_open);
+            (0..).zip(&mut service.routes).for_each(|(index, route)| {
+                (route.class, route.direct) = (classes.of_route(index), classes.is(index, RouteKind::Direct))
+            });
         }
     }
 }

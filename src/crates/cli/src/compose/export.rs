@@ -1,7 +1,7 @@
 //! Exports the cluster's current state as a compose file. Applying the exported file changes nothing.
 
 use super::{
-    classes::with_class,
+    classes::{DIRECT, FAIL_OPEN, with_class, with_flag},
     layout::format,
     live::{Live, LivePeer, LiveService},
     model::Uplink,
@@ -214,8 +214,10 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
         value["routes"] = service
             .routes
             .iter()
-            .map(|r| with_class(route_body(r.source, r.dest, &r.ports, r.priority), r.class))
+            .map(|r| {
+                with_flag(with_class(route_body(r.source, r.dest, &r.ports, r.priority), r.class), DIRECT, r.direct)
+            })
             .collect();
     }
-    with_class(value, service.class)
+    with_flag(with_class(value, service.class), FAIL_OPEN, service.fail_open)
 }

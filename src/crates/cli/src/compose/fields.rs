@@ -188,6 +188,11 @@ const SERVICE: &[Field] = &[
         "Whether traffic that the service cannot carry is dropped instead of routed normally. The default is false",
     ),
     optional(
+        "fail_open",
+        Kind::Flag,
+        "Whether routes for everything use plain routing while no target responds. The default is false",
+    ),
+    optional(
         "avoid_metered",
         Kind::Flag,
         "Whether traffic stays off metered uplinks. This requires kcp. The default is false",
@@ -232,6 +237,7 @@ const ROUTE: &[Field] = &[
         Kind::Text,
         "The share of a full link: realtime, normal or background. The default is the class of the service",
     ),
+    optional("direct", Kind::Flag, "Whether the route leaves its traffic to plain routing. The default is false"),
 ];
 
 impl Table {

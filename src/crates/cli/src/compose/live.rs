@@ -77,6 +77,8 @@ pub struct LiveService {
     pub routes: Vec<LiveRoute>,
     #[serde(skip)]
     pub class: Option<TrafficClass>,
+    #[serde(skip)]
+    pub fail_open: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -90,6 +92,8 @@ pub struct LiveRoute {
     pub priority: u16,
     #[serde(skip)]
     pub class: Option<TrafficClass>,
+    #[serde(skip)]
+    pub direct: bool,
     /// Whether the last `compose apply` on this machine requested this route. If an edit of the compose file replaces
     /// such a route, the next apply deletes it even without `--prune`.
     #[serde(skip)]

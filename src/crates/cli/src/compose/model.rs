@@ -77,6 +77,8 @@ pub struct Service {
     pub routes: Vec<Route>,
     #[serde(skip)]
     pub class: Option<TrafficClass>,
+    #[serde(skip)]
+    pub fail_open: bool,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -94,6 +96,8 @@ pub struct Route {
     pub priority: u16,
     #[serde(skip)]
     pub class: Option<TrafficClass>,
+    #[serde(skip)]
+    pub direct: bool,
 }
 
 impl Service {

@@ -2,7 +2,7 @@
 //! inputs always give the same plan.
 
 use super::{
-    classes::{CLASS, class_changes},
+    classes::{CLASS, FAIL_OPEN, class_changes},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
@@ -90,6 +90,8 @@ pub struct RouteChange {
     /// The route's new class, if that changes.
     #[serde(skip)]
     pub class: Option<Option<TrafficClass>>,
+    #[serde(skip)]
+    pub direct: Option<bool>,
 }
 
 impl RouteChange {
@@ -446,6 +448,7 @@ impl Planning<'_> {
             body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
         }
         fields.extend(class_changes(service, Some(live)));
+        body.extend((live.fail_open != service.fail_open).then(|| (FAIL_OPEN.to_owned(), json!(service.fail_open))));
         body.extend((live.class != service.class).then(|| (CLASS.to_owned(), json!(service.class))));
         let routes = self.compare_routes(service, live);
         let touched = routes.iter().any(|r| r.symbol != Symbol::Keep);
@@ -455,7 +458,8 @@ impl Planning<'_> {
             let change = change(Symbol::Keep, "service", &service.name, about, Vec::new());
             return (kept > 0).then_some(Change { routes, ..change });
         }
-        let is_harmless = |field: &str| ["name", "bandwidth_limit_mbps"].contains(&field) || field.starts_with(CLASS);
+        let is_harmless =
+            |field: &str| ["name", "bandwidth_limit_mbps", FAIL_OPEN].contains(&field) || field.starts_with(CLASS);
         let cuts = |f: &FieldChange| if f.field == TARGET { loses_target } else { !is_harmless(&f.field) };
         let cuts_flows = fields.iter().any(cuts) || routes.iter().any(|r| r.symbol == Symbol::Delete);
         let steps = update_steps(&service.name, live, body, &routes);
@@ -497,9 +501,15 @@ impl Planning<'_> {
         for route in &service.routes {
             match live.routes.iter().find(|l| l.is_like(route)) {
                 None => changes.push(new_route(route)),
-                Some(l) if l.priority != route.priority || l.class != route.class => {
+                Some(l) if l.priority != route.priority || l.class != route.class || l.direct != route.direct => {
+                    let direct = (l.direct != route.direct).then_some(route.direct);
                     let class = (l.class != route.class).then_some(route.class);
-                    changes.push(RouteChange { priority: route.priority, class, ..old_route(l, Symbol::Change) });
+                    changes.push(RouteChange {
+                        priority: route.priority,
+                        class,
+                        direct,
+                        ..old_route(l, Symbol::Change)
+                    });
                 }
                 Some(_) => {}
             }
@@ -584,6 +594,7 @@ pub fn new_route(route: &Route) -> RouteChange {
         id: None,
         version: 0,
         class: route.class.map(Some),
+        direct: route.direct.then_some(true),
     }
 }
 
@@ -598,6 +609,7 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
         id: Some(live.id),
         version: live.version,
         class: None,
+        direct: None,
     }
 }
 

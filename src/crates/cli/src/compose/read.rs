@@ -256,7 +256,7 @@ impl Reader<'_> {
         let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
-        let class = self.class(&row);
+        let (class, fail_open) = (self.class(&row), self.flag(&row, "fail_open").unwrap_or(false));
         let routes = self.routes(&row);
         let together = ServiceSettings {
             transport_type: Some(transport),
@@ -292,7 +292,11 @@ impl Reader<'_> {
             bandwidth_limit_mbps,
             routes,
             class,
+            fail_open,
         };
+        if let Some(reason) = service.options().contradiction(fail_closed, service.interface.is_some()) {
+            self.error(row.place, reason);
+        }
         Some(ReadService { service, name: name.place, source: source.place, targets: places })
     }
 
@@ -388,7 +392,14 @@ impl Reader<'_> {
             .text(&row, "ports")
             .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
         let priority = priority.unwrap_or_else(default_priority);
-        Some(Route { source, dest, ports: ports.unwrap_or_default(), priority, class: self.class(&row) })
+        Some(Route {
+            source,
+            dest,
+            ports: ports.unwrap_or_default(),
+            priority,
+            class: self.class(&row),
+            direct: self.flag(&row, "direct").unwrap_or(false),
+        })
     }
 
     fn route_cidr(&mut self, row: &Row<'_>, field: &'static str) -> Option<IpNet> {

@@ -2,7 +2,7 @@
 //! dependents of a failed step can be skipped.
 
 use super::{
-    classes::{CLASS, with_class},
+    classes::{CLASS, DIRECT, FAIL_OPEN, with_class, with_flag},
     compat,
     live::LiveService,
     model::{ClusterFile, Service},
@@ -201,6 +201,7 @@ pub(super) fn create_steps(service: &Service) -> Lane {
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
     compat::omit_default_flags(&mut body);
+    body.extend(service.fail_open.then(|| (FAIL_OPEN.to_owned(), json!(true))));
     body.extend(service.class.map(|class| (CLASS.to_owned(), json!(class))));
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
@@ -219,7 +220,8 @@ pub(super) fn create_steps(service: &Service) -> Lane {
 }
 
 fn new_route_body(route: &RouteChange) -> Value {
-    with_class(route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority), route.class.flatten())
+    let body = route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority);
+    with_flag(with_class(body, route.class.flatten()), DIRECT, route.direct == Some(true))
 }
 
 pub fn delete_step(live: &LiveService) -> Step {
@@ -256,6 +258,7 @@ pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Val
         let (verb, work) = match change.symbol {
             Symbol::Change => {
                 let mut body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
+                body.extend(change.direct.map(|direct| (DIRECT.to_owned(), json!(direct))));
                 body.extend(change.class.map(|class| (CLASS.to_owned(), json!(class))));
                 ("change", Work::Update { id, route, version, body })
             }

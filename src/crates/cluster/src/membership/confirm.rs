@@ -1,10 +1,10 @@
 //! Commit-confirm (compose.md §5). A peer saves the state of its services before they are changed, and reverts the
 //! change unless it is confirmed in time.
 
-use super::{Author, Ledger, LedgerView, stored_classes, write_service};
+use super::{Author, Ledger, LedgerView, stored_options, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceClasses, ServiceId, UnixTime},
+    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime},
     wire::record::kind,
 };
 use serde::{Deserialize, Serialize};
@@ -118,29 +118,29 @@ pub fn restore_services<L: Ledger>(
     Ok(restored)
 }
 
-/// Restores one service as [`restore_services`] does, and returns whether it has written it. Without `classes`, the service
+/// Restores one service as [`restore_services`] does, and returns whether it has written it. Without `options`, the service
 /// keeps those that it has.
 pub fn restore_service<L: Ledger>(
     ledger: &L,
     author: &Author,
     was: &KeptService,
-    classes: Option<&ServiceClasses>,
+    options: Option<&ServiceOptions>,
     now: UnixTime,
 ) -> Result<bool, L::Error> {
     let revocations = ledger.revocations()?;
     let mut removed = was.body.targets().filter(|peer| revocations.standing(*peer, None) == RevocationStatus::Revoked);
     let Some(body) = removed.try_fold(was.body.clone(), ServiceBody::without_target) else { return Ok(false) };
-    let (current, stored) = (ledger.service(was.id)?, stored_classes(ledger, author.peer_id, was.id)?);
+    let (current, stored) = (ledger.service(was.id)?, stored_options(ledger, author.peer_id, was.id)?);
     let (used, updated_at) = match &current {
         Some(current) => (current.body.next_route_id, current.body.updated_at),
         None => (was.body.next_route_id.saturating_add(ROUTE_IDS_SKIPPED), now),
     };
-    let (body, classes) =
-        (ServiceBody { next_route_id: body.next_route_id.max(used), updated_at, ..body }, classes.unwrap_or(&stored));
-    if current.is_some_and(|current| current.body == body) && *classes == stored {
+    let (body, options) =
+        (ServiceBody { next_route_id: body.next_route_id.max(used), updated_at, ..body }, options.unwrap_or(&stored));
+    if current.is_some_and(|current| current.body == body) && *options == stored {
         return Ok(false);
     }
-    write_service(ledger, author, was.id, &ServiceBody { updated_at: now, ..body }, classes).map(|_| true)
+    write_service(ledger, author, was.id, &ServiceBody { updated_at: now, ..body }, options).map(|_| true)
 }
 
 /// Returns the services that were created under a name which an unconfirmed change has saved.

@@ -15,7 +15,6 @@ mod addresses;
 mod approval;
 mod attempts;
 mod bootstrap;
-mod classes;
 mod cluster;
 mod confirm;
 mod containment;
@@ -26,6 +25,7 @@ mod held;
 mod ledger;
 mod member;
 mod new_cluster;
+mod options;
 mod own_records;
 mod pacing;
 mod reached;
@@ -45,7 +45,6 @@ pub use approval::{
 };
 pub use attempts::{Attempts, JOINS_AT_ONCE_MAX, RENEWAL_PAUSE, RENEWAL_PAUSE_MAX};
 pub use bootstrap::{BootstrapNames, BootstrapRecords, OwnSettings, publish_settings};
-pub use classes::{read_classes, stored_classes, write_service};
 pub use cluster::{ClusterFacts, merge_records};
 pub use confirm::{
     Kept, KeptService, PendingConfirm, Restored, created_services, keep_services, restore_service, restore_services,
@@ -63,6 +62,7 @@ pub use ledger::{
 };
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};
+pub use options::{read_options, stored_options, write_service};
 pub use own_records::{drop_removed_targets, forget, resume_writing, rewrite_record, trim_tombstones};
 pub use reached::{Detour, Reached};
 pub use removal::{

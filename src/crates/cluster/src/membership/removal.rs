@@ -1,6 +1,6 @@
 //! Handles peers that leave the cluster or are removed from it (cluster.md §8).
 
-use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service, stored_classes, write_service};
+use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service, stored_options, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
     model::{PeerId, PublicKey, ServiceId, UnixTime},
@@ -188,8 +188,8 @@ fn drop_target<L: Ledger>(
             // `drop_removed_targets` does this later. Meanwhile, traffic goes only to trusted targets.
             Some(body) if !body.automatic && ledger.recovered(author.peer_id)?.contains(&id) => {}
             Some(body) => {
-                let classes = stored_classes(ledger, author.peer_id, service.id)?;
-                write_service(ledger, author, service.id, &body, &classes)?;
+                let options = stored_options(ledger, author.peer_id, service.id)?;
+                write_service(ledger, author, service.id, &body, &options)?;
             }
             None if standing == RevocationStatus::Revoked && !is_kept => {
                 drop(ledger.delete_own(author, kind::SERVICE, &id)?)

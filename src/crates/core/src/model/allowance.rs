@@ -36,6 +36,11 @@ impl Tally {
     }
 }
 
+/// Returns when the billing period of a tally began.
+pub fn period_start(tally: &Tally, renewal_day: u8) -> UnixTime {
+    next_renewal(tally.renews_at.minus(32 * DAY), renewal_day)
+}
+
 const DAY: std::time::Duration = std::time::Duration::from_secs(24 * 60 * 60);
 
 /// Returns the first midnight UTC after `now` that begins this day of a month, or the last day of a shorter month.

@@ -1,5 +1,6 @@
 //! The data types that describe a cluster. Nothing here does I/O, reads a clock or has its own source of randomness.
 
+mod accounts;
 mod allowance;
 mod build;
 mod call;
@@ -19,6 +20,7 @@ mod id;
 mod invitation;
 mod key;
 mod name;
+mod options;
 mod path;
 mod peer;
 mod policy;
@@ -32,7 +34,8 @@ mod uplink;
 mod usage;
 mod way;
 
-pub use allowance::Tally;
+pub use accounts::{Account, Accounts};
+pub use allowance::{Tally, period_start};
 pub use build::{build, set_build};
 pub use call::{Call, CallQuality};
 pub use capture::TcpCapture;
@@ -40,7 +43,7 @@ pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
     CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,
 };
-pub use class::{ClassesByService, ServiceClasses, TrafficClass};
+pub use class::TrafficClass;
 pub use code::{Code, Refused, with_causes};
 pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
 pub use encoding::{EncodingError, decode};
@@ -55,8 +58,10 @@ pub(crate) use key::base64_bytes;
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
+pub use options::{OptionsByService, RouteKind, ServiceOptions};
 pub use path::{
-    Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth, PathReport, SessionReport,
+    Congestion, CongestionMode, Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth,
+    PathReport, SessionReport,
 };
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{

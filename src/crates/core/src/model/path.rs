@@ -3,6 +3,7 @@
 use super::{PeerId, UPLINKS_MAX, Uplink, UplinkPaths, text::json_words};
 use ipnet::IpNet;
 use std::{
+    collections::BTreeMap,
     fmt,
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -91,6 +92,38 @@ impl Degradation {
     }
 }
 
+json_words! {
+    /// What limits the sender on a path.
+    pub enum CongestionMode {
+        Startup, "startup";
+        Bbr, "bbr";
+        Bounded, "bounded";
+        Call, "call";
+        Crowd, "crowd";
+        Competing, "competing";
+    }
+}
+
+impl CongestionMode {
+    pub fn reason(self) -> &'static str {
+        match self {
+            Self::Startup => "the path's rate is not known yet",
+            Self::Bbr => "no call and no other peer needs a short queue",
+            Self::Bounded => "the bottleneck's queue keeps overflowing",
+            Self::Call => "a call needs a short queue",
+            Self::Crowd => "several peers share a full link",
+            Self::Competing => "a short queue would leave the link unused, or to traffic that does not yield",
+        }
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Congestion {
+    pub mode: CongestionMode,
+    pub window_bytes: u64,
+    pub pacing_bps: u64,
+}
+
 /// This host's named uplinks. The default value stands for a host that has named none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostUplinks {
@@ -130,6 +163,10 @@ pub struct SessionReport {
     pub is_bonded: bool,
     /// The figures of this host's uplinks, by slot. A path that could never be expected to open counts for nothing.
     pub uplinks: [UplinkPaths; UPLINKS_MAX],
+    /// The bytes that each named uplink has carried for this peer since the start, in both directions.
+    pub uplink_bytes: BTreeMap<InterfaceId, u64>,
+    /// The congestion control of the preferred path.
+    pub congestion: Option<Congestion>,
 }
 
 impl SessionReport {

@@ -11,6 +11,7 @@ mod warnings;
 pub use sources::{Sender, is_source_network};
 
 use super::{Destination, PeerId, Ports, PortsError, PublicKey, clip, parse_route_cidr};
+use crate::routing::internet;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use std::{
@@ -19,6 +20,8 @@ use std::{
 };
 
 pub const POLICY_RULES_MAX: usize = 2000;
+/// The word for all public networks. A rule stores the networks themselves, so that every release enforces it.
+const INTERNET: &str = "internet";
 
 /// Traffic is delivered if an `allow` rule matches it and no `deny` rule does.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -155,7 +158,9 @@ impl PolicyRule {
         let mut seen = BTreeSet::new();
         let names = self.from.iter().copied().map(name_of).filter(|name| seen.insert(name.clone()));
         let from = clause("from", names.collect());
-        let to = clause("to", self.to.iter().map(IpNet::to_string).collect());
+        let has_internet = internet().iter().all(|net| self.to.contains(net));
+        let others = self.to.iter().filter(|net| !has_internet || !internet().contains(net)).map(IpNet::to_string);
+        let to = clause("to", has_internet.then(|| INTERNET.to_owned()).into_iter().chain(others).collect());
         let ports = if self.ports.is_any() { String::new() } else { format!(" ports {}", self.ports) };
         format!("{}{from}{to}{ports}", if self.allows { "allow" } else { "deny" })
     }
@@ -258,7 +263,7 @@ fn parse_rule(
                     }
                 }
             }
-            "to" => rule.to = list(*column, value, &parse_network)?,
+            "to" => rule.to = list(*column, value, &parse_destination)?.concat(),
             _ => rule.ports = value.parse().map_err(|e: PortsError| (column + e.offset, e.to_string()))?,
         }
         seen.push(keyword);
@@ -275,6 +280,10 @@ fn list<T>(mut column: usize, text: &str, parse: &dyn Fn(&str) -> Result<T, Stri
         column += item.chars().count() + 1;
     }
     Ok(items)
+}
+
+fn parse_destination(text: &str) -> Result<Vec<IpNet>, String> {
+    if text.eq_ignore_ascii_case(INTERNET) { Ok(internet().to_vec()) } else { Ok(vec![parse_network(text)?]) }
 }
 
 /// An address stands for itself. An IPv4-mapped network is refused, because a `deny` rule with it would never match.

@@ -1,6 +1,6 @@
 //! The options of a host's site (sites.md §1).
 
-use super::{ServiceBody, ServiceClasses, TrafficClass, Transport};
+use super::{ServiceBody, ServiceOptions, TrafficClass, Transport};
 use serde::{Deserialize, Serialize};
 
 /// The options that a host gives to all of its automatic services.
@@ -32,7 +32,7 @@ impl SiteOptions {
         ServiceBody { fail_closed, transport_type, bandwidth_limit_mbps, avoid_metered, ..body }
     }
 
-    pub fn classes(self) -> ServiceClasses {
-        ServiceClasses { service: self.class, ..ServiceClasses::default() }
+    pub fn classes(self) -> ServiceOptions {
+        ServiceOptions { service: self.class, ..ServiceOptions::default() }
     }
 }

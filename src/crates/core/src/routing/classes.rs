@@ -6,7 +6,7 @@ use super::{
     sort_routes,
 };
 use crate::{
-    model::{ClassesByService, Destination, Service, ServiceClasses, ServiceId, TrafficClass},
+    model::{Destination, OptionsByService, RouteKind, Service, ServiceId, ServiceOptions, TrafficClass},
     wire::stream::StreamHeader,
 };
 use std::{collections::BTreeMap, net::IpAddr};
@@ -16,14 +16,14 @@ pub struct ClassTable(BTreeMap<ServiceId, Entry>);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Entry {
-    classes: ServiceClasses,
+    classes: ServiceOptions,
     /// All routes of the service, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
 }
 
 impl ClassTable {
-    pub fn new<'a>(services: impl IntoIterator<Item = &'a Service>, mut classes: ClassesByService) -> Self {
+    pub fn new<'a>(services: impl IntoIterator<Item = &'a Service>, mut classes: OptionsByService) -> Self {
         let entries = services.into_iter().filter_map(|service| {
             let classes = classes.remove(&service.id)?;
             let mut routes = Vec::from_iter(service.body.routes.iter().map(|route| CompiledRoute::new(service, route)));
@@ -31,6 +31,10 @@ impl ClassTable {
             Some((service.id, Entry { classes, index: RouteIndex::new(&routes), routes }))
         });
         Self(entries.collect())
+    }
+
+    pub(super) fn is_default(&self, route: &CompiledRoute) -> bool {
+        self.0.get(&route.service).zip(route.route).is_some_and(|(entry, id)| entry.classes.is(id, RouteKind::Default))
     }
 
     pub fn of_stream(&self, header: &StreamHeader) -> TrafficClass {
@@ -61,7 +65,7 @@ mod tests {
             Route { id, source_cidr: None, dest_cidr, ports, priority: 100, version: 1, created_at: now }
         });
         let body = ServiceBody { routes: routes.into(), ..ServiceBody::plain("s", peer, peer, now) };
-        let classes = ServiceClasses { service: Some(Background), routes: [(1, Normal), (3, Realtime)].into() };
+        let classes = ServiceOptions { service: Some(Background), routes: [(1, Normal), (3, Realtime)].into() };
         let table = ClassTable::new([&Service { id, version: 1, body }], [(id, classes)].into());
         let class = |to: &str| table.of_flow(id, [192, 0, 2, 1].into(), Destination::tcp(to.parse().unwrap()));
         assert_eq!(["10.1.0.1:22", "10.2.0.1:80", "10.2.0.1:22"].map(class), [Normal, Background, Realtime].map(Some));

@@ -215,7 +215,7 @@ impl Forwarding {
         self.sites.keeps_addresses_for(server)
             && client.is_ipv4() == server.is_ipv4()
             && dialable(client)
-            && self.sites.is_at_another_site(client)
+            && (self.sites.is_at_another_site(client) || self.is_visitor(from, client, server))
             && (!from.is_restricted() || self.sites.belongs_to(from, client))
             && self.routes_back(from, client, server)
             && !self.passes_on(from, server)
@@ -229,7 +229,15 @@ impl Forwarding {
         [offer.map(|at| &self.routes[at]), self.select(server, client, None)].into_iter().all(|route| {
             let service = route.and_then(|route| self.services.get(&route.service));
             service.is_some_and(|service| service.targets().any(|target| target == peer))
-        })
+        }) || self.is_visitor(peer, client, server)
+    }
+
+    /// Returns whether `client` is in the Internet, and `peer` is an administrator through which `server` reaches it.
+    fn is_visitor(&self, peer: PeerId, client: IpAddr, server: IpAddr) -> bool {
+        let leads_there = |route: &CompiledRoute| route.target == peer && self.classes.is_default(route);
+        !peer.is_restricted()
+            && !super::is_private(client)
+            && self.select(server, client, None).is_some_and(leads_there)
     }
 
     /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`

@@ -24,7 +24,9 @@ pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
-pub use networks::{is_default_route, is_part_of, is_single_address, overlap, private_ranges, without};
+pub use networks::{
+    internet, is_default_route, is_part_of, is_private, is_single_address, overlap, private_ranges, without,
+};
 pub use offerers::Offerers;
 pub use offers::{Declined, Offer, OfferFacts, is_granted_within, judge_offers};
 pub use onward::{Bypass, Onward, bypasses};

@@ -1,7 +1,7 @@
 //! Comparisons and arithmetic of networks.
 
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::{net::IpAddr, sync::LazyLock};
 
 /// Returns whether a network is a default route, or so large a part of one that a few such networks would replace it.
 pub fn is_default_route(network: IpNet) -> bool {
@@ -17,6 +17,22 @@ pub fn private_ranges() -> impl Iterator<Item = IpNet> {
     let v4 = [([10, 0], 8), ([172, 16], 12), ([192, 168], 16), ([100, 64], 10)];
     let v4 = v4.map(|([first, second], length)| IpNet::new_assert(IpAddr::from([first, second, 0, 0]), length));
     v4.into_iter().chain([IpNet::new_assert(IpAddr::from([0xfc00, 0, 0, 0, 0, 0, 0, 0]), 7)])
+}
+
+pub fn is_private(ip: IpAddr) -> bool {
+    private_ranges().any(|range| range.contains(&ip))
+}
+
+/// Returns the global unicast networks, which exclude the private, the link-local and the loopback ranges.
+pub fn internet() -> &'static [IpNet] {
+    static NETWORKS: LazyLock<Vec<IpNet>> = LazyLock::new(|| {
+        let v4 = |([first, second], length): ([u8; 2], u8)| IpNet::new_assert([first, second, 0, 0].into(), length);
+        let special = [([0, 0], 8), ([127, 0], 8), ([169, 254], 16), ([224, 0], 3)].map(v4);
+        let mut networks = without(v4(([0, 0], 0)), &Vec::from_iter(private_ranges().chain(special)));
+        networks.push(IpNet::new_assert([0x2000, 0, 0, 0, 0, 0, 0, 0].into(), 3));
+        networks
+    });
+    &NETWORKS
 }
 
 /// Returns whether `inner` lies within `outer` and is smaller.

@@ -49,6 +49,11 @@ impl SiteMap {
         }
     }
 
+    /// Notes that this host delivers the traffic for its `public` address to its `own` one.
+    pub fn insert_public_address(&mut self, public: IpAddr, own: IpAddr) {
+        self.shared_addresses.entry(public).or_default().insert(own);
+    }
+
     /// Lets the servers in `networks` see the addresses of their clients.
     pub fn keep_addresses_in(&mut self, networks: Vec<IpNet>) {
         self.keeping = networks;
@@ -58,7 +63,7 @@ impl SiteMap {
         self.keeping.iter().any(|network| network.contains(&server))
     }
 
-    /// Returns this host's own addresses for which the broadcast or anycast address `ip` stands.
+    /// Returns this host's own addresses for which the broadcast, anycast or public address `ip` stands.
     pub fn host_behind(&self, ip: IpAddr) -> impl Iterator<Item = IpAddr> + '_ {
         self.shared_addresses.get(&ip).into_iter().flatten().copied()
     }

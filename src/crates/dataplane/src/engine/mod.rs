@@ -209,7 +209,7 @@ impl Engine {
         };
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone())?;
-        let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone()));
+        let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
         socket
@@ -347,7 +347,11 @@ impl Engine {
     }
 
     fn queries(&self) -> Queries {
-        Queries { source: Arc::downgrade(&self.source), prober: Arc::downgrade(&self.prober) }
+        Queries {
+            source: Arc::downgrade(&self.source),
+            prober: Arc::downgrade(&self.prober),
+            flows: self.source.counters.flows.clone(),
+        }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
 use arctic_core::{
-    model::{HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
+    model::{Accounts, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
     wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
@@ -21,6 +21,8 @@ use tokio::{sync::watch, time::Instant};
 pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,
+    /// The accounts of the last flows are taken after the engine has ended.
+    pub flows: std::sync::Arc<crate::stats::FlowTable>,
 }
 
 impl Queries {
@@ -32,6 +34,10 @@ impl Queries {
 impl Questions for Queries {
     fn policy_refusals(&self) -> BTreeMap<String, u64> {
         self.source.upgrade().map(|source| source.counters.denied()).unwrap_or_default()
+    }
+
+    fn take_accounts(&self) -> Accounts {
+        self.flows.take_accounts()
     }
 
     fn traffic(&self) -> Traffic {

@@ -349,7 +349,7 @@ impl Exit {
         carrier.set_class(class);
         let by = carrier.transport();
         let (ends, counters) = (self.ends_of(&header, by), self.counters.service(service));
-        let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip());
+        let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip()).with_peer(peer);
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
         let is_denied = |f: &Forwarding| {

@@ -480,7 +480,12 @@ impl<'a> SourceFlow<'a> {
         carrier.set_class(class);
         let (target, by) = (self.target, carrier.transport().into());
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
-        let mut flow = self.source.counters.flows.open(ends, Some(self.counters.clone()), carrier.round_trip());
+        let mut flow = self
+            .source
+            .counters
+            .flows
+            .open(ends, Some(self.counters.clone()), carrier.round_trip())
+            .with_peer(ends.target);
         flow.shared_meter = carrier.as_tcp().map(|_| self.source.chooser.tcp_meter(target));
         flow.has_sent(opening.held.len() - opening.header_bytes);
         let mut inward = self.source.shaper.lanes(self.service).quota_to_source();

@@ -3,7 +3,7 @@
 use super::Sessions;
 use crate::platform::{Bound, SimulatedSocket};
 use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
-use arctic_linux::datagram::{Buffers, Datagrams};
+use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
 use arctic_transport::{
     coalescing::{COALESCE_DELAY, Coalescing},
     kcp::BASE_MTU_BYTES,
@@ -111,7 +111,7 @@ impl Socket {
         self.with_options(may_fragment, hop_limit, |socket| {
             datagrams
                 .chunks(size * socket.train_max())
-                .try_for_each(|run| socket.try_send_marked(uplink, way, tos, run, size))
+                .try_for_each(|run| try_send_with_tos(socket, uplink, way, tos, run, size))
         })
     }
 

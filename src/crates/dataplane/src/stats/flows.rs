@@ -2,7 +2,7 @@
 
 use super::{meter::Meter, service::ServiceCounters};
 use crate::{platform::Platform, stream::RoundTrip};
-use arctic_core::model::{FlowState, UnixTime, lock};
+use arctic_core::model::{Account, Accounts, FlowState, PeerId, UnixTime, lock};
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, Flows};
 use std::{
     borrow::Cow,
@@ -25,6 +25,7 @@ pub(crate) struct FlowTable {
     /// Only its clock is read. The wrapper keeps the exported `Counters` unwind safe.
     platform: AssertUnwindSafe<Platform>,
     listed: Mutex<Listed>,
+    accounts: Mutex<Accounts>,
 }
 
 #[derive(Default)]
@@ -41,6 +42,8 @@ struct Entry {
     /// The flow's description at the time it was opened.
     flow: Flow,
     meter: Meter,
+    /// The other peer of a connection, and the bytes that are in its account. The tunnel keeps the accounts of datagrams.
+    accounted: Mutex<Option<(PeerId, [u64; 2])>>,
     round_trip: RoundTrip,
 }
 
@@ -96,7 +99,7 @@ fn busiest<'a>(open: impl Iterator<Item = &'a Arc<Entry>>, limit: usize, now: In
 
 impl FlowTable {
     pub fn on(platform: Platform) -> Self {
-        Self { platform: AssertUnwindSafe(platform), listed: Mutex::default() }
+        Self { platform: AssertUnwindSafe(platform), listed: Mutex::default(), accounts: Mutex::default() }
     }
 
     /// Lists a flow as open until the returned guard is dropped. If `connection_of` is set, the flow also counts as a
@@ -114,7 +117,7 @@ impl FlowTable {
         let started_at = self.platform.unix();
         let mut listed = self.lock();
         let flow = listed.begin(ends, started_at);
-        let entry = Arc::new(Entry { flow, meter: Meter::default(), round_trip });
+        let entry = Arc::new(Entry { flow, meter: Meter::default(), accounted: Mutex::default(), round_trip });
         listed.open.insert(entry.flow.number, entry.clone());
         OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None, reason: CUT }
     }
@@ -125,6 +128,27 @@ impl FlowTable {
         let begun = listed.begin(ends, now);
         let flow = Flow { state: FlowState::Refused, ended_at: Some(now), reason: Some(reason), ..begun };
         keep(&mut listed.refused, Past(flow.number, flow));
+    }
+
+    pub fn account(&self, account: Account, bytes: [u64; 2]) {
+        lock(&self.accounts).add(account, bytes);
+    }
+
+    fn settle(&self, entry: &Entry) {
+        if let Some((peer, accounted)) = &mut *lock(&entry.accounted) {
+            let (before, FlowEnds { client, destination, .. }) =
+                (std::mem::replace(accounted, entry.meter.totals()), entry.flow.ends);
+            self.account(
+                Account::of(*peer, client.ip(), destination.ip()),
+                [0, 1].map(|way| accounted[way] - before[way]),
+            );
+        }
+    }
+
+    /// Returns the bytes since the last call, including those of the open flows.
+    pub fn take_accounts(&self) -> Accounts {
+        self.lock().open.values().for_each(|entry| self.settle(entry));
+        std::mem::take(&mut *lock(&self.accounts))
     }
 
     /// Samples the byte counters of all open flows, from which their rates are computed.
@@ -175,6 +199,12 @@ pub(crate) struct OpenFlow {
 }
 
 impl OpenFlow {
+    /// Makes a connection count in the accounts.
+    pub fn with_peer(self, peer: PeerId) -> Self {
+        *lock(&self.entry.accounted) = Some((peer, [0; 2]));
+        self
+    }
+
     pub fn count(&self, to_target: bool, bytes: usize) {
         let bytes = bytes as u64;
         self.entry.meter.count(to_target, bytes);
@@ -203,6 +233,7 @@ impl Drop for OpenFlow {
         if let Some(service) = &self.connection_of {
             service.active.fetch_sub(1, Relaxed);
         }
+        self.table.settle(&self.entry);
         let flow = self.entry.ended(self.table.platform.unix(), self.reason);
         let mut listed = self.table.lock();
         listed.open.remove(&flow.number);

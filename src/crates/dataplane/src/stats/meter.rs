@@ -49,6 +49,10 @@ impl Meter {
         if to_target { &self.to_target } else { &self.to_source }.fetch_add(bytes, Relaxed);
     }
 
+    pub fn totals(&self) -> [u64; 2] {
+        [self.to_target.load(Relaxed), self.to_source.load(Relaxed)]
+    }
+
     pub fn sample(&self, now: Instant) {
         let sample = self.now(now);
         let mut samples = lock(&self.samples);

@@ -11,7 +11,7 @@ use crate::{
     stats::{Counters, Refusal, ServiceCounters},
 };
 use arctic_core::{
-    model::{Destination, Mono, PeerId, ServiceId},
+    model::{Account, Destination, Mono, PeerId, ServiceId},
     routing::Forwarding,
 };
 use arctic_linux::conntrack;
@@ -49,6 +49,8 @@ pub(super) struct Packets {
     /// no single service, so they count for this one.
     sent_last: BTreeMap<PeerId, ServiceId>,
     exchanges: Exchanges,
+    /// The bytes of the latest consecutive packets of one account.
+    unaccounted: (Account, [u64; 2]),
     /// Takes the packets that their bandwidth limit lets go on.
     admit: mpsc::UnboundedSender<QueuedPacket>,
 }
@@ -79,8 +81,21 @@ impl Packets {
     ) -> Self {
         let (local, counters) = (host.id, protocols.sessions.counters.clone());
         let gate = Gate::new(local, Box::new(move |dest| host.forbids(dest)));
-        let (occupied, uncounted, services, sent_last, exchanges) = Default::default();
-        Self { local, protocols, counters, shaper, gate, occupied, uncounted, services, sent_last, exchanges, admit }
+        let (occupied, uncounted, unaccounted, services, sent_last, exchanges) = Default::default();
+        Self {
+            local,
+            protocols,
+            counters,
+            shaper,
+            gate,
+            occupied,
+            uncounted,
+            unaccounted,
+            services,
+            sent_last,
+            exchanges,
+            admit,
+        }
     }
 
     pub fn follow(&mut self, snapshot: Arc<Forwarding>) {
@@ -96,6 +111,7 @@ impl Packets {
 
     pub fn handle_second(&mut self) {
         self.exchanges.expire_idle();
+        self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
             let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
             self.counters.service(service).tunnel_parity_bytes.fetch_add(counts.parity_bytes, Relaxed);
@@ -123,7 +139,8 @@ impl Packets {
     }
 
     fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
-        let verdict = self.gate.take_from_peer(peer, packet, out.now);
+        let (header, verdict) = (Header::parse(packet).ok(), self.gate.take_from_peer(peer, packet, out.now));
+        verdict.iter().for_each(|passed| self.account(header, passed));
         if let Some(denied) = self.gate.poll_denied() {
             let (ends, forwarding) = (ends_of(denied.flow, denied.service, self.local), self.gate.snapshot());
             let to = Destination { protocol: ends.protocol, ..Destination::tcp(ends.destination) };
@@ -158,6 +175,7 @@ impl Packets {
         match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, treatment) {
             Ok(()) => {
                 self.sent_last.insert(passed.peer, passed.service);
+                self.account(Header::parse(packet).ok(), passed);
                 self.note(passed);
             }
             Err(reason) => self.drop_passed(reason, passed),
@@ -212,6 +230,25 @@ impl Packets {
         if !lane.pass(FlowId(flow), passed.len, move || _ = admit.send(queued)) {
             self.drop_passed(TunnelRefusal::OverLimit, &passed);
         }
+    }
+
+    /// The header is the one that the packet has between the peers, with the client's real address.
+    fn account(&mut self, header: Option<Header>, passed: &Passed) {
+        let Some(Header { source, dest, .. }) = header else { return };
+        let account = if passed.to_target {
+            Account::of(passed.peer, source, dest)
+        } else {
+            Account::of(passed.peer, dest, source)
+        };
+        if account != self.unaccounted.0 {
+            self.switch_account(account);
+        }
+        self.unaccounted.1[usize::from(!passed.to_target)] += passed.len as u64;
+    }
+
+    fn switch_account(&mut self, next: Account) {
+        let (account, bytes) = std::mem::replace(&mut self.unaccounted, (next, [0; 2]));
+        self.counters.flows.account(account, bytes);
     }
 
     fn note(&mut self, passed: &Passed) {

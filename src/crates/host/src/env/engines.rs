@@ -2,8 +2,8 @@ use super::{BoxFuture, BoxStream, EgressWatch, UsageMeter, no_uplinks};
 use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
-        DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId, SessionReport,
-        SigningKey, TrafficClass, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
+        Accounts, DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId,
+        SessionReport, SigningKey, TrafficClass, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
     },
     routing::Forwarding,
     wire::detour::DatagramPort,
@@ -393,6 +393,11 @@ pub struct NotOpened {
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
+    /// Returns the bytes that the flows have carried since the last call.
+    #[doc(hidden)]
+    fn take_accounts(&self) -> Accounts {
+        Accounts::default()
+    }
     /// Returns how many connections and datagram flows this host's policy has refused, by rule.
     fn policy_refusals(&self) -> BTreeMap<String, u64> {
         BTreeMap::new()

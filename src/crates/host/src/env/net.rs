@@ -97,6 +97,12 @@ pub trait Net: Send + Sync + 'static {
     fn egress(&self) -> EgressWatch {
         no_uplinks()
     }
+    /// Returns whether a name server in the Internet responds through an uplink.
+    #[doc(hidden)]
+    fn reaches_name_server(&self, _uplink: InterfaceId) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
     /// Returns the index of an interface by which a connection has succeeded since the last call, after a more preferred
     /// uplink had failed it. That is no proof of the interface, because a captive portal accepts connections too.
     fn take_fallback_uplink(&self) -> Option<u32> {

@@ -8,7 +8,9 @@
 
 mod captures;
 pub mod compat;
+mod exceptions;
 mod flows;
+mod host_routing;
 mod interface;
 mod mark;
 mod midstream;
@@ -25,7 +27,9 @@ pub mod testing;
 mod tests;
 mod uplinks;
 
-pub use ruleset::{DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
+pub use exceptions::{Arriving, Cause, Exceptions, Selector};
+pub use host_routing::{HostRoute, HostRouting, HostRule};
+pub use ruleset::{Adaptation, DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
 pub use captures::Shape;
@@ -84,19 +88,19 @@ pub trait Kernel: Send + Sync + 'static {
     /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
 
-    /// Like `replace_tables`, with a choice of how the TCP of clients enters the proxy.
+    /// Like `replace_tables`, with the rules that adapt the tables to this host.
     #[doc(hidden)]
     fn replace_tables_for<'a>(
         &'a self,
         ruleset: &'a Ruleset,
-        _entry: TcpEntry,
+        _adaptation: &'a Adaptation,
     ) -> BoxFuture<'a, Result<(), KernelError>> {
         self.replace_tables(ruleset)
     }
 
     /// Like `fingerprint`, for the tables of `replace_tables_for`.
     #[doc(hidden)]
-    fn fingerprint_for(&self, ruleset: &Ruleset, _entry: TcpEntry) -> Fingerprint {
+    fn fingerprint_for(&self, ruleset: &Ruleset, _adaptation: &Adaptation) -> Fingerprint {
         self.fingerprint(ruleset)
     }
 
@@ -188,6 +192,35 @@ pub trait Kernel: Send + Sync + 'static {
     /// Fails if the host has firewall rules that `read_obstacles` cannot see.
     #[doc(hidden)]
     fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    #[doc(hidden)]
+    fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
+        Box::pin(async { Ok(HostRouting::default()) })
+    }
+
+    /// Returns whether conntrack can follow a TFTP transfer to its new port.
+    #[doc(hidden)]
+    fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
+    /// Returns whether rules may change a packet, which a kernel can forbid in a user namespace.
+    #[doc(hidden)]
+    fn can_rewrite_headers(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
+    /// Makes plain IPv4 routing take the default route of this interface, or the host's own choice again.
+    #[doc(hidden)]
+    fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    /// Sets whether the IPv6 aliases get a default route if those of the host apply only to certain sources.
+    #[doc(hidden)]
+    fn route_aliases(&self, _on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async { Ok(()) })
     }
 

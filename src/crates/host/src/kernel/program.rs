@@ -2,7 +2,7 @@
 
 use super::{Family, PeerSocket};
 use ipnet::IpNet;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
@@ -179,6 +179,8 @@ pub enum Match {
     PeerSocket(Family),
     EnteredBy(String),
     EnteredByBridge,
+    /// The UDP payload begins like a data message of WireGuard, and the IPv4 packet may exceed the MTU of the tunnel.
+    LargeWireGuardData,
     /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
     LeavesBy(String),
@@ -233,11 +235,17 @@ pub enum Action {
     Accept,
     Drop,
     /// Runs another chain of the table. If that returns or ends without a verdict, the next rule follows.
-    Jump(&'static str),
+    Jump(String),
     Return,
     /// Exempts the packet from connection tracking.
     Untrack,
     SetPriority(u32),
+    /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
+    FollowTftp,
+    /// Clears the DF bit of an IPv4 packet, and continues with the next rule.
+    AllowFragments,
+    /// Applies destination NAT.
+    TranslateTo(IpAddr),
     /// Like `Intercept`, for a packet that has no tracked connection.
     Redirect {
         to: SocketAddr,

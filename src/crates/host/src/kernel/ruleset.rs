@@ -1,16 +1,19 @@
 //! The desired behaviour of Arctic's two nftables tables, and the chains and rules that implement it (dataplane.md §7,
 //! §8).
 
+mod adaptation;
 mod exclusions;
 mod forward;
 mod saved_marks;
 mod tunnel;
 
+pub use adaptation::Adaptation;
 pub use forward::{REINJECTED_PRIORITY, TcpEntry};
 
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES,
     captures::{Shape, Take},
+    exceptions::Routes,
     midstream,
     own::OwnNetworks,
     program::{Action, Chain, ChainKind, Elements, Hook, Match, Rule, Set, Table},
@@ -231,7 +234,18 @@ impl Ruleset {
     /// instead of one rule per route. Both forms treat packets identically.
     #[doc(hidden)]
     pub fn program_in(&self, entry: TcpEntry, shape: Shape) -> [Table; 2] {
-        [self.tcp_table(entry, shape), self.tunnel_table(entry, shape)]
+        self.compile(&entry.into(), shape)
+    }
+
+    #[doc(hidden)]
+    pub fn adapted(&self, adaptation: &Adaptation) -> [Table; 2] {
+        self.compile(adaptation, Shape::default())
+    }
+
+    fn compile(&self, adaptation: &Adaptation, shape: Shape) -> [Table; 2] {
+        let mut tcp = self.tcp_table(adaptation, shape);
+        self.adapt(&mut tcp, adaptation, shape);
+        [tcp, self.tunnel_table(adaptation, shape)]
     }
 
     /// Returns the fail-closed rules that must stay in the kernel after the agent has stopped, if there are any.
@@ -269,7 +283,7 @@ impl Ruleset {
         [Expression::Socket, Expression::Tproxy].into_iter().find(|needed| self.lacks.contains(needed))
     }
 
-    fn tcp_table(&self, entry: TcpEntry, shape: Shape) -> Table {
+    fn tcp_table(&self, &Adaptation { entry, ref exceptions, .. }: &Adaptation, shape: Shape) -> Table {
         let other = Rule::new(
             [Match::ProtocolIsNot(TCP)],
             Action::Accept,
@@ -316,9 +330,9 @@ impl Ruleset {
             chain.extend(midstream::uncaptured(self.mask));
         }
         let elsewhere = captures.iter().filter(|c| c.interface.is_none());
-        let own = OwnNetworks { networks: &self.own_networks, last: vec![self.ended()] };
+        let own = Routes { ruleset: self, exceptions, last: vec![self.ended()] };
         let entering = own.compile("intercept_", captures, &|capture, family| self.intercept(capture, family), shape);
-        let own = OwnNetworks { last: vec![midstream::deliver_without_route(self.mask)], ..own };
+        let own = Routes { last: vec![midstream::deliver_without_route(self.mask)], ..own };
         let starting = own.compile("mark_", elsewhere, &|capture, family| self.mark_output(capture, family), shape);
         if !captures.is_empty() {
             prerouting.extend(is_forwarded.then(forward::defer_clients));

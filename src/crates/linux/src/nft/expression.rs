@@ -1,6 +1,6 @@
 //! Encodes the expressions of nftables rules, in exactly the bytes that the kernel returns in a dump.
 
-use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6};
+use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_CT_HELPER, TFTP_HELPER};
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
@@ -35,6 +35,10 @@ const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
 const NAT_RANDOM_PORT: u32 = 16;
 const SOCKET_MARK: u32 = 1;
+const IPV4_LENGTH_OFFSET: u32 = 2;
+const IPV4_FLAGS_OFFSET: u32 = 6;
+const IPV4_CHECKSUM_OFFSET: u32 = 10;
+const DONT_FRAGMENT: u16 = 0x4000;
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_SYN_ACK: u8 = 0x12;
@@ -56,6 +60,7 @@ const TRANSPORT_HEADER: u32 = 2;
 const FIB_SOURCE: u32 = 1;
 const FIB_DEST: u32 = 2;
 const NAT_SOURCE: u32 = 0;
+const NAT_DEST: u32 = 1;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
 const IPV6_HEADER_BYTES: u16 = 40;
@@ -154,8 +159,13 @@ impl Expressions {
     /// Replaces the source address with the address at `from` in the same packet.
     fn source_nat(&mut self, family: Family, from: Offsets, flags: u32) {
         self.address(REG_1, family, from);
+        self.nat(NAT_SOURCE, family, flags);
+    }
+
+    /// Translates to the address in register 1.
+    fn nat(&mut self, kind: u32, family: Family, flags: u32) {
         self.expression(Expression::SourceNat.text(), |w| {
-            w.be32(1, NAT_SOURCE);
+            w.be32(1, kind);
             w.be32(2, u32::from(nfproto(family)));
             w.be32(3, REG_1);
             w.be32(4, REG_1);
@@ -360,6 +370,13 @@ impl Expressions {
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
             Match::EnteredBy(name) => self.link(META_IIFNAME, name),
+            Match::LargeWireGuardData => {
+                self.family(Family::V4);
+                self.payload(REG_1, NETWORK_HEADER, IPV4_LENGTH_OFFSET, 2);
+                self.compare(CMP_GTE, &1280u16.to_be_bytes());
+                self.payload(REG_1, TRANSPORT_HEADER, 8, 4);
+                self.compare(CMP_EQ, &[4, 0, 0, 0]);
+            }
             Match::EnteredByBridge => self.link(META_IIFKIND, "bridge"),
             Match::EnteredFromOutside => {
                 self.meta(META_IIFNAME, REG_1);
@@ -506,6 +523,28 @@ impl Expressions {
                 w.be32(1, REG_VERDICT);
                 w.nested(2, |w| jump_verdict(w, chain));
             }),
+            Action::AllowFragments => {
+                self.payload(REG_1, NETWORK_HEADER, IPV4_FLAGS_OFFSET, 2);
+                self.mask(&(!DONT_FRAGMENT).to_be_bytes(), &[0; 2]);
+                let write = [
+                    (5, REG_1),
+                    (2, NETWORK_HEADER),
+                    (3, IPV4_FLAGS_OFFSET),
+                    (4, 2),
+                    (6, 1),
+                    (7, IPV4_CHECKSUM_OFFSET),
+                    (8, 0),
+                ];
+                self.expression("payload", |w| write.into_iter().for_each(|(kind, value)| w.be32(kind, value)));
+            }
+            Action::FollowTftp => self.expression("objref", |w| {
+                w.string(2, TFTP_HELPER);
+                w.be32(1, OBJECT_CT_HELPER);
+            }),
+            Action::TranslateTo(address) => {
+                self.immediate(REG_1, &octets(*address));
+                self.nat(NAT_DEST, Family::of(*address), 0);
+            }
             Action::Return => self.verdict(NFT_RETURN),
             // The kernel dumps this expression without a data attribute.
             Action::Untrack => self.writer.nested(1, |w| w.string(1, "notrack")),

@@ -17,13 +17,13 @@ pub use barrier::{check_readable, find as find_barriers, find_obstacles, has_ufw
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
-pub use support::lacks;
+pub use support::{can_rewrite_headers, has_tftp_helper, lacks};
 pub use written::Written;
 
 use super::failed;
 use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netlink, Writer};
 use arctic_host::kernel::{
-    Base, Chain, ChainKind, Elements, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
+    Action, Base, Chain, ChainKind, Elements, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
 };
 use content::generation;
 use element::{Element, SetShape};
@@ -46,6 +46,9 @@ const NEWSETELEM: u16 = 12;
 const GETSETELEM: u16 = 13;
 const DELSETELEM: u16 = 14;
 const GETGEN: u16 = 16;
+const NEWOBJ: u16 = 18;
+const OBJECT_CT_HELPER: u32 = 3;
+const TFTP_HELPER: &str = "tftp";
 
 const FAMILY_ALL: u8 = 0;
 const FAMILY_INET: u8 = 1;
@@ -166,6 +169,17 @@ fn remove_table(batch: &mut Batch, name: &str) {
 fn add_table(batch: &mut Batch, table: &Table) {
     let name = table.name;
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
+    if table.chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.action == Action::FollowTftp) {
+        batch.add(NEWOBJ, NLM_F_CREATE, "the conntrack helper for TFTP", |w| {
+            w.string(1, name);
+            w.string(2, TFTP_HELPER);
+            w.be32(3, OBJECT_CT_HELPER);
+            w.nested(4, |w| {
+                w.string(1, TFTP_HELPER);
+                w.bytes(3, &[arctic_core::wire::ip::UDP]);
+            });
+        });
+    }
     for (id, set) in (1..).zip(&table.sets) {
         batch.add(NEWSET, NLM_F_CREATE, format!("set {name} {}", set.name), |w| {
             SetShape::of(&set.elements).write(w, name, &set.name, id);

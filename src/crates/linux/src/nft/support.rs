@@ -28,7 +28,6 @@ pub fn lacks(netlink: &Netlink) -> Result<BTreeSet<Expression>, KernelError> {
 /// Returns whether the kernel supports these expressions. They are tried in an unreachable chain, in a table that the
 /// same transaction deletes again.
 fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError> {
-    let name = TABLE;
     let rules = tried.iter().map(|expression| match expression {
         Expression::Socket => Rule::new([Match::TransparentSocket], Action::Accept, ""),
         Expression::Tproxy => {
@@ -38,7 +37,23 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
         Expression::Masquerade => Rule::new([], Action::Masquerade, ""),
         Expression::SourceNat => Rule::new([Match::Family(Family::V4)], Action::KeepSource(Family::V4), ""),
     });
-    let chain = Chain { name: "probe".to_owned(), base: None, rules: rules.collect() };
+    accepts(netlink, rules.collect())
+}
+
+pub fn can_rewrite_headers(netlink: &Netlink) -> bool {
+    accepts(netlink, vec![Rule::new([Match::Family(Family::V4)], Action::AllowFragments, "")]) == Ok(true)
+}
+
+pub fn has_tftp_helper(netlink: &Netlink) -> bool {
+    let is_there = matches!(accepts(netlink, vec![Rule::new([], Action::FollowTftp, "")]), Ok(true));
+    if !is_there {
+        tracing::info!("peers cannot reach the TFTP servers of this site, because the kernel lacks nf_conntrack_tftp");
+    }
+    is_there
+}
+
+fn accepts(netlink: &Netlink, rules: Vec<Rule>) -> Result<bool, KernelError> {
+    let (name, chain) = (TABLE, Chain { name: "probe".to_owned(), base: None, rules });
     let mut batch = Batch::new();
     add_table(&mut batch, &Table { name, sets: vec![], chains: vec![chain] });
     batch.add(DELTABLE, NLM_F_ACK, name, |w| w.string(1, name));

@@ -1,6 +1,9 @@
 //! Connection tracking for the IP tunnel. A flow table lets replies pass.
 
-use arctic_core::model::{Mono, PeerId, ServiceId};
+use arctic_core::{
+    model::{Mono, PeerId, ServiceId},
+    wire::ip::{TFTP_PORT, UDP},
+};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 /// How often the IP tunnel expires idle flows. A flow is forgotten after it has been idle for one to two times this
@@ -61,6 +64,18 @@ impl Flows {
         let (flow, _) = self.old.remove(key)?;
         self.insert(*key, flow, now);
         Some(flow)
+    }
+
+    /// Like [`Self::get`], but also starts the flow by which a TFTP server answers a recent request.
+    pub fn get_for_reply(&mut self, key: &FlowKey, now: Mono) -> Option<Flow> {
+        self.get(key, now).or_else(|| {
+            let request =
+                FlowKey { numbers: Some((key.numbers.filter(|_| key.protocol == UDP)?.0, TFTP_PORT)), ..*key };
+            let (flow, _) =
+                *self.young.get(&request).or(self.old.get(&request)).filter(|(_, used)| now - *used < FLOW_PAUSE)?;
+            self.insert(*key, flow, now);
+            Some(flow)
+        })
     }
 
     /// Returns whether the flow is known and has not paused for `FLOW_PAUSE`. A flow that has is forgotten.

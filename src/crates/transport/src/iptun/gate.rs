@@ -274,7 +274,7 @@ impl Gate {
         let Owner { peer, client } = self.aliases.owner(alias).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         let (key, quote) = reply_key(packet, header)?;
-        let flow = flows.get(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
+        let flow = flows.get_for_reply(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
         self.check_reply(key, flow)?;
         if let Some((at, quoted)) = quote {
             quoted.set_address(&mut packet[at..], End::Source, client);
@@ -312,7 +312,7 @@ impl Gate {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
         let replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
-            let flow = self.local_flows.get(&key, now).filter(|flow| flow.peer == peer)?;
+            let flow = self.local_flows.get_for_reply(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             let is_routed = flow.snapshot == self.snapshots || leads_to(&self.forwarding, key, peer);

@@ -39,7 +39,7 @@ use super::{
     MTU_BYTES,
     frame::{Company, Feedback},
 };
-use arctic_core::model::Mono;
+use arctic_core::model::{Congestion, Mono};
 use bbr::Bbr;
 use mode::Mode;
 use pacer::Pacer;
@@ -134,8 +134,17 @@ impl CongestionController {
     pub fn restart(&mut self, now: Mono) {
         if !self.bbr.is_bounded() {
             self.bbr.restart(now);
-            self.mode.low_delay = None;
+            self.mode.leave_low_delay();
             self.update_pacer();
+        }
+    }
+
+    pub fn report(&self) -> Congestion {
+        let pacer::Limits { rate, window, bound, .. } = self.pacer.limits;
+        Congestion {
+            mode: self.mode.report(&self.bbr),
+            window_bytes: window.min(bound) as u64,
+            pacing_bps: 8 * rate as u64,
         }
     }
 
@@ -183,7 +192,7 @@ impl CongestionController {
 
     /// Returns the bytes in flight that count against the window.
     fn in_window(&self) -> u64 {
-        self.in_flight - if self.mode.low_delay.is_some() { self.exempt_in_flight } else { 0 }
+        self.in_flight - if self.mode.keeps_queue_short() { self.exempt_in_flight } else { 0 }
     }
 
     /// Lets the next packet, which belongs to a call, leave regardless of the controller.
@@ -206,7 +215,7 @@ impl CongestionController {
     }
 
     pub fn on_sent(&mut self, now: Mono, bytes: u64) -> SentPacket {
-        if self.bbr.expire(now) || self.mode.low_delay.as_mut().is_some_and(|low| low.ends_drain(now)) {
+        if self.bbr.expire(now) || self.mode.ends_drain(now) {
             self.update_pacer();
         }
         if self.in_flight == 0 {

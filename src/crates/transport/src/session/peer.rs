@@ -18,7 +18,7 @@ use crate::{
     kcp::{BASE_MTU_BYTES, DatagramError, MTU_BYTES, Multiplexer},
     noise::StaticKey,
 };
-use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SessionReport, TrafficClass, Usage};
+use arctic_core::model::{HostUplinks, InterfaceId, Mono, Path, PeerId, Rng, SessionReport, TrafficClass, Usage};
 use std::{
     collections::{BTreeMap, VecDeque},
     net::SocketAddr,
@@ -34,6 +34,7 @@ const CONGESTION_EXPERIENCED: u8 = 3;
 pub struct Peer {
     facts: Facts,
     number: u16,
+    uplink_bytes: BTreeMap<InterfaceId, u64>,
     /// The established sessions, oldest first.
     sessions: Vec<Session>,
     /// The session that the next handshake will establish.
@@ -71,7 +72,7 @@ impl Peer {
             events: VecDeque::new(),
         };
         let next = Session::new(now, 0, &mut facts);
-        let (sessions, lost, outbox, predecessors, senders, usage) = Default::default();
+        let (sessions, lost, outbox, uplink_bytes, predecessors, senders, usage) = Default::default();
         Self {
             facts,
             number,
@@ -79,6 +80,7 @@ impl Peer {
             next,
             lost,
             outbox,
+            uplink_bytes,
             predecessors,
             senders,
             is_retired: false,
@@ -227,7 +229,7 @@ impl Peer {
         // A new session validates its paths for one RTT, during which the draining one knows more.
         let informed = self.sessions.iter().rev().find(|session| session.paths.preferred().is_some());
         let session = informed.or(self.sessions.last()).unwrap_or(&self.next);
-        session.paths.report(now, &session.multiplexer)
+        SessionReport { uplink_bytes: self.uplink_bytes.clone(), ..session.paths.report(now, &session.multiplexer) }
     }
 
     /// Returns what has been exchanged over UDP since the last call.
@@ -316,6 +318,7 @@ impl Peer {
             self.establish(now);
         }
         handled?;
+        self.count_on_uplink(arrival, datagram.len());
         self.has_news = true;
         if let Some(Event::Note { to, note: Note::Forward(_) }) = self.facts.events.back() {
             self.senders.entry(*to).and_modify(|consent| consent.renew(now));
@@ -379,6 +382,7 @@ impl Peer {
     pub fn poll_transmit(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<Transmit> {
         if let Some((path, dscp, datagram)) = self.outbox.pop_front() {
             out.extend_from_slice(&datagram);
+            self.count_on_uplink(path, datagram.len());
             return Some(Transmit {
                 tos: dscp << 2,
                 may_fragment: datagram.len() <= BASE_MTU_BYTES + RELAYING_BYTES,
@@ -389,7 +393,14 @@ impl Peer {
         let sent = self.sessions.iter_mut().rev().find_map(|session| session.poll_transmit(now, out));
         let transmit = sent.or_else(|| self.poll_initiation(now, out))?;
         self.usage.bytes_sent += wire_bytes(transmit.path, out.len() - start);
+        self.count_on_uplink(transmit.path, out.len() - start);
         Some(transmit)
+    }
+
+    fn count_on_uplink(&mut self, path: Path, bytes: usize) {
+        if let Path::Udp { uplink: Some(index), .. } = path {
+            *self.uplink_bytes.entry(index).or_default() += wire_bytes(path, bytes);
+        }
     }
 
     fn queue(&mut self, path: Path, datagram: Vec<u8>) {

@@ -3,8 +3,8 @@
 use crate::{
     api::{
         requests::{
-            ClassSetting, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
-            ServiceEnds, Settable, SiteRequest,
+            CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
+            RouteOptionsRequest, ServiceEnds, ServiceOptionsRequest, Settable, SiteRequest,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -49,6 +49,20 @@ pub(super) fn parameter(name: &str) -> Value {
         "target_peer_id" => (id(), "List only services with this target peer. Fallback targets do not count."),
         "service_id" => (id(), "List only flows of this service."),
         "state" => (json!({"enum": FlowState::ALL}), "List only flows in this state."),
+        "from" => {
+            (json!({"type": "string", "format": "date-time"}), "Begin with this hour; the default is midnight UTC.")
+        }
+        "to" => (json!({"type": "string", "format": "date-time"}), "End at this time; the default is now."),
+        "by" => (
+            json!({"type": "array", "minItems": 1, "items": {"enum": crate::node::usage::Dimension::ALL}}),
+            "Group by these comma-separated fields; the default is client.",
+        ),
+        "client" | "destination" => (
+            json!({"type": "string", "anyOf": [{"format": "ipv4"}, {"format": "ipv6"}]}),
+            "Count only the flows with this address.",
+        ),
+        "via" => (text_of(64), "Count only the traffic with the peer that has this id."),
+        "uplink" => (text_of(15), "Count only the traffic of this uplink."),
         "busiest" => (flag(), "List only open flows, sorted by current throughput with the highest first."),
         "force" => (flag(), "Release the lock even if someone else holds it."),
         "local" => (flag(), "Apply the request only to this agent, not to the other peers."),
@@ -156,7 +170,7 @@ fn peers() -> Schemas {
 }
 
 fn services() -> Schemas {
-    let settings = || ServiceSettings::properties().into_iter().chain(ClassSetting::properties());
+    let settings = || ServiceSettings::properties().into_iter().chain(ServiceOptionsRequest::properties());
     let (service, mut list) = (extended::<ClassView>(ServiceView::schema()), ServiceListView::schema());
     list["properties"]["services"]["items"] = service.clone();
     let create = ServiceEnds::properties().into_iter().chain(settings());
@@ -169,6 +183,7 @@ fn services() -> Schemas {
         Traffic: TrafficView::schema(),
         TrafficList: TrafficListView::schema(),
         FlowList: FlowListView::schema(),
+        UsageReport: UsageReportView::schema(),
     })
 }
 
@@ -192,7 +207,7 @@ fn sites() -> Schemas {
 }
 
 fn routes() -> Schemas {
-    let route = || request(&[], RouteSettings::properties().into_iter().chain(ClassSetting::properties()));
+    let route = || request(&[], RouteSettings::properties().into_iter().chain(RouteOptionsRequest::properties()));
     let routes = json!({"type": "array", "items": route(), "minItems": 1, "maxItems": ROUTES_PER_SERVICE_MAX});
     let address = || json!({"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]});
     Vec::from(fields! {

@@ -24,6 +24,7 @@ mod read;
 mod services;
 mod sites;
 mod uplinks;
+mod usage;
 
 pub use access::*;
 pub use cluster::*;
@@ -35,6 +36,7 @@ pub use read::{Field, FromJson, Malformed, Response, json_key};
 pub use services::*;
 pub use sites::*;
 pub use uplinks::*;
+pub use usage::*;
 
 use serde::Serialize;
 use serde_json::{Value, json};

@@ -76,6 +76,14 @@ view! {
         session_path: &'static str,
         /// Uplink of this host that the session prefers
         uplink: String,
+        /// Mode of the congestion control on the preferred path: startup, bbr, bounded, call, crowd or competing
+        congestion_mode: &'static str,
+        /// Reason for that mode
+        congestion_reason: &'static str,
+        /// Bytes that this host may have in flight on that path
+        window_bytes: u64,
+        /// Rate at which this host may send on that path, in bits per second
+        pacing_bps: u64,
     }
 
     pub struct PeerListView => PeerList {

@@ -113,11 +113,15 @@ view! {
         ports: String,
     }
 
-    /// A further key of a service and of a route.
+    /// Further keys of a service and of a route.
     pub struct ClassView => Class {
         ;
         /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
         class: &'static str = one_of(TrafficClass::ALL.map(TrafficClass::text)),
+        /// Whether a service's routes for everything leave new flows to plain routing while no target responds; absent if not
+        fail_open: bool,
+        /// Whether a route leaves its traffic to plain routing; absent if not
+        direct: bool,
     }
 
     pub struct RouteListView => RouteList {

@@ -1,7 +1,7 @@
 //! The service API endpoints (api.md §5). Read requests use this agent's copy of a service, and write requests are
 //! forwarded to the owner, which is the source peer.
 
-mod classes;
+mod options;
 mod request;
 mod view;
 
@@ -10,22 +10,22 @@ use super::{
     applied::{WrittenService, wait_until_applied},
     forward,
     request::Request,
-    requests::ClassSetting,
+    requests::ServiceOptionsRequest,
     responses::{ServiceList, key, sorted},
     transaction,
 };
 use crate::store::{PeerRow, Tx, View, default_service_name, mint_service_id};
 use arctic_cluster::membership;
 use arctic_core::{
-    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceClasses, ServiceId, UnixTime, check_ends},
+    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime, check_ends},
     wire::{record::kind, request::Written},
 };
 use arctic_host::kernel::MarkMask;
-pub(super) use classes::{class_notice, with_class, with_notices};
 use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
 };
+pub(super) use options::{check_options, class_notice, shown_route, with_notices};
 pub(super) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;
@@ -41,7 +41,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     };
     let (source, target) = (peer("source_peer_id")?, peer("target_peer_id")?);
     let interface = r.query.flag("requires_interface")?;
-    let (services, mut classes) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.classes()?)))?;
+    let (services, mut options) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.service_options()?)))?;
     let wanted = |s: &&Service| {
         source.is_none_or(|p| p == s.body.source_peer_id)
             && target.is_none_or(|p| p == s.body.target_peer_id)
@@ -50,8 +50,8 @@ pub(super) async fn list(r: Request) -> ApiResult {
     let whole = r.prefers("return=representation");
     ViewContext::with(&r, |context| {
         let show = |s: &Service| {
-            let classes = classes.remove(&s.id).unwrap_or_default();
-            if whole { context.show_whole(s, &classes) } else { context.show_in_list(s, &classes) }
+            let options = options.remove(&s.id).unwrap_or_default();
+            if whole { context.show_whole(s, &options) } else { context.show_in_list(s, &options) }
         };
         let shown = Vec::from_iter(services.iter().filter(wanted).map(show));
         ApiAnswer::ok(&BTreeMap::from([(key!(ServiceList.services), shown)]))
@@ -60,8 +60,8 @@ pub(super) async fn list(r: Request) -> ApiResult {
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let service = find(&r)?;
-    let classes = r.node().store().read(|v| v.classes_of(&service))?;
-    tagged(ApiAnswer::ok(&whole(&r, &service, &classes)?)?, &service)
+    let options = r.node().store().read(|v| v.options_of(&service))?;
+    tagged(ApiAnswer::ok(&whole(&r, &service, &options)?)?, &service)
 }
 
 /// Adds the service's version as the `ETag`, which a client can send back in `If-Match`.
@@ -71,8 +71,8 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
 }
 
 /// Returns the JSON view of a service, including its routes.
-fn whole(r: &Request, service: &Service, classes: &ServiceClasses) -> Result<Value, Refused> {
-    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, classes))))
+fn whole(r: &Request, service: &Service, options: &ServiceOptions) -> Result<Value, Refused> {
+    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, options))))
 }
 
 pub(super) async fn create(r: Request) -> ApiResult {
@@ -103,12 +103,13 @@ pub(super) async fn create(r: Request) -> ApiResult {
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
         let id = mint_service_id(&services, author.peer_id, now, &mut rng)?;
-        let classes = ServiceClasses { service: request.class, ..ServiceClasses::default() };
-        Ok((tx.put_with_classes(&author, id, &body, &classes)?, classes))
+        let options = request.options;
+        check_options(&body, &options)?;
+        Ok((tx.put_with_options(&author, id, &body, &options)?, options))
     });
-    let (made, classes) = made.await?;
-    let answer = ApiAnswer::created(&whole(&r, &made, &classes)?)?.about(made.id);
-    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made.body, &classes)?));
+    let (made, options) = made.await?;
+    let answer = ApiAnswer::created(&whole(&r, &made, &options)?)?.about(made.id);
+    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made.body, &options)?));
     finish(&r, answer, &made).await
 }
 
@@ -134,7 +135,7 @@ fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &
 
 pub(super) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let (settings, ClassSetting { class }) = read_change(&r.body)?;
+    let (settings, ServiceOptionsRequest { class, fail_open }) = read_change(&r.body)?;
     let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
@@ -144,12 +145,17 @@ pub(super) async fn update(r: Request) -> ApiResult {
         let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;
         let mut body = changed(&current.body, &settings)?;
-        let mut classes = tx.classes_of(&current)?;
-        if body == current.body && class.is_none_or(|class| class == classes.service) {
-            return Ok((current, classes));
+        let mut options = tx.options_of(&current)?;
+        if body == current.body
+            && class.is_none_or(|class| class == options.service)
+            && fail_open.is_none_or(|on| on == options.fail_open)
+        {
+            return Ok((current, options));
         }
         editable?;
-        classes.service = class.unwrap_or(classes.service);
+        options.service = class.unwrap_or(options.service);
+        options.fail_open = fail_open.unwrap_or(options.fail_open);
+        check_options(&body, &options)?;
         if body.fallback_peer_ids != current.body.fallback_peer_ids {
             check_targets(tx, &body)?;
         }
@@ -158,11 +164,21 @@ pub(super) async fn update(r: Request) -> ApiResult {
         }
         entitlement.document.check_features_of(&newly_requested(&current.body, &body))?;
         body.updated_at = now;
-        Ok((tx.put_with_classes(&author, current.id, &body, &classes)?, classes))
+        Ok((tx.put_with_options(&author, current.id, &body, &options)?, options))
     });
-    let (updated, classes) = updated.await?;
-    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated, &classes)?)?, &updated)?;
-    finish(&r, with_notices(answer, class_notice(&r, &updated.body, &classes)?), &updated).await
+    let (updated, options) = updated.await?;
+    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated, &options)?)?, &updated)?;
+    finish(
+        &r,
+        with_notices(
+            answer,
+            class_notice(&r, &updated.body, &options)?
+                .into_iter()
+                .chain(options::idle_fail_open(&updated.body, fail_open)),
+        ),
+        &updated,
+    )
+    .await
 }
 
 /// Returns the source peer and the active target peer of a service. Only the source peer knows whether a fallback

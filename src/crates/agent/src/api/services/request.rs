@@ -3,9 +3,9 @@
 use super::super::{
     answer::invalid,
     fields::Fields,
-    requests::{ClassSetting, ServiceEnds, Settable},
+    requests::{ServiceEnds, ServiceOptionsRequest, Settable},
 };
-use arctic_core::model::{Refused, ServiceBody, ServiceSettings, TrafficClass, Transport, check_ends};
+use arctic_core::model::{Refused, ServiceBody, ServiceOptions, ServiceSettings, Transport, check_ends};
 
 /// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,12 +13,12 @@ pub(in crate::api) struct ServiceRequest {
     pub(super) target: String,
     pub(super) source: Option<String>,
     pub(super) settings: ServiceSettings,
-    pub(super) class: Option<TrafficClass>,
+    pub(super) options: ServiceOptions,
 }
 
 impl ServiceRequest {
     pub(in crate::api) fn read(body: &[u8]) -> Result<Self, Refused> {
-        let known = [ServiceEnds::KEYS, ServiceSettings::KEYS, ClassSetting::KEYS].concat();
+        let known = [ServiceEnds::KEYS, ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat();
         let fields = Fields::parse(body)?.only(&known)?.without_nulls();
         let ServiceEnds { target_peer_id, source_peer_id } = ServiceEnds::read(&fields)?;
         let target = target_peer_id.ok_or_else(|| fields.missing("target_peer_id"))?;
@@ -27,18 +27,24 @@ impl ServiceRequest {
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);
         let targets: Vec<String> = std::iter::once(target.clone()).chain(fallbacks).collect();
         check_ends(source_peer_id.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
-        Ok(Self { target, source: source_peer_id, settings, class: ClassSetting::read(&fields)?.class.flatten() })
+        let ServiceOptionsRequest { class, fail_open } = ServiceOptionsRequest::read(&fields)?;
+        let options = ServiceOptions {
+            service: class.flatten(),
+            fail_open: fail_open == Some(true),
+            ..ServiceOptions::default()
+        };
+        Ok(Self { target, source: source_peer_id, settings, options })
     }
 }
 
-pub(super) fn read_change(body: &[u8]) -> Result<(ServiceSettings, ClassSetting), Refused> {
+pub(super) fn read_change(body: &[u8]) -> Result<(ServiceSettings, ServiceOptionsRequest), Refused> {
     let fields = Fields::parse(body)?;
     if let Some(end) = ServiceEnds::KEYS.iter().find(|end| fields.has(end)) {
         return Err(invalid(format!("the {end} of a service cannot be changed"))
             .with_hint("delete the service and create a new one between the peers that you want"));
     }
-    let fields = fields.only(&[ServiceSettings::KEYS, ClassSetting::KEYS].concat())?;
-    Ok((ServiceSettings::read(&fields)?, ClassSetting::read(&fields)?))
+    let fields = fields.only(&[ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat())?;
+    Ok((ServiceSettings::read(&fields)?, ServiceOptionsRequest::read(&fields)?))
 }
 
 /// Returns the service with `settings` applied, and fails if the resulting fields contradict each other.

@@ -4,7 +4,7 @@ use super::super::{
     request::Request,
     responses::{ClassView, ConditionView, Extended, RouteView, ServiceView, TrafficView},
 };
-use super::classes::with_class;
+use super::options::{shown_route, with_options};
 use crate::{
     node::Node,
     reconcile::{Condition, Status, TARGET_UNREACHABLE},
@@ -12,7 +12,7 @@ use crate::{
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
-        PeerId, Refused, Route, RouteId, Service, ServiceClasses, ServiceState, TrafficClass, Transport, interface_name,
+        PeerId, Refused, Route, RouteId, Service, ServiceOptions, ServiceState, TrafficClass, Transport, interface_name,
     },
     routing::{CompiledRoute, sort_routes},
 };
@@ -28,12 +28,12 @@ pub(super) struct ShownService {
 }
 
 /// Returns the routes of a service, most preferred first (dataplane.md §6).
-pub(in crate::api) fn in_order(service: &Service, classes: &ServiceClasses) -> Vec<Extended<RouteView, ClassView>> {
+pub(in crate::api) fn in_order(service: &Service, options: &ServiceOptions) -> Vec<Extended<RouteView, ClassView>> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
     let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
-    routes.map(|route| with_class(RouteView::of(route), classes.of_route(route.id))).collect()
+    routes.map(|route| shown_route(route, options)).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -62,15 +62,15 @@ impl ViewContext<'_> {
     }
 
     /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
-    pub(super) fn show_in_list(&self, service: &Service, classes: &ServiceClasses) -> ShownService {
-        let view = ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, classes.service) };
-        ShownService { service: with_class(view, classes.service), routes: None }
+    pub(super) fn show_in_list(&self, service: &Service, options: &ServiceOptions) -> ShownService {
+        let view = ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, options.service) };
+        ShownService { service: with_options(view, options), routes: None }
     }
 
     /// Builds the full API view of a service, which includes its routes.
-    pub(super) fn show_whole(&self, service: &Service, classes: &ServiceClasses) -> ShownService {
-        let routes = Some(in_order(service, classes));
-        ShownService { service: with_class(self.show(service, classes.service), classes.service), routes }
+    pub(super) fn show_whole(&self, service: &Service, options: &ServiceOptions) -> ShownService {
+        let routes = Some(in_order(service, options));
+        ShownService { service: with_options(self.show(service, options.service), options), routes }
     }
 
     /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,

@@ -164,6 +164,7 @@ const ROWS: &[Row] = &[
     Row { query: "?level=x", ..row("GET", "/v1/logs", UntilSuspended, [401, 400, 400]) },
     row("GET", "/v1/audit", UntilSuspended, [401, 200, 200]),
     row("GET", "/v1/flows", UntilSuspended, [401, 200, 200]),
+    row("GET", "/v1/usage", UntilSuspended, [401, 200, 200]),
     row("GET", "/v1/traffic", UntilSuspended, [401, 200, 200]),
     row("GET", "/v1/credentials", UntilSuspended, [401, 200, 200]),
     Row { query: "?dry_run=true", ..with_body(row("POST", "/v1/credentials", UntilReadOnly, [401, 201, 201]), "{}") },

@@ -108,7 +108,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("admin", &["PUT /v1/capture"]),
     ("peers.write", &["PUT /v1/uplinks/{name}", "DELETE /v1/uplinks/{name}"]),
     ("services.read", &["GET /v1/services", "GET /v1/services/{sid}", "GET /v1/services/{sid}/routes"]),
-    ("services.read", &["POST /v1/routes/explain", "GET /v1/flows", "GET /v1/traffic"]),
+    ("services.read", &["POST /v1/routes/explain", "GET /v1/flows", "GET /v1/usage", "GET /v1/traffic"]),
     ("services.write", &["POST /v1/services", "PUT /v1/services/{sid}", "DELETE /v1/services/{sid}"]),
     ("services.write", &["POST /v1/services/{sid}/routes", "PUT /v1/services/{sid}/routes/{rid}"]),
     ("services.write", &["DELETE /v1/services/{sid}/routes/{rid}"]),

@@ -68,6 +68,7 @@ pub struct Applier {
     store: Store,
     guards: Arc<GuardFile>,
     capture: Arc<CaptureSetting>,
+    exceptions: watch::Sender<arctic_host::kernel::Exceptions>,
     findings: Findings,
     lifecycle: Arc<Lifecycle>,
     local: Arc<LocalPeer>,
@@ -93,6 +94,7 @@ impl Applier {
             store: shared.store.clone(),
             guards: shared.guards.clone(),
             capture: shared.capture.clone(),
+            exceptions: shared.exceptions.clone(),
             findings: shared.findings.clone(),
             lifecycle: shared.lifecycle.clone(),
             local: shared.local.clone(),
@@ -149,8 +151,9 @@ impl Applier {
             engine_answers,
             ..Settings::default()
         };
-        let reconcile =
-            Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings).with_capture(self.capture.clone());
+        let reconcile = Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings)
+            .with_capture(self.capture.clone())
+            .with_exceptions(self.exceptions.clone());
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
         let mut running = None;
         let engines = async {

@@ -107,6 +107,7 @@ impl Sites {
     pub async fn follow_offers(&self) -> Result<(), Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let own = participant.identity.peer_id;
+        self.report_carriers(own).await?;
         let (has_site, may_write) = self.store.read::<_, StoreError>(|v| {
             let has_site = !v.records_about(kind::SITE, &own.to_string())?.is_empty();
             Ok((has_site, !v.is_contested()? && v.restored_from()?.is_none()))

@@ -108,7 +108,7 @@ impl Doctor {
     /// Returns the result of every `doctor` check, worst first, including the findings that the API server passes in
     /// `seen`. The checks contact only DNS servers and the peers of this host's services.
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
-        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.capturing_services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
         let status = self.status.borrow().clone();
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();
@@ -147,7 +147,7 @@ impl Doctor {
 
     /// Runs the checks that read all routes or the kernel's configuration. They send nothing.
     pub async fn configuration_checks(&self) -> Result<Vec<Check>, Refused> {
-        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.capturing_services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
         let status = self.status.borrow().clone();
         let ours = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect::<Vec<_>>();

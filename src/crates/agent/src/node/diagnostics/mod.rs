@@ -27,13 +27,18 @@ pub struct Diagnostics {
 }
 
 impl Diagnostics {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, health: &Arc<HealthView>) -> Self {
+    pub fn new(
+        shared: &Shared,
+        reachability: &Arc<Reachability>,
+        health: &Arc<HealthView>,
+        uplinks: &Arc<super::Uplinks>,
+    ) -> Self {
         let pinger = Pinger::new(shared, reachability);
         let perf = PerfRunner::new(shared, reachability, health, &pinger);
         Self {
             throttling: ThrottleWatcher::new(shared, reachability, &perf),
             doctor: Doctor::new(shared, health),
-            figures: Figures::new(shared, reachability),
+            figures: Figures::new(shared, reachability, uplinks),
             liveness: Liveness::new(shared, reachability),
             perf,
             pinger,

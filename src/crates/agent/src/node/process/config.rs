@@ -47,13 +47,18 @@ pub const SETTINGS: [(&str, &str, &str); 20] = [
     ("PARITY", "on", "on, or off to save traffic on a metered link"),
 ];
 
-/// The setting that only the data plane reads, with [`shows_dscp`].
-pub const OUTER_DSCP: (&str, &str, &str) =
-    ("OUTER_DSCP", "copy", "copy the DSCP of datagrams to the uplink, or hide it");
+/// The settings that the released [`Config`] lacks. They are read in the same way, by the two functions below.
+pub const LATER_SETTINGS: [(&str, &str, &str); 2] = [
+    ("OUTER_DSCP", "copy", "copy the DSCP of datagrams to the uplink, or hide it"),
+    ("USAGE_CLIENTS", "on", "off keeps clients and destinations out of the usage record"),
+];
 
-/// Reads [`OUTER_DSCP`] in the same way as [`Config::read`] reads the other settings.
+pub fn records_clients(get: impl Fn(&str) -> Option<String>) -> Result<bool, ConfigError> {
+    Setting::read("USAGE_CLIENTS", get).map_or(Ok(true), |setting| setting.choose(&[("on", true), ("off", false)]))
+}
+
 pub fn shows_dscp(get: impl Fn(&str) -> Option<String>) -> Result<bool, ConfigError> {
-    Setting::read(OUTER_DSCP.0, get).map_or(Ok(true), |setting| setting.choose(&[("copy", true), ("hide", false)]))
+    Setting::read("OUTER_DSCP", get).map_or(Ok(true), |setting| setting.choose(&[("copy", true), ("hide", false)]))
 }
 
 /// What happens to the kernel state when the agent shuts down cleanly.
@@ -290,8 +295,8 @@ mod tests {
             asked.borrow_mut().insert(variable.to_owned());
             None
         };
-        Config::read(get).and(shows_dscp(get)).unwrap();
-        let listed = SETTINGS.iter().chain([&OUTER_DSCP]).map(|(variable, ..)| (*variable).to_owned()).collect();
+        Config::read(get).and(shows_dscp(get)).and(records_clients(get)).unwrap();
+        let listed = SETTINGS.iter().chain(&LATER_SETTINGS).map(|(variable, ..)| (*variable).to_owned()).collect();
         assert_eq!(*asked.borrow(), listed);
         let spec = include_str!("../../../../../../docs/spec/operations.md");
         let table = spec.split("## 2.").next().unwrap();

@@ -16,6 +16,7 @@ const FAULTS: [(&str, Severity, &str); 4] = [
 ];
 
 pub(super) fn summarize(hosts: &mut [Host]) {
+    list_offers_once(hosts);
     let needed = (hosts.len() / 2).clamp(PATHS_MIN, PATHS_ENOUGH);
     for (check, severity, fault) in FAULTS {
         let mut summaries = BTreeMap::new();
@@ -31,6 +32,25 @@ pub(super) fn summarize(hosts: &mut [Host]) {
             report.problems.push(Problem { id: check.to_owned(), severity, cause, fix, peer: Some(*id) });
             report.problems.sort_by_key(|problem| problem.severity);
         }
+    }
+}
+
+/// Every host declines a wrong offer. It is listed at the host that makes it, or else at the first one that declines it.
+fn list_offers_once(hosts: &mut [Host]) {
+    let network = |problem: &Problem, start| {
+        let rest = problem.cause.strip_prefix(start).filter(|_| problem.id == "site.offers")?;
+        rest.split([' ', ',']).next().map(str::to_owned)
+    };
+    let problems = hosts.iter().flat_map(|host| host.report.problems.iter().map(|problem| (&host.name, problem)));
+    let own = Vec::from_iter(problems.filter_map(|(name, problem)| {
+        Some(format!(" {}, which {name} offers", network(problem, "this host offers ")?))
+    }));
+    let mut listed = BTreeSet::new();
+    for host in hosts {
+        host.report.problems.retain(|problem| {
+            network(problem, "this host has no route for ").is_none()
+                || !own.iter().any(|offer| problem.cause.contains(offer)) && listed.insert(problem.cause.clone())
+        });
     }
 }
 

@@ -67,6 +67,7 @@ impl Problem {
             ("api.certificate" | "clock.skew" | "disk.free" | "flows.budget" | "license.state" | "path.api", _) => {
                 Some(String::new())
             }
+            ("uplink.allowance", _) => return self.wording().split(';').next().unwrap_or_default().to_owned(),
             ("uplink.state", _) => word_after("uplink"),
             ("notification.delivery", _) => word_after("webhook"),
             _ => None,

@@ -12,6 +12,7 @@ pub use member::SharedMember;
 use super::{
     events::{Events, audit::AuditLog},
     process::{config::Config, lifecycle::Lifecycle},
+    usage::UsageRecord,
 };
 use crate::{
     reconcile::{CaptureSetting, Status},
@@ -19,7 +20,10 @@ use crate::{
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::Findings;
-use arctic_host::env::{Env, UsageMeter};
+use arctic_host::{
+    env::{Env, UsageMeter},
+    kernel::Exceptions,
+};
 use std::{sync::Arc, time::Duration};
 use tokio::sync::watch;
 
@@ -34,6 +38,8 @@ pub struct Shared {
     pub store: Store,
     pub guards: Arc<GuardFile>,
     pub capture: Arc<CaptureSetting>,
+    /// The exceptions to wide routes that the reconcilers have applied.
+    pub exceptions: watch::Sender<Exceptions>,
     pub findings: Findings,
     pub lifecycle: Arc<Lifecycle>,
     pub local: Arc<LocalPeer>,
@@ -41,6 +47,7 @@ pub struct Shared {
     pub ids: Arc<Ids>,
     pub engines: Arc<EngineHandle>,
     pub usage: Arc<UsageMeter>,
+    pub record: Arc<UsageRecord>,
     /// The status that the reconcilers report. It has the default value until they run.
     pub status: Arc<watch::Sender<Status>>,
     pub events: Arc<Events>,
@@ -57,8 +64,10 @@ impl Shared {
             ids: Arc::new(Ids::new(&env)),
             capture: Arc::new(CaptureSetting::new(store.clone())),
             guards: Arc::new(GuardFile::new(&config.data_dir, findings.clone())),
+            exceptions: watch::Sender::default(),
             engines: Arc::default(),
             usage: Arc::default(),
+            record: Arc::new(UsageRecord::open(&config.data_dir)),
             status: Arc::default(),
             events: Arc::new(Events::open(&config.data_dir, local.start_id(), env.clock.clone())),
             audit: Arc::new(AuditLog::new(&config.data_dir)),

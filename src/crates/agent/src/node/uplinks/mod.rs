@@ -1,6 +1,7 @@
 //! Watches the uplinks that the operator has named, and tells the sockets and the engines which ones to use
 //! (docs/internals/uplinks.md). Nothing here runs on a host without named uplinks.
 
+mod direct_line;
 mod preference;
 mod reserve;
 mod saving;
@@ -13,15 +14,16 @@ use super::{
     events::{Events, log::NewEvent},
     reachability::Reachability,
     state::{EngineHandle, Shared, SharedMember},
+    usage::UsageRecord,
 };
-use crate::store::{Store, StoreError};
+use crate::store::{Store, StoreError, allowed_to_block};
 use arctic_core::{
-    model::{Degradation, Findings, HostUplinks, InterfaceId, Mono, PeerId, Tally, lock},
+    model::{Degradation, Findings, HostUplinks, InterfaceId, Mono, PeerId, Tally, lock, period_start},
     routing::{Egress, EgressLink},
 };
 use arctic_host::{
     env::{Env, Questions},
-    kernel::UplinkFacts,
+    kernel::{Exceptions, UplinkFacts},
 };
 use ipnet::IpNet;
 use serde_json::json;
@@ -31,7 +33,7 @@ use std::{
     time::Duration,
 };
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch},
     time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
@@ -47,6 +49,8 @@ pub struct Uplinks {
     engines: Arc<EngineHandle>,
     member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
+    exceptions: watch::Receiver<Exceptions>,
+    record: Arc<UsageRecord>,
     state: Mutex<State>,
     /// Lets one reading of the store and the kernel run at a time, so that an older one never replaces a newer one.
     reading: tokio::sync::Mutex<()>,
@@ -70,6 +74,8 @@ struct State {
     /// The state of each uplink and the name of the preferred one, as the events last reported them.
     reported: BTreeMap<String, (UplinkState, Option<Degradation>)>,
     preferred: Option<String>,
+    /// The largest clients of each uplink at the time when its allowance began to run out.
+    largest_clients: BTreeMap<String, Vec<String>>,
 }
 
 impl Uplinks {
@@ -82,6 +88,8 @@ impl Uplinks {
             engines: shared.engines.clone(),
             member: shared.member.clone(),
             reachability: reachability.clone(),
+            exceptions: shared.exceptions.subscribe(),
+            record: shared.record.clone(),
             state: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
             changed: Notify::new(),
@@ -108,6 +116,7 @@ impl Uplinks {
                     biased;
                     () = self.follow_changes() => {}
                     () = self.run_trials() => {}
+                    () = self.choose_direct_line() => {}
                 }
             }
         };
@@ -279,15 +288,29 @@ impl Uplinks {
         let preferred = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.name.clone());
         if preferred != state.preferred {
             tracing::info!(from = state.preferred, to = preferred, "the preferred uplink has changed");
-            news.push(NewEvent::new("uplink.switched", json!({"from": state.preferred, "to": preferred})));
+            let role = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.role);
+            news.push(NewEvent::new(
+                "uplink.switched",
+                json!({"from": state.preferred, "to": preferred, "role": role}),
+            ));
             state.preferred = preferred;
         }
         if !news.is_empty() {
             self.events.record(news);
         }
+        let mut known = std::mem::take(&mut state.largest_clients);
         let problems = state.uplinks.iter().flat_map(|uplink| {
+            let warning = uplink.allowance_warning(|| {
+                let name = &uplink.named.name;
+                let read = || {
+                    allowed_to_block(|| {
+                        self.record.largest_clients(name, period_start(&uplink.tally, uplink.named.renewal_day))
+                    })
+                };
+                state.largest_clients.entry(name.clone()).or_insert(known.remove(name).unwrap_or_else(read)).clone()
+            });
             let is_unproven = uplink.state == UplinkState::Silent && state.lacks_witness;
-            [uplink.problem().filter(|_| !is_unproven), uplink.filter_problem(), uplink.allowance_warning()]
+            [uplink.problem().filter(|_| !is_unproven), uplink.filter_problem(), warning]
         });
         self.findings.set("uplinks", problems.flatten().collect());
     }
@@ -310,17 +333,15 @@ fn egress_of(uplinks: &[UplinkStatus], elsewhere: &[IpNet]) -> Egress {
     }
     let mut usable: Vec<_> = uplinks.iter().filter(|uplink| uplink.state.is_usable()).collect();
     usable.sort_by_key(|uplink| (!uplink.is_preferred, uplink.state == UplinkState::Silent, uplink.cost()));
-    let links = usable.into_iter().filter_map(|uplink| uplink.facts.as_ref());
-    Egress {
-        links: Some(
-            links
-                .map(|facts| EgressLink {
-                    index: facts.index,
-                    addresses: facts.sources(),
-                    has_best_ipv6_route: facts.has_best_ipv6_route,
-                })
-                .collect(),
-        ),
-        elsewhere: elsewhere.to_vec(),
-    }
+    let link = |uplink: &UplinkStatus| {
+        let facts = uplink.facts.as_ref()?;
+        let mut addresses = facts.sources();
+        // The kernel's choice comes first. With a delegated prefix, it can be an address of the LAN.
+        for chosen in uplink.chosen_sources.iter().filter(|ip| ip.is_ipv6() && facts.has_best_ipv6_route) {
+            addresses.retain(|ip| ip != chosen);
+            addresses.insert(0, *chosen);
+        }
+        Some(EgressLink { index: facts.index, addresses, has_best_ipv6_route: facts.has_best_ipv6_route })
+    };
+    Egress { links: Some(usable.into_iter().filter_map(link).collect()), elsewhere: elsewhere.to_vec() }
 }

@@ -224,11 +224,16 @@ impl UplinkStatus {
     }
 
     /// Warns that the allowance is running out. The warning stands when it has run out, so that it is not reported as over.
-    pub fn allowance_warning(&self) -> Option<Finding> {
+    pub fn allowance_warning(&self, largest_clients: impl FnOnce() -> Vec<String>) -> Option<Finding> {
         let allowance =
             self.named.allowance_bytes.filter(|bytes| self.tally.bytes >= bytes * ALLOWANCE_WARN_PERCENT / 100)?;
         let (name, size) = (&self.named.name, allowance_text(allowance));
-        let cause = format!("uplink {name} has passed {ALLOWANCE_WARN_PERCENT} % of its allowance of {size}");
+        let mut cause = format!("uplink {name} has passed {ALLOWANCE_WARN_PERCENT} % of its allowance of {size}");
+        cause.extend(
+            Some(largest_clients())
+                .filter(|found| !found.is_empty())
+                .map(|found| format!("; its largest clients: {}", found.join(", "))),
+        );
         let fix = format!(
             "If it will not last until {}, raise it with `arctic uplinks update {} --allowance SIZE`.",
             self.tally.renews_at,

@@ -2,9 +2,11 @@
 
 use super::Reconcile;
 use crate::reconcile::{
+    Source,
+    adaptation::Adapter,
     capture::Situation,
     conditions::{set_conditions, set_interface_conditions},
-    desired::{Compiled, Desired, Skipped, Source, compile},
+    desired::{Compiled, Desired, Skipped, compile},
     firewall::{Applied, FirewallStep, POLICY_CHANGED, plan},
     iptun::{self, TunnelChange},
     neighbours,
@@ -62,7 +64,8 @@ impl<S: Source> Reconcile<S> {
         self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
         desired.own_networks.extend(&self.own_networks);
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
-        compiled.forwarding.set_sites(sites.clone());
+        self.look_around().await;
+        compiled.forwarding.set_sites(self.with_public_addresses(sites.clone()));
         compiled.forwarding.released_peers = self.source.released_peers();
         compiled.forwarding.classes = self.source.classes();
         self.sites = sites;
@@ -98,6 +101,17 @@ impl<S: Source> Reconcile<S> {
             self.settings.findings.set("firewall", findings);
             Ok(())
         });
+        let adapter = Adapter {
+            kernel: &*self.kernel,
+            desired: &desired,
+            wishes: &self.wishes,
+            surroundings: &self.surroundings,
+            ruleset: &ruleset,
+            entry,
+        };
+        let (adaptation, bypasses) = adapter.adapt().await;
+        self.settings.findings.set("exceptions", bypasses);
+
         let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
@@ -115,7 +129,7 @@ impl<S: Source> Reconcile<S> {
         let mut done = Applied::default();
         let mut published = None;
         let mut outcome = Ok(());
-        let is_same = (before.as_ref(), self.firewall.entry()) == (Some(&ruleset), entry);
+        let is_same = (before.as_ref(), self.firewall.adaptation()) == (Some(&ruleset), &adaptation);
         let there = rewrite == Rewrite::IfChanged && intact && is_same;
         for step in plan(before.as_ref(), &ruleset) {
             if there && matches!(step, FirewallStep::Tables(_)) {
@@ -125,7 +139,7 @@ impl<S: Source> Reconcile<S> {
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
                 published = Some(update_engines(self));
             }
-            outcome = self.firewall.apply(&*self.kernel, step, entry, &mut done).await;
+            outcome = self.firewall.apply(&*self.kernel, step, &adaptation, &mut done).await;
             if outcome.is_err() {
                 break;
             }
@@ -144,6 +158,13 @@ impl<S: Source> Reconcile<S> {
         if done.transactions > 0 {
             self.overwrote_at = trusted.map(|_| Instant::now());
         }
+        let applied = &self.firewall.adaptation().exceptions;
+        self.has_stale_bindings |=
+            self.exceptions.send_if_modified(|known| std::mem::replace(known, applied.clone()) != *known);
+        if adaptation.exceptions.failed.is_empty() || self.wishes.uplinks.is_empty() {
+            outcome = outcome.and(self.kernel.set_direct_line(None).await);
+        }
+        outcome = outcome.and(self.kernel.route_aliases(ruleset.tunnel.is_some()).await);
         self.has_stale_bindings |= before.is_none() || self.changes_datagrams(&compiled);
         let changed = !is_same || !done.policy.is_empty();
         self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
@@ -274,7 +295,8 @@ impl<S: Source> Reconcile<S> {
         }
         let [network, firewall, ..] = outcomes;
         let (mask, marks) = (self.settings.mask, &self.marks);
-        let applied = self.firewall.applied().map(|applied| tcp_entry::effect_of(applied, self.firewall.entry()));
+        let applied =
+            self.firewall.applied().map(|applied| tcp_entry::effect_of(applied, self.firewall.adaptation().entry));
         self.publish(|status| {
             if let Some(applied) = applied.filter(|applied| *applied != *status.ruleset) {
                 status.ruleset = Arc::new(applied);

@@ -120,7 +120,7 @@ impl Tx<'_> {
         if of_another.is_none() && remote_at.is_none() {
             return change(self);
         }
-        let (version, services, mut classes) = (self.own_version()?, self.services()?, self.classes()?);
+        let (version, services, mut options) = (self.own_version()?, self.services()?, self.service_options()?);
         let mut before = vec![];
         for object in [Object::Uplinks, Object::Site] {
             before.push((object, self.parts_of(author, object)?));
@@ -129,10 +129,10 @@ impl Tx<'_> {
         let written =
             self.records_since(author.peer_id, version)?.into_iter().filter(|record| record.key.kind == kind::SERVICE);
         for id in written.filter_map(|record| record.key.id.parse().ok()) {
-            let (old, classes) =
-                (services.iter().find(|service| service.id == id), classes.remove(&id).unwrap_or_default());
+            let (old, options) =
+                (services.iter().find(|service| service.id == id), options.remove(&id).unwrap_or_default());
             before
-                .push((Object::Service(id), old.map(|old| parts::of_service(&old.body, &classes)).unwrap_or_default()));
+                .push((Object::Service(id), old.map(|old| parts::of_service(&old.body, &options)).unwrap_or_default()));
         }
         let differences = self.differences_from(author, before)?;
         if let Some(mut kept) = of_another {
@@ -242,12 +242,12 @@ impl Tx<'_> {
         pending: &PendingConfirm,
         now: UnixTime,
     ) -> Result<Vec<String>, StoreError> {
-        let (kept, mut classes) = (self.kept_for(&pending.id)?, self.kept_classes()?);
+        let (kept, mut options) = (self.kept_for(&pending.id)?, self.kept_classes()?);
         let mut before = Vec::from_iter(kept.site.iter().map(|site| (Object::Site, parts::of_site(site))));
         for was in pending.kept.iter().filter_map(|kept| kept.was.as_ref()) {
-            let classes =
-                classes.remove(&was.id).map_or_else(|| membership::stored_classes(self, author.peer_id, was.id), Ok)?;
-            before.push((Object::Service(was.id), parts::of_service(&was.body, &classes)));
+            let options =
+                options.remove(&was.id).map_or_else(|| membership::stored_options(self, author.peer_id, was.id), Ok)?;
+            before.push((Object::Service(was.id), parts::of_service(&was.body, &options)));
         }
         before.extend(
             membership::created_services(self, author, pending)?

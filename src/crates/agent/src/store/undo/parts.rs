@@ -3,7 +3,7 @@
 use crate::store::{Author, StoreError, Tx};
 use arctic_cluster::membership::{self, KeptService};
 use arctic_core::{
-    model::{NamedUplink, Route, RouteId, ServiceBody, ServiceClasses, ServiceId, UPLINKS_MAX, UnixTime},
+    model::{NamedUplink, Route, RouteId, ServiceBody, ServiceId, ServiceOptions, UPLINKS_MAX, UnixTime},
     wire::record::{SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -65,26 +65,29 @@ fn named(parts: &Parts) -> Value {
         .collect()
 }
 
-pub(super) fn of_service(body: &ServiceBody, classes: &ServiceClasses) -> Parts {
+pub(super) fn of_service(body: &ServiceBody, options: &ServiceOptions) -> Parts {
     let mut object = json!(body);
-    (object["class"], object["transport_type"]) = (json!(classes.service), json!(body.transport_type));
+    (object["class"], object["transport_type"]) = (json!(options.service), json!(body.transport_type));
+    object["fail_open"] = json!(options.fail_open);
     let mut parts = settings(object, &["routes", "updated_at", "any_transport"]);
-    parts
-        .extend(body.routes.iter().map(|route| (Part::Route(route.id), json!([route, classes.routes.get(&route.id)]))));
+    parts.extend(body.routes.iter().map(|route| {
+        (Part::Route(route.id), json!([route, options.routes.get(&route.id), options.kinds.get(&route.id)]))
+    }));
     parts
 }
 
-fn to_service(parts: &Parts, now: UnixTime) -> Option<(ServiceBody, ServiceClasses)> {
+fn to_service(parts: &Parts, now: UnixTime) -> Option<(ServiceBody, ServiceOptions)> {
     let mut object = named(parts);
     (object["routes"], object["updated_at"]) = (json!([]), json!(now));
-    let (mut body, mut classes): (ServiceBody, ServiceClasses) =
+    let (mut body, mut options): (ServiceBody, ServiceOptions) =
         (from_value(object.clone()).ok()?, from_value(object).ok()?);
     for (_, value) in parts.iter().filter(|(part, _)| matches!(part, Part::Route(_))) {
-        let (route, class): (Route, Option<_>) = from_value(value.clone()).ok()?;
-        classes.routes.extend(class.map(|class| (route.id, class)));
+        let (route, class, kind): (Route, Option<_>, _) = from_value(value.clone()).ok()?;
+        options.set_kind(route.id, kind);
+        options.routes.extend(class.map(|class| (route.id, class)));
         body.routes.push(route);
     }
-    Some((body, classes))
+    Some((body, options))
 }
 
 pub(super) fn of_site(record: &SiteRecord) -> Parts {
@@ -102,7 +105,7 @@ impl Tx<'_> {
             Object::Uplinks => of_uplinks(&self.uplinks()?),
             Object::Site => of_site(&membership::site_record(&**self, author.peer_id)?),
             Object::Service(id) => match self.service(id)? {
-                Some(service) => of_service(&service.body, &self.classes_of(&service)?),
+                Some(service) => of_service(&service.body, &self.options_of(&service)?),
                 None => Parts::new(),
             },
         })
@@ -193,9 +196,9 @@ impl Tx<'_> {
             return Ok(Some(format!("the service {}", service.body.name)));
         }
         // The parts are incomplete if the service is new but has to stay, or if somebody else has deleted it.
-        let Some((body, classes)) = to_service(parts, now) else { return Ok(None) };
+        let Some((body, options)) = to_service(parts, now) else { return Ok(None) };
         let (name, was) = (format!("the service {}", body.name), KeptService { id, body });
-        let is_written = membership::restore_service(self, author, &was, Some(&classes), now)?;
+        let is_written = membership::restore_service(self, author, &was, Some(&options), now)?;
         Ok(is_written.then_some(name))
     }
 }

@@ -120,6 +120,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("ping", &["tokyo", "tokyo --count 50"]),
     ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse", "tokyo --call"]),
     ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10"]),
+    ("usage", &["", "--uplink lte0 --day tuesday", "--since 30d --by day,uplink --peer tokyo"]),
     ("flows", &["", "lon-tyo --state refused", "-f"]),
     ("dashboard", &["", "--no-open --url http://tokyo:8080"]),
     ("top", &["", "--peer tokyo"]),

@@ -12,7 +12,7 @@ pub(super) const GROUPS: &[(&str, &[&str])] = &[
     ),
     (
         "Watch the cluster",
-        &["status", "dashboard", "top", "flows", "events", "notifications", "audit", "logs", "health"],
+        &["status", "dashboard", "top", "flows", "usage", "events", "notifications", "audit", "logs", "health"],
     ),
     ("Find a problem", &["doctor", "test", "ping", "perf", "support"]),
     ("Maintain hosts and the cluster", &["agent", "backup", "credentials", "license", "cluster", "remove-self"]),

@@ -63,6 +63,9 @@ pub struct UpArgs {
     /// Route the networks that other hosts offer through those hosts
     #[arg(long)]
     pub accept_routes: bool,
+    /// Network interfaces to name as uplinks, separated by commas; see `arctic uplinks add`
+    #[arg(long, value_name = "INTERFACE", value_delimiter = ',')]
+    pub uplinks: Vec<String>,
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
     #[command(flatten)]

@@ -142,7 +142,8 @@ pub struct RuleArgs {
     /// every peer]
     #[arg(long, value_name = "PEER|NETWORK")]
     pub from: Vec<String>,
-    /// Destination networks or addresses, separated by commas [default: every destination]
+    /// Destination networks or addresses, separated by commas; `internet` stands for all public addresses
+    /// [default: every destination]
     #[arg(long, value_name = "NETWORK", value_delimiter = ',')]
     pub to: Vec<String>,
     /// Protocols and destination ports, such as tcp/443,udp/53,icmp [default: all traffic]

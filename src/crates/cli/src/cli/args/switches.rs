@@ -19,6 +19,13 @@ macro_rules! switch {
             pub fn given(&self) -> Option<bool> {
                 if self.$no { Some(false) } else { self.$field }
             }
+
+            /// Adds the option to a request body if it was given.
+            #[allow(dead_code, reason = "most switches are fields of typed settings")]
+            pub fn added_to(&self, mut body: serde_json::Value) -> serde_json::Value {
+                self.given().into_iter().for_each(|on| body[stringify!($field)] = on.into());
+                body
+            }
         }
     };
 }
@@ -59,4 +66,16 @@ switch!(
     keep_addresses,
     no_keep_addresses,
     "Show this site's servers the real addresses of clients at other sites, instead of this host's"
+);
+switch!(
+    FailOpen,
+    fail_open,
+    no_fail_open,
+    "Let the service's routes for everything leave new connections to plain routing while no target responds"
+);
+switch!(
+    Direct,
+    direct,
+    no_direct,
+    "Leave the route's traffic to plain routing, unless a narrower or a fail-closed route covers it"
 );

@@ -538,6 +538,7 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
         routes: row.routes.iter().flatten().map(route_of).collect(),
         class: class_in(&row.json),
+        fail_open: row.json[key!(Class.fail_open)] == true,
     })
 }
 
@@ -554,6 +555,7 @@ fn route_of(route: &Route) -> LiveRoute {
         ports: parsed(&route.ports).unwrap_or_default(),
         priority: route.priority,
         class: class_in(&route.json),
+        direct: route.json[key!(Class.direct)] == true,
         is_applied: false,
     }
 }

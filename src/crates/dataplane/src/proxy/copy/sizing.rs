@@ -199,7 +199,7 @@ impl Sizing {
         if self.reads_edge {
             // A sender on the LAN fills whatever it is offered. Acknowledgements jump after a loss, and reads do not.
             let read_rate = (self.moved - last.moved) as f64 / (now - last.at).as_secs_f64();
-            let needed = if keeps_up {
+            let needed = if keeps_up && source > ROUND_TRIP_MIN {
                 window
             } else {
                 (rate.min(read_rate) * WINDOW_ROUND_TRIPS * source.as_secs_f64()) as usize

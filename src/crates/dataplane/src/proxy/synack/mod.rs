@@ -18,6 +18,7 @@
 
 mod freshness;
 mod shares;
+mod unfinished;
 
 use super::{
     destinations::{CLIENT_WITHIN, Destinations},
@@ -96,6 +97,7 @@ pub(crate) struct SynAckGate {
     lifecycle: Lifecycle,
     waiting: Waiting,
     shares: Shares,
+    unfinished: Mutex<unfinished::Unfinished>,
     pub syns: Arc<SynQueue>,
 }
 
@@ -161,13 +163,22 @@ impl Waiting {
 }
 
 impl SynAckGate {
-    pub fn new(source: Arc<Source>, lifecycle: Lifecycle) -> Self {
-        Self { source, lifecycle, waiting: Waiting::default(), shares: Shares::default(), syns: Arc::default() }
+    pub fn new(source: Arc<Source>, lifecycle: Lifecycle, findings: Findings) -> Self {
+        let unfinished = Mutex::new(unfinished::Unfinished::new(findings));
+        Self {
+            source,
+            lifecycle,
+            waiting: Waiting::default(),
+            shares: Shares::default(),
+            unfinished,
+            syns: Arc::default(),
+        }
     }
 
     /// Starts forwarding a captured connection in a new task, over the stream that was already opened for it, if any.
     pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
         self.syns.prove(from.ip());
+        lock(&self.unfinished).on_established(from.ip());
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
     }
 
@@ -244,7 +255,7 @@ impl SynAckGate {
                             biased;
                             () = self.syns.arrival() => {}
                             arrived = answers.arrival() => arrived?,
-                            _ = poll_timer.tick() => {}
+                            now = poll_timer.tick() => lock(&self.unfinished).report(now),
                         }
                     }
                     has_syns = self.reinject(reinjector).await;
@@ -273,6 +284,7 @@ impl SynAckGate {
         } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
             log_failure(answers.vouch(&answer), &answer);
         } else {
+            lock(&self.unfinished).on_synack(answer.client, now);
             log_failure(answers.pass_on(&answer), &answer);
         }
     }
@@ -293,6 +305,7 @@ impl SynAckGate {
             Ahead::Opened(opened) => {
                 let good = self.waiting.put(ends, opened, Instant::now());
                 if let Some(answer) = &good {
+                    lock(&self.unfinished).on_synack(answer.client, Instant::now());
                     log_failure(answers.pass_on(answer), answer);
                 }
                 if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()

@@ -102,7 +102,7 @@ impl Ruleset {
     pub(super) fn forwarding_chains(&self, tunnel: &Tunnel) -> [Chain; 4] {
         let forwarded = Rule::new(
             [Match::Protocol(TCP), Match::LeavesBy(tunnel.device.clone())],
-            Action::Jump(FORWARDED_TCP),
+            Action::Jump(FORWARDED_TCP.into()),
             "record the service of a new TCP connection",
         );
         // Any earlier, a reverse-path check that uses the fwmark would find the local route and drop the segment.
@@ -173,13 +173,21 @@ impl Ruleset {
 
 pub(super) fn take_reinjected() -> Rule {
     let matches = [Match::Untracked, Match::EnteredBy(LOOPBACK.to_owned())];
-    Rule::new(matches, Action::Jump(REINJECTED), "take a segment that has passed the forward chains")
+    Rule::new(matches, Action::Jump(REINJECTED.into()), "take a segment that has passed the forward chains")
 }
 
 pub(super) fn defer_clients() -> Rule {
-    Rule::new([Match::EnteredFromOutside], Action::Jump(FROM_CLIENT), "let the forward chains judge a client first")
+    Rule::new(
+        [Match::EnteredFromOutside],
+        Action::Jump(FROM_CLIENT.into()),
+        "let the forward chains judge a client first",
+    )
 }
 
 pub(super) fn admit_new_tcp() -> Rule {
-    Rule::new([Match::Protocol(TCP)], Action::Jump(NEW_TCP), "route the first segment of a connection like a datagram")
+    Rule::new(
+        [Match::Protocol(TCP)],
+        Action::Jump(NEW_TCP.into()),
+        "route the first segment of a connection like a datagram",
+    )
 }

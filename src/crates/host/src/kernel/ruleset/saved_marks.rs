@@ -58,7 +58,7 @@ impl Ruleset {
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
         Rule::new(
             [carried, Match::Established, Match::NotOpening, Match::Alive],
-            Action::Jump(REINJECTED),
+            Action::Jump(REINJECTED.into()),
             "pass a segment without a socket to the listener",
         )
     }

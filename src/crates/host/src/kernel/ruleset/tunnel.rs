@@ -1,14 +1,20 @@
 //! The table `arctic_iptun`, which routes packets into the IP tunnel and translates those that come out of it.
 
-use super::{PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, forward, not_alive};
+use super::{
+    Adaptation, PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, forward, not_alive,
+};
 use crate::kernel::{
     Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network, captures::Captured,
-    onward_network, own::OwnNetworks,
+    exceptions::Routes, onward_network,
 };
-use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, UDP};
+use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, TFTP_PORT, UDP};
 
 impl Ruleset {
-    pub(super) fn tunnel_table(&self, entry: TcpEntry, shape: Shape) -> Table {
+    pub(super) fn tunnel_table(
+        &self,
+        &Adaptation { entry, ref exceptions, has_tftp_helper, .. }: &Adaptation,
+        shape: Shape,
+    ) -> Table {
         let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
         let from_tunnel = exempt.len();
         exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
@@ -36,6 +42,7 @@ impl Ruleset {
         }
         if let Some(tunnel) = &self.tunnel {
             marking.splice(..0, self.carry_from(tunnel));
+            marking.splice(..0, has_tftp_helper.then(|| follow_tftp(tunnel)));
             marking.extend(self.divert_errors());
             marking.splice(..0, for_tcp.map(|_| forward::admit_new_tcp()));
             if entry == TcpEntry::ForwardOnlyTcp {
@@ -45,7 +52,7 @@ impl Ruleset {
             }
             marking.push(not_alive());
             output.push(not_alive());
-            let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+            let own = Routes { ruleset: self, exceptions, last: vec![] };
             marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
             // Both chains have the same rules, except that a locally generated packet has no input interface.
             output.extend(marks.rules.clone());
@@ -152,4 +159,9 @@ fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
             "do not capture packets from the IP tunnel, unless they continue through another service",
         )
     })
+}
+
+fn follow_tftp(tunnel: &Tunnel) -> Rule {
+    let matches = [Match::Protocol(UDP), Match::DestPort(TFTP_PORT), Match::EnteredBy(tunnel.device.clone())];
+    Rule::new(matches, Action::FollowTftp, "let a TFTP server reply from another port")
 }

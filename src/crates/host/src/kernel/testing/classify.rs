@@ -126,10 +126,15 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
     let comment = || route.unwrap_or(&rule.comment).to_owned();
     let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
     match &rule.action {
-        Action::Accept | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
+        Action::Accept | Action::TranslateTo(_) | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
             Some(Verdict::Excluded(rule.comment.clone()))
         }
-        Action::MarkConnection { .. } | Action::Untrack | Action::SetPriority(_) | Action::Return => None,
+        Action::MarkConnection { .. }
+        | Action::AllowFragments
+        | Action::FollowTftp
+        | Action::Untrack
+        | Action::SetPriority(_)
+        | Action::Return => None,
         Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
         Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
@@ -162,7 +167,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::ConnectionMarkIsNot { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask != *value),
         Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
         // These packets come from clients, and conntrack has followed their connections from the start.
-        Match::SourcePortBelow(_) | Match::Invalid => false,
+        Match::SourcePortBelow(_) | Match::Invalid | Match::LargeWireGuardData => false,
         Match::MarkOfService { mask } => captured(table, packet.mark & mask),
         Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
         Match::Established => packet.connection_mark.is_some() && !packet.opening,

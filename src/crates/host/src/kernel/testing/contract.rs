@@ -3,8 +3,8 @@
 //! violation.
 
 use crate::kernel::{
-    Capture, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel, Link, Mac, MarkMask, Owned,
-    PeerSocket, PolicyChange, PolicyRouting, Ruleset, TcpEntry, Tunnel,
+    Adaptation, Capture, Cause, Exceptions, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel,
+    Link, Mac, MarkMask, Owned, PeerSocket, PolicyChange, PolicyRouting, Ruleset, Selector, TcpEntry, Tunnel,
 };
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -196,10 +196,11 @@ async fn an_applied_ruleset_reads_back_unchanged(kernel: &dyn Kernel) {
         let expected = kernel.fingerprint(&ruleset);
         assert_eq!(owned.tables, Some(expected), "a ruleset with {} captures", ruleset.captures.len());
         assert!(seen.insert(expected.0), "different rulesets have different fingerprints");
-        for entry in [TcpEntry::Forward, TcpEntry::ForwardOnlyTcp] {
-            kernel.replace_tables_for(&ruleset, entry).await.expect("the ruleset is accepted");
+        let adapted = Adaptation { has_tftp_helper: kernel.has_tftp_helper().await, ..sample_adaptation() };
+        for adaptation in [TcpEntry::Forward.into(), TcpEntry::ForwardOnlyTcp.into(), adapted] {
+            kernel.replace_tables_for(&ruleset, &adaptation).await.expect("the ruleset is accepted");
             let owned = kernel.read_owned().await.expect("own state can be read");
-            assert_eq!(owned.tables, Some(kernel.fingerprint_for(&ruleset, entry)), "{entry:?}");
+            assert_eq!(owned.tables, Some(kernel.fingerprint_for(&ruleset, &adaptation)), "{adaptation:?}");
         }
     }
     clear(kernel).await;
@@ -271,4 +272,21 @@ async fn own_writes_cause_no_notifications(kernel: &dyn Kernel) {
 async fn the_host_has_a_loopback(kernel: &dyn Kernel) {
     let host = kernel.read_host().await.expect("the host can be read");
     assert!(host.links.values().any(|link| link.name == "lo"), "{host:?}");
+}
+
+fn sample_adaptation() -> Adaptation {
+    let address = |n| std::net::IpAddr::from([192, 0, 2, n]);
+    let mut list = Vec::from_iter((1..9).map(|n| (Selector::to(address(n).into()), Cause::HostRoute)));
+    list.push((
+        Selector { mark: Some((2, 3)), is_only_forwarded: true, ..Selector::to(address(9).into()) },
+        Cause::HostRule(1),
+    ));
+    Adaptation {
+        exceptions: Exceptions { list, ..Exceptions::default() },
+        balancer_mask: 0x3f00,
+        fragments_vpns: true,
+        uplinks: [1, 2].map(|n| (format!("wan{n}"), vec![address(n)])).into(),
+        public_addresses: [(address(3), address(4))].into(),
+        ..TcpEntry::Forward.into()
+    }
 }

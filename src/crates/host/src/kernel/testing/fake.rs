@@ -2,9 +2,9 @@
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
-    Action, BoxFuture, DefaultRoute, Expression, Family, Fingerprint, ForeignRule, FramePort, Hints, HostFacts,
-    HostSetting, HostView, Interface, InterfaceChange, Kernel, KernelError, Link, MACVLAN, Mac, Match, Neighbours,
-    Owned, PolicyChange, PolicyItem, PolicyRouting, Rule, Ruleset, SettingsChange, Table, TcpEntry,
+    Action, Adaptation, BoxFuture, DefaultRoute, Expression, Family, Fingerprint, ForeignRule, FramePort, Hints,
+    HostFacts, HostSetting, HostView, Interface, InterfaceChange, Kernel, KernelError, Link, MACVLAN, Mac, Match,
+    Neighbours, Owned, PolicyChange, PolicyItem, PolicyRouting, Rule, Ruleset, SettingsChange, Table,
 };
 use arctic_core::model::lock;
 use arctic_core::routing::KernelRoute;
@@ -371,18 +371,18 @@ fn needs(table: &Table) -> BTreeSet<Expression> {
 
 impl Kernel for FakeKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        self.replace_tables_for(ruleset, TcpEntry::Input)
+        Box::pin(async { self.replace_tables_for(ruleset, &Adaptation::default()).await })
     }
 
     fn replace_tables_for<'a>(
         &'a self,
         ruleset: &'a Ruleset,
-        entry: TcpEntry,
+        adaptation: &'a Adaptation,
     ) -> BoxFuture<'a, Result<(), KernelError>> {
         Box::pin(async move {
             self.fault("replacing tables")?;
             let mut state = self.state();
-            let tables = ruleset.program(entry);
+            let tables = ruleset.adapted(adaptation);
             let needed = |expression: &Expression| tables.iter().any(|table| needs(table).contains(expression));
             if let Some(lacking) = state.neighbours.lacks.iter().find(|expression| needed(expression)) {
                 let attempted = format!("replacing tables, at a rule with {}", lacking.text());
@@ -546,11 +546,11 @@ impl Kernel for FakeKernel {
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
-        self.fingerprint_for(ruleset, TcpEntry::Input)
+        self.fingerprint_for(ruleset, &Adaptation::default())
     }
 
-    fn fingerprint_for(&self, ruleset: &Ruleset, entry: TcpEntry) -> Fingerprint {
-        digest(&ruleset.program(entry))
+    fn fingerprint_for(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> Fingerprint {
+        digest(&ruleset.adapted(adaptation))
     }
 
     fn changes(&self) -> watch::Receiver<Hints> {

@@ -39,9 +39,6 @@ const CLIMBING_ROUNDS: u64 = 24;
 const DRAIN_RTTS: u32 = 3;
 /// A queue stands if the mean RTT of a round exceeds the base RTT by this factor.
 const QUEUE_FACTOR: f64 = 1.25;
-/// A round with a queue shows that the link varies only if even its lowest RTT exceeds the base RTT by this factor.
-/// Otherwise a burst of loss may have delayed some ACKs, and raised the mean by itself.
-const STANDING_QUEUE_FACTOR: f64 = 1.05;
 /// Loss comes from a policer if the mean RTT exceeds the base RTT by no more than this factor.
 const POLICER_RTT_FACTOR: f64 = 1.05;
 /// Behind a queue that overflows, `max_bw` is at most this multiple of the mean delivery rate.
@@ -58,8 +55,6 @@ const BELOW_RATE_SHARE: f64 = 0.8;
 /// has a short queue, which a longer burst would overflow.
 const CATCH_UP_MIN: Duration = Duration::from_millis(2);
 const CATCH_UP_MAX: Duration = Duration::from_millis(4);
-/// Lossy rounds show congestion only if they last this long. On a short path, one burst of loss can span several.
-const CONGESTED_FOR: Duration = Duration::from_millis(100);
 /// The resolution of the hosts' timers.
 const TIMER: Duration = Duration::from_millis(1);
 
@@ -306,7 +301,7 @@ impl Bbr {
         } else {
             self.base_rtt.on_round(now, mean_rtt);
         }
-        if has_queue && round.min_rtt > self.rtt().mul_f64(STANDING_QUEUE_FACTOR) {
+        if has_queue {
             self.probing.on_queue();
         }
         self.max_bw.on_round(is_app_limited);
@@ -316,7 +311,7 @@ impl Bbr {
             State::Startup { .. } if !is_app_limited => {
                 self.check_full_bw(now, has_queue || lossy_rounds > 0) && lossy_rounds > 0
             }
-            _ => lossy_rounds > 1 && self.excess_loss.lasted(now) >= CONGESTED_FOR,
+            _ => lossy_rounds > 1,
         };
         if is_congested {
             self.on_congestion(now, self.mean_bw.max(mean_bw_before), mean_rtt);

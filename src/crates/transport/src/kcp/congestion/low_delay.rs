@@ -40,8 +40,6 @@ const PACKET_TIME_MAX: f64 = 0.004;
 /// A cut ends at this share of the rate that has arrived, but takes that for no less than the second share of the old rate.
 const BETA: f64 = 0.89;
 const CUT_MIN: f64 = 0.4;
-/// Loss measures that rate better than delay does, so it may cut down to this share.
-const LOSS_CUT_MIN: f64 = 0.15;
 /// Above this stretch the queue grows quickly, so the window may have held the sender below its rate.
 const STEEP: f64 = 1.1;
 /// After a cut, the sender drains this share of the queue at this share of its rate, for at most one RTT and this time.
@@ -71,8 +69,7 @@ const SAME_RATE: f64 = 1.2;
 const STEADY: f64 = 0.08;
 const VARIATION_CUTS: f64 = 6.0;
 const VARIATION_SLOPE: f64 = 20.0;
-/// Below this share of the link's best recent rate, the overshoot is not limited. That rate fades within the second number.
-const RECOVERY_BELOW: f64 = 0.5;
+/// The peers' best recent rate fades within this time.
 const PEAK_MEMORY: f64 = 30.0;
 /// The *bias* is the mean rate of all peers divided by this sender's, up to this factor. Cuts and growth are multiplied by
 /// these powers of it, which evens out the shares within a few cycles.
@@ -98,22 +95,19 @@ const SACRIFICE_MAX: f64 = 0.5;
 /// After futile cuts, the rate returns by at most this factor.
 const RESTORED: f64 = 3.0;
 /// Other traffic contests the link after this many cuts that leave this share of the rate. Each unit of growth forgives
-/// the third number of cuts. An overload by the fourth forgives the fifth, because it comes from a link that slows down.
+/// the third number of cuts.
 const CONTESTED_CUTS: f64 = 8.0;
 const CONTESTED_FALL: f64 = 0.5;
 const GROWTH_FORGIVES: f64 = 15.0;
-const SLOWDOWN: f64 = 1.4;
-const SLOWDOWN_FORGIVES: f64 = 4.0;
 
 #[derive(Default)]
 pub(super) struct LowDelay {
     rate: f64,
     /// The number of peers for which the first rate was chosen, until the first cut.
     starting_among: Option<f64>,
-    /// The rate that arrived before the last cut, how much it varies from cut to cut, and its recent peak.
+    /// The rate that arrived before the last cut, and how much it varies from cut to cut.
     capacity: f64,
     variation: f64,
-    peak: f64,
     /// The rate of all peers when a queue last appeared, and its recent peak.
     total: f64,
     total_peak: f64,
@@ -148,15 +142,7 @@ impl LowDelay {
         let peers = f64::from(company.peers.max(1));
         let rate = (START * sent.min(found).max((rtt / START_RTT).clamp(0.5, 1.0) * found / peers)).max(RATE_MIN);
         let starting_among = Some(peers);
-        Self {
-            rate,
-            starting_among,
-            capacity: rate,
-            peak: rate,
-            settled_at: now,
-            grown: 2.5 * CYCLE,
-            ..Self::default()
-        }
+        Self { rate, starting_among, capacity: rate, settled_at: now, grown: 2.5 * CYCLE, ..Self::default() }
     }
 
     /// Makes room for peers that begin at the same time, each of which has measured the whole link.
@@ -187,7 +173,7 @@ impl LowDelay {
     pub fn is_contested(&self, company: Company, was_contested: bool) -> bool {
         let has_fallen = self.rate <= (CONTESTED_FALL * self.contest.rate).max(RATE_MIN);
         let cuts = if was_contested { CONTESTED_CUTS / 2.0 } else { CONTESTED_CUTS };
-        let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(self.rate, company);
+        let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(company);
         self.contest.cuts >= cuts && has_yielded
     }
 
@@ -202,7 +188,7 @@ impl LowDelay {
         let has_queue = reading.queue > reading.tolerance + (PACKET_BYTES / self.rate).min(PACKET_TIME_MAX);
         let is_idle = reading.is_app_limited && reading.paced_rate < IDLE_BELOW * self.rate;
         let fading = 1.0 + reading.length / PEAK_MEMORY;
-        (self.peak, self.total_peak) = (self.peak / fading, company.total().max(self.total_peak / fading));
+        self.total_peak = company.total().max(self.total_peak / fading);
         self.review_cut(now, &reading, loss);
         if is_idle || reading.start < self.settled_at {
             return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && company.peers == 0);
@@ -248,7 +234,7 @@ impl LowDelay {
         let capacity = self.arrived(reading, 1.0);
         if self.episode.cuts == 0.0 {
             self.measure_variation(capacity, company.total());
-            (self.peak, self.episode_queue, self.lossy) = (self.peak.max(capacity), reading.queue, Retreat::default());
+            (self.episode_queue, self.lossy) = (reading.queue, Retreat::default());
             if company.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
                 loss.on_room();
             } else {
@@ -258,7 +244,7 @@ impl LowDelay {
         self.episode.on_cut(self.rate, company);
         let stays = reading.queue > QUEUE_STAYS * self.episode_queue && (1.0 / STEEP..STEEP).contains(&reading.stretch);
         self.episode_queue = self.episode_queue.min(reading.queue);
-        if stays && self.episode.cuts >= FUTILE_CUTS && self.episode.has_left_room(self.rate, company) {
+        if stays && self.episode.cuts >= FUTILE_CUTS && self.episode.has_left_room(company) {
             one_way.rebase();
             self.contest.on_cut(self.rate, company);
             self.restore(now, self.episode.rate);
@@ -293,7 +279,7 @@ impl LowDelay {
             self.lossy = Retreat::default();
         }
         self.lossy.on_cut(self.rate, company);
-        if self.lossy.cuts >= FUTILE_LOSS_CUTS && self.lossy.has_left_room(self.rate, company) {
+        if self.lossy.cuts >= FUTILE_LOSS_CUTS && self.lossy.has_left_room(company) {
             loss.on_room();
             self.restore(now, self.lossy.rate);
         } else {
@@ -310,18 +296,12 @@ impl LowDelay {
         } else {
             self.rate / reading.stretch.max(1.0)
         };
-        (arrived * passed).clamp(passed.clamp(LOSS_CUT_MIN, CUT_MIN) * self.rate, self.rate)
+        (arrived * passed).clamp(CUT_MIN * self.rate, self.rate)
     }
 
     fn cut(&mut self, now: Mono, reading: &Reading, company: Company, capacity: f64) {
         let is_for_loss = self.lossy.cuts > 0.0;
-        if reading.stretch > SLOWDOWN
-            || (is_for_loss && reading.queue < reading.tolerance && self.rate > SLOWDOWN * capacity)
-        {
-            self.contest.forgive(SLOWDOWN_FORGIVES);
-        } else {
-            self.contest.on_cut(self.rate, company);
-        }
+        self.contest.on_cut(self.rate, company);
         self.last_cut = Some(Cut { at: now, rate_before: self.rate, grown_before: self.grown, is_for_loss });
         let bias = self.bias(company);
         let kept = capacity / self.rate * (BETA * bias.powf(CUT_BIAS)).min(1.0);
@@ -349,11 +329,9 @@ impl LowDelay {
         if reading.is_app_limited || reading.paced_rate < USED_ABOVE * self.rate || now < self.grows_from {
             return;
         }
-        let recovers = self.rate.max(company.total()) < RECOVERY_BELOW * self.peak;
         self.grown += slope * reading.length;
         let slope = slope * (1.0 + ACCELERATION * (self.grown - CYCLE).max(0.0)) * self.bias(company).powf(GROWTH_BIAS);
-        let is_careful = company.has_call && !recovers;
-        let most = if is_careful { GROWTH_MAX.min(OVERSHOOT / lag) } else { GROWTH_MAX };
+        let most = if company.has_call { GROWTH_MAX.min(OVERSHOOT / lag) } else { GROWTH_MAX };
         self.rate *= 1.0 + (slope.min(most / lag) * reading.length).min(GROWTH_MAX);
     }
 

@@ -8,7 +8,7 @@ use super::{
     pacer::Limits,
 };
 use crate::kcp::frame::{Company, Feedback};
-use arctic_core::model::Mono;
+use arctic_core::model::{CongestionMode, Mono};
 use std::time::Duration;
 
 /// Several peers overload a queue if it overflows, or if it stands for this many seconds.
@@ -24,7 +24,7 @@ const RECURS_WITHIN: Duration = Duration::from_secs(10);
 pub(super) struct Mode {
     pub one_way: OneWay,
     pub loss: LossSignal,
-    pub low_delay: Option<LowDelay>,
+    regime: Regime,
     /// The company at both ends.
     pub company: Company,
     /// Whether the queue is overloaded, beside other peers that have not been asked to keep it short.
@@ -33,14 +33,52 @@ pub(super) struct Mode {
     has_reading: bool,
     /// The clock of the host with the most peers. They all stop competing at once, or they would keep each other at it.
     shared_clock_us: u32,
+    /// When the last period of competition ends or has ended.
     competes_until: Option<Mono>,
-    /// Whether BBR has taken over only to fill the link, which matters less than a call.
-    yields_to_call: bool,
+}
+
+/// The control loop in charge, and why.
+#[derive(Default)]
+enum Regime {
+    /// Nobody needs a short queue, or the path's rate is not known yet.
+    #[default]
+    Bbr,
+    LowDelay(Box<LowDelay>),
+    /// BBR has taken over, because other traffic takes whatever the low-delay loop gives up.
+    Contested,
+    /// BBR has taken over to fill the link, which matters less than a call.
+    Underused,
 }
 
 impl Mode {
     pub fn limits(&self) -> Option<Limits> {
-        Some(self.low_delay.as_ref()?.limits(&self.one_way.reading()))
+        let Regime::LowDelay(low_delay) = &self.regime else { return None };
+        Some(low_delay.limits(&self.one_way.reading()))
+    }
+
+    pub fn keeps_queue_short(&self) -> bool {
+        matches!(self.regime, Regime::LowDelay(_))
+    }
+
+    pub fn leave_low_delay(&mut self) {
+        if self.keeps_queue_short() {
+            self.regime = Regime::Bbr;
+        }
+    }
+
+    pub fn ends_drain(&mut self, now: Mono) -> bool {
+        if let Regime::LowDelay(low_delay) = &mut self.regime { low_delay.ends_drain(now) } else { false }
+    }
+
+    pub fn report(&self, bbr: &Bbr) -> CongestionMode {
+        match self.regime {
+            Regime::LowDelay(_) if self.company.has_call => CongestionMode::Call,
+            Regime::LowDelay(_) => CongestionMode::Crowd,
+            Regime::Contested | Regime::Underused => CongestionMode::Competing,
+            Regime::Bbr if bbr.is_bounded() => CongestionMode::Bounded,
+            Regime::Bbr if bbr.known_rate().is_none() => CongestionMode::Startup,
+            Regime::Bbr => CongestionMode::Bbr,
+        }
     }
 
     /// Records the feedback of the next ACK frame. `own` is the company on this host's uplink.
@@ -60,31 +98,36 @@ impl Mode {
 
     pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr) {
         let (company, reading) = (self.company, self.one_way.reading());
-        if company.has_call && std::mem::take(&mut self.yields_to_call) {
+        if company.has_call && matches!(self.regime, Regime::Underused) {
             self.competes_until = None;
+        }
+        if !self.keeps_queue_short() && self.competes_until.is_none_or(|until| now >= until) {
+            self.regime = Regime::Bbr;
         }
         if !company.has_call && !company.is_crowded {
             let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
             self.finds_crowd = self.has_reading && company.peers > 1 && !reading.is_app_limited && is_overloaded;
-            self.low_delay = None;
-        } else if self.low_delay.is_none() && self.competes_until.is_none_or(|until| now >= until) {
-            self.low_delay = take_over(now, &reading, bbr, company);
+            self.leave_low_delay();
+        } else if matches!(self.regime, Regime::Bbr) {
+            self.regime = take_over(now, &reading, bbr, company).map(Box::new).map_or(Regime::Bbr, Regime::LowDelay);
         }
-        self.low_delay.iter_mut().for_each(|low_delay| low_delay.on_company(company));
+        if let Regime::LowDelay(low_delay) = &mut self.regime {
+            low_delay.on_company(company);
+        }
         if !std::mem::take(&mut self.has_reading) {
             return;
         }
-        let Some(low_delay) = &mut self.low_delay else {
+        let Regime::LowDelay(low_delay) = &mut self.regime else {
             return self.loss.skip(reading.paced_rate == 0.0 && reading.standing_for == 0.0 && company.peers == 0);
         };
         low_delay.on_reading(now, company, &mut self.one_way, &mut self.loss);
         let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
         let is_contested = low_delay.is_contested(company, was_contested);
         if is_contested || low_delay.wastes_link(company) {
-            self.yields_to_call = !is_contested;
+            self.regime = if is_contested { Regime::Contested } else { Regime::Underused };
             let period = 1 << PERIOD_BITS[usize::from(was_contested)];
             let left = Duration::from_micros((period - self.shared_clock_us % period).into());
-            (self.low_delay, self.competes_until) = (None, Some(now + left));
+            self.competes_until = Some(now + left);
             bbr.start_afresh(now);
         }
     }

@@ -28,7 +28,7 @@ pub(super) struct Limits {
 }
 
 pub(super) struct Pacer {
-    limits: Limits,
+    pub limits: Limits,
     /// How far `next_send` may lag behind the present, which is the time that `burst` takes.
     credit: Duration,
     next_send: Mono,

@@ -22,9 +22,6 @@ const ROOM_JITTERS: u32 = 3;
 /// An RTT is near the lowest one within this factor and this multiple of the jitter.
 const NEAR_FACTOR: f64 = 1.1;
 const NEAR_JITTERS: f64 = 6.0;
-/// The allowance for jitter is at most this share of the lowest RTT, because the few samples of a slow sender make a
-/// changing queue look like jitter.
-const JITTER_SHARE_MAX: f64 = 0.8;
 
 /// The packets that were acknowledged or lost in a short time, and the range of the RTT meanwhile.
 struct Slice {
@@ -127,7 +124,7 @@ impl Queue {
         self.top = self.top.max(lowest.min(self.lowest_of_last_slice));
         self.lowest_of_last_slice = lowest;
         let floor = self.floor();
-        let near = floor.mul_f64(NEAR_FACTOR) + self.jitter.mul_f64(NEAR_JITTERS).min(floor.mul_f64(JITTER_SHARE_MAX));
+        let near = floor.mul_f64(NEAR_FACTOR) + self.jitter.mul_f64(NEAR_JITTERS);
         let (used, room) = (highest.saturating_sub(floor), self.top.saturating_sub(highest));
         let has_room = lowest <= near && room > used.max(floor.mul_f64(RESOLUTION) + self.jitter * ROOM_JITTERS);
         if has_room {

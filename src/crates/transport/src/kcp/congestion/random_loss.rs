@@ -9,7 +9,6 @@
 
 use super::round::Round;
 use arctic_core::model::Mono;
-use std::time::Duration;
 
 /// A higher loss than this is taken for an outage or for congestion, whatever the sending rate was.
 const RANDOM_LOSS_MAX: f64 = 0.45;
@@ -160,17 +159,11 @@ pub(super) struct ExcessLoss {
     since: Mono,
     lossy: Tally,
     lossy_rounds: u32,
-    /// When the first of the lossy rounds began.
-    lossy_since: Option<Mono>,
 }
 
 impl ExcessLoss {
     pub fn new(now: Mono) -> Self {
-        Self { since: now, lossy: Tally::default(), lossy_rounds: 0, lossy_since: None }
-    }
-
-    pub fn lasted(&self, now: Mono) -> Duration {
-        self.lossy_since.map_or(Duration::ZERO, |since| now - since)
+        Self { since: now, lossy: Tally::default(), lossy_rounds: 0 }
     }
 
     /// Returns the number of lossy rounds in a row that end with this one, or zero if chance could explain their loss.
@@ -178,7 +171,6 @@ impl ExcessLoss {
         if round.start > self.since && round.at_rate.loss() > random_loss.background + LOSS_THRESH {
             self.lossy.add(round.at_rate);
             self.lossy_rounds += 1;
-            self.lossy_since.get_or_insert(round.start);
         } else {
             *self = Self::new(self.since);
         }

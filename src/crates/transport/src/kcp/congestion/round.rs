@@ -14,7 +14,6 @@ pub(super) struct Round {
     pub start: Mono,
     delivered: u64,
     pub rtt: MeanRtt,
-    pub min_rtt: Duration,
     /// The packets that were sent well below the path's rate, and the others.
     pub below_rate: Tally,
     pub at_rate: Tally,
@@ -24,15 +23,7 @@ pub(super) struct Round {
 impl Round {
     pub fn new(start: Mono) -> Self {
         let (below_rate, at_rate) = Default::default();
-        Self {
-            start,
-            delivered: 0,
-            rtt: MeanRtt::default(),
-            min_rtt: Duration::MAX,
-            below_rate,
-            at_rate,
-            max_in_flight: 0,
-        }
+        Self { start, delivered: 0, rtt: MeanRtt::default(), below_rate, at_rate, max_in_flight: 0 }
     }
 
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
@@ -47,7 +38,6 @@ impl Round {
 
     pub fn on_acked(&mut self, rtt: Duration) {
         self.rtt.add(rtt);
-        self.min_rtt = self.min_rtt.min(rtt);
     }
 
     pub fn on_ack_frame(&mut self, ack: &Ack) {

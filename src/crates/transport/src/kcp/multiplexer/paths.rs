@@ -2,7 +2,7 @@
 
 use super::{Multiplexer, PacketCounts, assumed_window, outgoing::Urgency, space::Space};
 use crate::kcp::{SavedRate, congestion::CongestionController, loss::AckReport};
-use arctic_core::model::Mono;
+use arctic_core::model::{Congestion, Mono};
 use std::time::Duration;
 
 /// The RTT that is assumed for a path that has never been open.
@@ -118,6 +118,10 @@ impl Multiplexer {
     /// Schedules an ack-eliciting packet on an open path.
     pub fn ping_path(&mut self, path: PathId) {
         self.spaces.get_mut(path).into_iter().filter(|space| space.is_open).for_each(Space::ping);
+    }
+
+    pub fn congestion(&self, path: PathId) -> Option<Congestion> {
+        Some(self.spaces.get(path)?.congestion.report())
     }
 
     pub fn figures(&self, path: PathId) -> Option<Figures> {

@@ -41,7 +41,7 @@ pub(crate) fn hiding_warnings(
     service: &Service,
     new: &[RouteId],
 ) -> Result<Option<String>, StoreError> {
-    let mut routes = routes_of(service.body.source_peer_id, &view.services()?);
+    let mut routes = routes_of(service.body.source_peer_id, &view.capturing_services()?);
     // A dry run has not stored the service.
     routes.retain(|route| route.service != service.id);
     routes.extend(CompiledRoute::of(service));

@@ -9,7 +9,7 @@ use arctic_cluster::{
     membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
-    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceClasses, UnixTime},
+    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, UnixTime},
     routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_single_address, overlap},
     wire::record::{SiteBody, SiteRecord, kind},
 };
@@ -110,7 +110,7 @@ pub(super) fn plan(
     delete.extend(surplus);
     for Service { id, body, .. } in services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == own) {
         let is_written = delete.contains(id) || update.iter().any(|(updated, _)| updated == id);
-        if !is_written && membership::stored_classes(view, own, *id)? != stored.state.record.options.classes() {
+        if !is_written && membership::stored_options(view, own, *id)? != stored.state.record.options.classes() {
             update.push((*id, ServiceBody { updated_at: now, ..body.clone() }));
         }
     }
@@ -239,14 +239,14 @@ fn write_services(
     tx: &Tx<'_>,
     author: &Author,
     plan: AutomaticPlan,
-    classes: &ServiceClasses,
+    classes: &ServiceOptions,
     now: UnixTime,
     rng: &mut Rng,
 ) -> Result<(), Refused> {
     let put = |id, mut body: ServiceBody| {
         let version = tx.own_version()? + 1;
         body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
-        tx.put_with_classes(author, id, &body, classes)
+        tx.put_with_options(author, id, &body, classes)
     };
     plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;
     let (mut services, peers) = (tx.services()?.to_vec(), tx.trusted_peers()?);

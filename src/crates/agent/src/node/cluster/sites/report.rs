@@ -5,7 +5,7 @@ use crate::store::{PeerRow, StoreError};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
     model::{Check, Finding, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
-    routing::{Declined, Offer},
+    routing::{Declined, Offer, is_default_route},
 };
 
 words! {
@@ -32,9 +32,9 @@ impl Sites {
         let (participant, now) = (self.local.participant()?, self.env.clock.unix());
         let own = participant.identity.peer_id;
         let host = self.read_host(own).await?;
-        let (mut planned, services, peers) = self
-            .store
-            .read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.services()?, v.trusted_peers()?)))?;
+        let (mut planned, services, peers) = self.store.read::<_, StoreError>(|v| {
+            Ok((plan(v, &participant, &host, now)?, v.capturing_services()?, v.trusted_peers()?))
+        })?;
         let offered = planned.state.record.site.advertise.clone();
         let local = OfferState::Declined(Declined::SameSite);
         planned.services.offers.extend(offered.into_iter().map(|network| (Offer { network, peer: own }, local)));
@@ -56,12 +56,40 @@ impl Sites {
         Ok(seen)
     }
 
+    /// Reports the interfaces without a carrier to which peers send traffic. A static address keeps its route regardless.
+    pub(super) async fn report_carriers(&self, own: PeerId) -> Result<(), Refused> {
+        let links = self.env.kernel.read_host().await.map_err(Refused::internal)?.links;
+        let mut findings = vec![];
+        for link in
+            links.values().filter(|link| link.up && !link.connected && !link.addresses.is_empty() && !link.is_ours())
+        {
+            let (record, services) = self
+                .store
+                .read::<_, StoreError>(|v| Ok((membership::site_record(v, own)?, v.capturing_services()?)))?;
+            let routes =
+                services.iter().filter(|s| s.body.targets().any(|target| target == own)).flat_map(|s| &s.body.routes);
+            let served = Vec::from_iter(routes.filter_map(|route| route.dest_cidr).chain(record.site.advertise));
+            // A bridge for containers has no carrier while none runs, and may lie within a summary.
+            let is_served = |net: &ipnet::IpNet| {
+                served.iter().any(|wide| {
+                    net.contains(wide) || wide.contains(net) && !is_default_route(*wide) && !link.is_bridge()
+                })
+            };
+            findings.extend(link.set_addresses().map(|net| net.trunc()).find(is_served).map(|network| {
+                let cause = format!("{network} cannot be reached, because interface {} has no carrier", link.name);
+                Finding::new("site.carrier", cause, "Check the cable and the switch.")
+            }));
+        }
+        self.findings.set("carriers", findings);
+        Ok(())
+    }
+
     /// Runs the checks of the policies and of the members.
     pub async fn checks(&self) -> Result<Vec<Check>, Refused> {
         let Ok(participant) = self.local.participant() else { return Ok(vec![]) };
         let own = participant.identity.peer_id;
         let (policy, sites, peers, services) = self.store.read::<_, StoreError>(|v| {
-            Ok((v.policy(own)?, membership::sites(v)?, v.trusted_peers()?, v.services()?))
+            Ok((v.policy(own)?, membership::sites(v)?, v.trusted_peers()?, v.capturing_services()?))
         })?;
         let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
         let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());

@@ -33,7 +33,7 @@ struct PathVerdict {
 impl Doctor {
     /// Runs the cheap checks that concern this host alone.
     pub fn host_checks(&self) -> Result<Vec<Check>, Refused> {
-        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.services()?)))?;
+        let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.capturing_services()?)))?;
         let (own, status) = (self.local.identity().map(|own| own.peer_id), self.status.borrow().clone());
         let ours: Vec<_> = services.iter().filter(|s| Some(s.body.source_peer_id) == own).collect();
         let mut found = self.state_checks(&status, &peers, services.len(), &ours);

@@ -9,11 +9,13 @@ use crate::{
     node::{
         events::history::History,
         reachability::Reachability,
-        state::{Shared, SharedMember, peers},
+        state::{EngineHandle, Shared, SharedMember, peers},
+        uplinks::Uplinks,
+        usage::{Attribution, UsageRecord},
     },
     store::{Store, allowed_to_block},
 };
-use arctic_core::model::{PeerId, UnixTime, lock};
+use arctic_core::model::{PeerId, UnixTime, UsageByPeer, lock};
 use arctic_host::env::{Clock, UsageMeter};
 use ledger::{Interval, Ledger};
 use std::{
@@ -47,16 +49,24 @@ pub struct Figures {
     usage: Arc<UsageMeter>,
     ledger: Mutex<Ledger>,
     history: History<Interval>,
+    engines: Arc<EngineHandle>,
+    uplinks: Arc<Uplinks>,
+    attribution: Mutex<Attribution>,
+    record: Arc<UsageRecord>,
 }
 
 impl Figures {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, uplinks: &Arc<Uplinks>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             store: shared.store.clone(),
             member: shared.member.clone(),
             reachability: reachability.clone(),
             usage: shared.usage.clone(),
+            engines: shared.engines.clone(),
+            uplinks: uplinks.clone(),
+            attribution: Mutex::default(),
+            record: shared.record.clone(),
             ledger: Mutex::new(Ledger::new(shared.env.clock.mono())),
             history: History::open_with_capacity(shared.config.data_dir.join("peer-history.jsonl"), INTERVALS_MAX),
         })
@@ -120,9 +130,31 @@ impl Figures {
         }
     }
 
+    /// Goes on recording in an old process, whose successor counts the uplinks.
+    pub async fn record_until(self: Arc<Self>, drained: CancellationToken) {
+        let mut is_last = false;
+        while !is_last {
+            is_last = drained.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_none();
+            allowed_to_block(|| self.record_usage(&self.usage.take(), false, is_last));
+        }
+    }
+
+    fn record_usage(&self, used: &UsageByPeer, counts_uplinks: bool, is_last: bool) {
+        let Some(engines) = self.engines.questions() else { return };
+        let uplinks = self.uplinks.statuses();
+        let sessions = if uplinks.is_empty() { Default::default() } else { engines.sessions() };
+        let sample = lock(&self.attribution).divide(engines.take_accounts(), used, &sessions, &uplinks);
+        let tallies = uplinks.into_iter().filter(|_| counts_uplinks).map(|uplink| (uplink.named.name, uplink.tally));
+        self.record.add(self.clock.unix(), sample, tallies);
+        if let Err(error) = self.record.save(self.clock.mono(), is_last) {
+            tracing::warn!(%error, "cannot save the usage record, so it stays in memory for now");
+        }
+    }
+
     /// Takes a sample, and returns the interval that ends with it, if any.
     fn sample(&self, is_last: bool) -> Option<Interval> {
         let (used, now) = (self.usage.take(), self.clock.mono());
+        self.record_usage(&used, true, is_last);
         // The link keeps its last RTT through an outage.
         let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
         let mut ledger = lock(&self.ledger);

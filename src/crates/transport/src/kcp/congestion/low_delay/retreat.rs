@@ -4,8 +4,6 @@ use crate::kcp::frame::Company;
 
 /// The rate of all peers has fallen once it is below this share of its peak.
 const TOTAL_FALL: f64 = 0.8;
-/// A sender starves if the mean of all peers is this multiple of its rate. It then probably has a bottleneck of its own.
-const STARVED: f64 = 3.0;
 
 /// A series of cuts of the rate.
 #[derive(Clone, Copy, Default)]
@@ -26,8 +24,8 @@ impl Retreat {
     }
 
     /// Returns whether the host's peers together have left room on the link. One of them cannot tell that by its own rate.
-    pub fn has_left_room(&self, rate: f64, company: Company) -> bool {
-        company.peers == 0 || company.total() < TOTAL_FALL * self.total || company.share() > STARVED * rate
+    pub fn has_left_room(&self, company: Company) -> bool {
+        company.peers == 0 || company.total() < TOTAL_FALL * self.total
     }
 }
 

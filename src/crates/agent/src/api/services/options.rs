@@ -1,0 +1,56 @@
+//! Shows the options of a service and its routes, and says where they have no effect.
+
+use super::super::{
+    answer::{ApiAnswer, invalid},
+    request::Request,
+    responses::{ClassView, Extended, NoticesView, RouteView, sorted},
+};
+use arctic_cluster::license::KCP;
+use arctic_core::model::{Refused, Route, RouteKind, ServiceBody, ServiceOptions, TrafficClass, Transport, shell_word};
+use arctic_core::routing::is_default_route;
+
+pub(super) fn with_options<V>(view: V, options: &ServiceOptions) -> Extended<V, ClassView> {
+    let class = options.service.map(TrafficClass::text);
+    Extended { view, more: ClassView { class, fail_open: options.fail_open.then_some(true), direct: None } }
+}
+
+pub(in crate::api) fn shown_route(route: &Route, options: &ServiceOptions) -> Extended<RouteView, ClassView> {
+    let (class, direct) =
+        (options.of_route(route.id).map(TrafficClass::text), options.is(route.id, RouteKind::Direct).then_some(true));
+    Extended { view: RouteView::of(route), more: ClassView { class, fail_open: None, direct } }
+}
+
+pub(in crate::api) fn check_options(body: &ServiceBody, options: &ServiceOptions) -> Result<(), Refused> {
+    options.contradiction(body.fail_closed, body.requires_interface).map_or(Ok(()), |reason| Err(invalid(reason)))
+}
+
+pub(super) fn idle_fail_open(body: &ServiceBody, fail_open: Option<bool>) -> Option<String> {
+    let is_idle =
+        fail_open == Some(true) && !body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route));
+    is_idle.then(|| format!("only a route for everything fails open, and service {} has none", body.name))
+}
+
+/// Returns a notice if TCP connections have a class but never use `kcp`.
+pub(in crate::api) fn class_notice(
+    r: &Request,
+    body: &ServiceBody,
+    options: &ServiceOptions,
+) -> Result<Option<String>, Refused> {
+    let cause = if !options.needs_kcp(body.routes.iter().map(|route| (route.id, &route.ports))) {
+        return Ok(None);
+    } else if body.fully_transparent {
+        "a fully transparent service always uses the transport tcp".to_owned()
+    } else if !r.entitlement()?.document.features().allows(KCP) {
+        "the license does not include kcp".to_owned()
+    } else if body.transport_type == Transport::Tcp {
+        format!("its transport is tcp; run `arctic services update {} --transport auto`", shell_word(&body.name))
+    } else {
+        return Ok(None);
+    };
+    Ok(Some(format!("a class has no effect on the TCP connections of service {}, because {cause}", body.name)))
+}
+
+pub(in crate::api) fn with_notices(answer: ApiAnswer, notices: impl IntoIterator<Item = String>) -> ApiAnswer {
+    let notices = Vec::from_iter(notices);
+    if notices.is_empty() { answer } else { answer.with_fields(sorted(&NoticesView { notices })) }
+}

@@ -1,0 +1,93 @@
+//! Stores each hour in one block of the disk, as compressed JSON. An old process adds to the same files while it drains.
+
+use super::{KEPT_HOURS, Period};
+use arctic_core::model::Tally;
+use flate2::{Compression, read::GzDecoder, write::GzEncoder};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::{self, DirBuilder, File},
+    io::{self, BufReader, Write},
+    os::unix::fs::{DirBuilderExt, OpenOptionsExt},
+    path::PathBuf,
+};
+
+const FILE_MAX_BYTES: usize = 4096;
+/// The room beyond `KEPT_HOURS` is for the hours of a wrong clock.
+const FILES_MAX: usize = 1000;
+const ACCOUNTS_MAX: usize = 400;
+const SUFFIX: &str = ".json.gz";
+const TALLIES: &str = "uplinks.json";
+
+pub(super) struct Files(pub PathBuf);
+
+impl Files {
+    pub fn hours(&self) -> BTreeSet<u64> {
+        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+        entries
+            .filter_map(|entry| entry.file_name().to_str()?.strip_suffix(SUFFIX)?.parse::<u32>().ok())
+            .map(u64::from)
+            .collect()
+    }
+
+    fn path(&self, hour: u64) -> PathBuf {
+        self.0.join(format!("{hour}{SUFFIX}"))
+    }
+
+    pub fn read(&self, hour: u64) -> Period {
+        let read = File::open(self.path(hour))
+            .and_then(|file| Ok(serde_json::from_reader(BufReader::new(GzDecoder::new(file)))?));
+        read.unwrap_or_else(|error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(path = %self.path(hour).display(), %error, "cannot read one hour of the usage record");
+            }
+            Period::default()
+        })
+    }
+
+    pub fn add(&self, hour: u64, more: &Period) -> io::Result<()> {
+        let (_lock, hours) = (self.lock()?, self.hours());
+        // A clock that is ahead for less than a day neither counts as the latest time, nor makes the record expire.
+        let latest = hours.iter().rev().take(24).next_back().map_or(hour, |latest| *latest);
+        let hour = if hour + KEPT_HOURS < latest && hours.len() >= 24 {
+            hours.last().map_or(hour, |last| *last)
+        } else {
+            hour
+        };
+        let (mut period, mut count) = (self.read(hour), ACCOUNTS_MAX);
+        period.add(more);
+        let bytes = loop {
+            period.accounts.shrink(count);
+            let mut encoder = GzEncoder::new(vec![], Compression::default());
+            encoder.write_all(&serde_json::to_vec(&period)?)?;
+            match encoder.finish()? {
+                bytes if bytes.len() <= FILE_MAX_BYTES || count == 0 => break bytes,
+                _ => count = count * 4 / 5,
+            }
+        };
+        let is_dropped = |(newer, old): &(usize, &u64)| *newer >= FILES_MAX || **old + KEPT_HOURS < latest.min(hour);
+        hours.iter().rev().enumerate().filter(is_dropped).try_for_each(|(_, old)| fs::remove_file(self.path(*old)))?;
+        self.replace(self.path(hour), &bytes)
+    }
+
+    /// Without this file, only the bytes of the time without an agent are missed.
+    pub fn tallies(&self) -> BTreeMap<String, Tally> {
+        fs::read(self.0.join(TALLIES)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
+    }
+
+    pub fn set_tallies(&self, tallies: &BTreeMap<String, Tally>) -> io::Result<()> {
+        let _lock = self.lock()?;
+        self.replace(self.0.join(TALLIES), &serde_json::to_vec(tallies)?)
+    }
+
+    fn lock(&self) -> io::Result<File> {
+        let directory = File::open(&self.0)
+            .or_else(|_| DirBuilder::new().mode(0o700).create(&self.0).and_then(|()| File::open(&self.0)))?;
+        directory.lock().map(|()| directory)
+    }
+
+    fn replace(&self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
+        let partial = self.0.join("new");
+        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?.write_all(bytes)?;
+        fs::rename(partial, path)
+    }
+}

@@ -1,0 +1,157 @@
+//! Filters and groups the recorded hours.
+
+use super::{Period, attribution::scaled};
+use arctic_core::model::{Account, UnixTime, json_words};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+/// The most groups in memory. Beyond that, the smaller half joins the rest.
+const GROUPS_MAX: usize = 24_000;
+
+json_words! {
+    pub enum Dimension {
+        Client, "client";
+        Destination, "destination";
+        Peer, "peer";
+        Uplink, "uplink";
+        Hour, "hour";
+        Day, "day";
+    }
+}
+
+json_words! {
+    pub enum RowKind {
+        Traffic, "traffic";
+        /// Traffic whose details were not kept, or that is beyond the limit.
+        Other, "other";
+        /// Headers, retransmissions, parity, relayed traffic and the cluster's own.
+        Overhead, "overhead";
+        /// What an uplink has carried outside Arctic.
+        Bypass, "bypass";
+    }
+}
+
+pub struct UsageQuery {
+    pub since: UnixTime,
+    pub until: UnixTime,
+    pub by: Vec<Dimension>,
+    /// An absent field matches everything.
+    pub filter: Account,
+    /// The most groups of the kind `traffic`.
+    pub limit: usize,
+}
+
+#[derive(Debug, PartialEq)]
+pub struct Group {
+    pub time: Option<UnixTime>,
+    pub kind: RowKind,
+    pub account: Account,
+    /// The bytes that the clients have sent and received. Overhead and bypassing traffic have only a sum, which is the first.
+    pub bytes: [u64; 2],
+}
+
+pub(super) struct Summary<'a> {
+    query: &'a UsageQuery,
+    groups: BTreeMap<(Option<UnixTime>, RowKind, Account), [u64; 2]>,
+}
+
+impl<'a> Summary<'a> {
+    pub fn new(query: &'a UsageQuery) -> Self {
+        Self { query, groups: BTreeMap::new() }
+    }
+
+    pub fn add(&mut self, hour: u64, Period { accounts, wire, totals }: &Period) {
+        let used = accounts.iter().map(|(account, _)| account.uplink.as_deref().unwrap_or_default());
+        for name in BTreeSet::from_iter(used.chain(wire.keys().chain(totals.keys()).map(String::as_str))) {
+            let whole = Account { uplink: (!name.is_empty()).then(|| name.to_owned()), ..Account::default() };
+            let own = || accounts.iter().filter(|(account, _)| account.uplink == whole.uplink);
+            let payload: u64 = own().flat_map(|(_, bytes)| bytes).sum();
+            let of_arctic = wire.get(name).map_or(payload, |wire| payload.max(*wire));
+            let total = totals.get(name).copied().unwrap_or(of_arctic);
+            // Datagrams that were dropped in the agent's queue have never reached the uplink.
+            own().for_each(|(account, bytes)| {
+                self.count(
+                    hour,
+                    RowKind::Traffic,
+                    account,
+                    bytes.map(|bytes| scaled(bytes, payload.min(total), payload)),
+                )
+            });
+            self.count(hour, RowKind::Overhead, &whole, [of_arctic.min(total).saturating_sub(payload), 0]);
+            self.count(hour, RowKind::Bypass, &whole, [total.saturating_sub(of_arctic), 0]);
+        }
+        if self.groups.len() > GROUPS_MAX {
+            self.keep_largest(GROUPS_MAX / 2);
+        }
+    }
+
+    fn count(&mut self, hour: u64, kind: RowKind, account: &Account, bytes: [u64; 2]) {
+        fn fits<T: PartialEq>(wanted: &Option<T>, found: &Option<T>) -> bool {
+            wanted.is_none() || wanted == found
+        }
+        let (Account { uplink, peer, client, destination }, UsageQuery { filter, by, .. }) = (account, self.query);
+        if !(fits(&filter.uplink, uplink)
+            && fits(&filter.peer, peer)
+            && fits(&filter.client, client)
+            && fits(&filter.destination, destination))
+        {
+            return;
+        }
+        let by = |dimension| by.contains(&dimension);
+        let is_vague = by(Dimension::Peer) && peer.is_none()
+            || by(Dimension::Client) && client.is_none()
+            || by(Dimension::Destination) && destination.is_none();
+        let start = if by(Dimension::Hour) { Some(hour) } else { by(Dimension::Day).then_some(hour - hour % 24) };
+        let account = Account {
+            uplink: uplink.clone().filter(|_| by(Dimension::Uplink)),
+            peer: peer.filter(|_| by(Dimension::Peer)),
+            client: client.filter(|_| by(Dimension::Client)),
+            destination: destination.filter(|_| by(Dimension::Destination)),
+        };
+        let kind = if is_vague { kind.max(RowKind::Other) } else { kind };
+        self.insert(Group { time: start.map(|hour| UnixTime::from_secs(hour * 3600)), kind, account, bytes });
+    }
+
+    fn insert(&mut self, Group { time, kind, account, bytes }: Group) {
+        if bytes != [0; 2] {
+            let sum = self.groups.entry((time, kind, account)).or_default();
+            *sum = [sum[0] + bytes[0], sum[1] + bytes[1]];
+        }
+    }
+
+    fn take_by_size(&mut self) -> Vec<Group> {
+        let mut all =
+            Vec::from_iter(std::mem::take(&mut self.groups).into_iter().map(|((time, kind, account), bytes)| Group {
+                time,
+                kind,
+                account,
+                bytes,
+            }));
+        all.sort_by_key(|group| Reverse(group.bytes[0] + group.bytes[1]));
+        all
+    }
+
+    /// The rest keeps its time and its uplink, so that the sums of those stay whole.
+    fn keep_largest(&mut self, mut count: usize) {
+        for group in self.take_by_size() {
+            let rest = Account { uplink: group.account.uplink.clone(), ..Account::default() };
+            if group.account == rest {
+                self.insert(group);
+            } else if count == 0 {
+                self.insert(Group { kind: RowKind::Other, account: rest, ..group });
+            } else {
+                count -= 1;
+                self.insert(group);
+            }
+        }
+    }
+
+    pub fn finish(mut self) -> Vec<Group> {
+        self.keep_largest(self.query.limit);
+        let mut all = self.take_by_size();
+        all.sort_by_key(|group| (group.time, group.kind));
+        all
+    }
+}

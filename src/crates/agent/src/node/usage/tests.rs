@@ -1,0 +1,103 @@
+use super::*;
+use arctic_core::model::{PeerId, Rng};
+use std::net::{IpAddr, Ipv4Addr};
+
+const TODAY: u64 = 500_000;
+
+fn at(hour: u64) -> UnixTime {
+    UnixTime::from_secs(hour * 3600)
+}
+
+fn address(n: u32) -> IpAddr {
+    Ipv4Addr::from_bits(n.wrapping_mul(2_654_435_761)).into()
+}
+
+fn sample(flows: impl IntoIterator<Item = (u32, u32, u64)>) -> Period {
+    let (mut period, peer) = (Period::default(), PeerId::mint(at(1), &mut Rng::from_seed([1; 32])));
+    for (client, destination, bytes) in flows {
+        period.accounts.add(
+            Account { uplink: Some("lte0".into()), ..Account::of(peer, address(client), address(destination)) },
+            [0, bytes],
+        );
+    }
+    period
+}
+
+fn clients(record: &UsageRecord, hours: std::ops::Range<u64>) -> Vec<(RowKind, Option<IpAddr>, u64)> {
+    let query = UsageQuery {
+        since: at(hours.start),
+        until: at(hours.end),
+        by: vec![Dimension::Client],
+        filter: Account::default(),
+        limit: 2,
+    };
+    record.query(&query).iter().map(|group| (group.kind, group.account.client, group.bytes.iter().sum())).collect()
+}
+
+fn tally(bytes: u64) -> [(String, Tally); 1] {
+    let mut tally = Tally::default();
+    tally.bytes = bytes;
+    [("lte0".into(), tally)]
+}
+
+#[test]
+fn a_scan_from_a_million_addresses_hides_no_large_client_and_takes_one_block() {
+    let directory = tempfile::tempdir().unwrap();
+    let record = UsageRecord::open(directory.path());
+    let scan = (10..1_000_010).map(|n| if n % 100 == 0 { (2, n, 60) } else { (n, 0, 60) });
+    record.add(at(TODAY), sample([(1, 0, 15_000_000)].into_iter().chain(scan)), []);
+    record.save(Mono::default(), true).unwrap();
+    let found = clients(&UsageRecord::open(directory.path()), TODAY..TODAY + 1);
+    assert_eq!(
+        found,
+        [
+            (RowKind::Traffic, Some(address(1)), 15_000_000),
+            (RowKind::Traffic, Some(address(2)), 600_000),
+            (RowKind::Other, None, 59_400_000)
+        ]
+    );
+    assert!(directory.path().join("usage/500000.json.gz").metadata().unwrap().len() <= 4096);
+}
+
+#[test]
+fn an_uplink_adds_up_to_its_counter_across_a_reload_and_a_flood() {
+    let directory = tempfile::tempdir().unwrap();
+    let old = UsageRecord::open(directory.path());
+    old.add(at(TODAY), Period::default(), tally(0));
+    old.save(Mono::default(), true).unwrap();
+    let new = UsageRecord::open(directory.path());
+    old.add(at(TODAY), Period { wire: [("lte0".into(), 700)].into(), ..sample([(1, 0, 600)]) }, []);
+    old.save(Mono::default(), true).unwrap();
+    new.add(at(TODAY), Period::default(), tally(1000));
+    new.add(at(TODAY + 1), sample([(1, 0, 9000)]), tally(1500));
+    assert_eq!(
+        clients(&new, TODAY..TODAY + 1),
+        [(RowKind::Traffic, Some(address(1)), 600), (RowKind::Overhead, None, 100), (RowKind::Bypass, None, 300)]
+    );
+    new.hide_clients();
+    assert_eq!(clients(&new, TODAY + 1..TODAY + 2), [(RowKind::Other, None, 500)]);
+}
+
+#[test]
+fn old_hours_expire_but_a_wrong_clock_loses_nothing() {
+    let directory = tempfile::tempdir().unwrap();
+    let record = UsageRecord::open(directory.path());
+    for hour in [TODAY - 900, TODAY - 800].into_iter().chain(TODAY - 30..TODAY).chain([0, 2 * TODAY]) {
+        record.add(at(hour), sample([(1, 0, 1)]), []);
+        record.save(Mono::default(), true).unwrap();
+    }
+    assert_eq!(clients(&record, 1..TODAY)[0].2, 32);
+    [0, TODAY].into_iter().for_each(|hour| record.add(at(hour), sample([(1, 0, 1)]), []));
+    assert_eq!(clients(&record, TODAY..TODAY + 1)[0].2, 2);
+}
+
+#[test]
+fn only_much_traffic_is_worth_an_early_write() {
+    let directory = tempfile::tempdir().unwrap();
+    let record = UsageRecord::open(directory.path());
+    for (minutes, bytes, files) in [(0, 0, 0), (300, 9_000_000, 0), (301, 10_000_000, 1)] {
+        record.add(at(TODAY), Period::default(), tally(bytes));
+        record.save(Mono::from_ms(minutes * 60_000), false).unwrap();
+        assert_eq!(record.files.hours().len(), files);
+    }
+}

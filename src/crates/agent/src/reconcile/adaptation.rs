@@ -1,0 +1,267 @@
+//! Adapts the rules to the host's own routing, its firewall and its uplinks (dataplane.md §8).
+
+mod host_first;
+
+use super::{
+    Desired,
+    samples::{Gateway, NETWORKS_MAX, Role, Traffic, passing, stranger},
+};
+use arctic_core::{
+    model::{Finding, OptionsByService, PeerId, RouteId, RouteKind, Service, ServiceId, TcpCapture, shell_word},
+    routing::{PathState, is_default_route},
+};
+use arctic_host::kernel::{
+    Adaptation, Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, Ruleset, Selector, TcpEntry,
+};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+/// What the operator has asked for beyond the released [`Desired`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Wishes {
+    direct: Vec<(Selector, Cause)>,
+    defaults: BTreeSet<(ServiceId, RouteId)>,
+    fail_open: BTreeSet<ServiceId>,
+    /// The public addresses of this host that other peers route to it.
+    pub(super) public_addresses: BTreeSet<IpAddr>,
+    pub(super) uplinks: Vec<String>,
+}
+
+impl Wishes {
+    /// Reads the options of the services, and takes the direct routes out of them.
+    pub(super) fn take(local: PeerId, services: &mut [Service], options: &OptionsByService) -> Self {
+        let mut wishes = Self::default();
+        for Service { id, body, .. } in services {
+            let Some(options) = options.get(id) else { continue };
+            let may_go_direct = body.source_peer_id == local && !body.fail_closed;
+            wishes.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
+            for route in &body.routes {
+                match options.kinds.get(&route.id) {
+                    Some(RouteKind::Direct) if may_go_direct => {
+                        let selector = Selector {
+                            source: route.source_cidr,
+                            dest: route.dest_cidr,
+                            ports: route.ports.clone(),
+                            ..Selector::default()
+                        };
+                        wishes.direct.push((selector, Cause::DirectRoute(*id, route.id)));
+                    }
+                    Some(RouteKind::Default) if may_go_direct => _ = wishes.defaults.insert((*id, route.id)),
+                    Some(RouteKind::Peer) if body.target_peer_id == local => {
+                        wishes.public_addresses.extend(route.dest_cidr.map(|net| net.addr()))
+                    }
+                    _ => {}
+                }
+            }
+            options.remove_direct_routes(body);
+        }
+        wishes
+    }
+
+    fn is_default(&self, capture: &Capture) -> bool {
+        capture.route.is_some_and(|route| self.defaults.contains(&(capture.service, route)))
+    }
+
+    /// Returns whether a direct route covers all of `source` towards every destination.
+    fn is_direct(&self, source: IpNet) -> bool {
+        let everything = Family::of(source.addr()).everything();
+        self.direct.iter().any(|(direct, _)| {
+            direct.ports.is_any()
+                && direct.source.is_none_or(|net| net.contains(&source))
+                && direct.dest.is_none_or(|net| net == everything)
+        })
+    }
+}
+
+/// The facts about the host that the kernel does not announce, so that they are polled. Only those that matter are read.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub(super) struct Surroundings {
+    routing: HostRouting,
+    balancer_mask: u32,
+    uplinks: BTreeMap<String, Vec<IpAddr>>,
+    pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+}
+
+impl Surroundings {
+    pub async fn read(kernel: &dyn Kernel, wishes: &Wishes) -> Result<Self, KernelError> {
+        let mut found = Self::default();
+        if !wishes.defaults.is_empty() {
+            found.routing = kernel.read_host_routing().await?;
+        }
+        let rules = if wishes.uplinks.is_empty() { vec![] } else { kernel.read_neighbours().await?.rules };
+        found.balancer_mask =
+            rules.iter().find_map(|rule| host_first::mwan3_mask(rule.priority, rule.mark, rule.table)).unwrap_or(0);
+        if rules.iter().any(|rule| rule.mark.0 != 0) {
+            let named =
+                kernel.read_host().await?.links.into_values().filter(|link| wishes.uplinks.contains(&link.name));
+            found.uplinks =
+                named.map(|link| (link.name.clone(), link.set_addresses().map(|net| net.addr()).collect())).collect();
+        }
+        if !wishes.public_addresses.is_empty() {
+            let (host, way_out) = (kernel.read_host().await?, kernel.default_route().await?);
+            let link = way_out.and_then(|route| host.links.get(&route.link));
+            let translated =
+                wishes.public_addresses.iter().filter(|public| host.addresses().all(|own| own != **public));
+            let behind = |public: &IpAddr| {
+                link?.set_addresses().map(|net| net.addr()).find(|own| own.is_ipv4() == public.is_ipv4())
+            };
+            found.public_addresses = translated.filter_map(|public| Some((*public, behind(public)?))).collect();
+        }
+        Ok(found)
+    }
+}
+
+pub(super) struct Adapter<'a> {
+    pub kernel: &'a dyn Kernel,
+    pub desired: &'a Desired,
+    pub wishes: &'a Wishes,
+    pub surroundings: &'a Surroundings,
+    pub ruleset: &'a Ruleset,
+    pub entry: TcpEntry,
+}
+
+impl Adapter<'_> {
+    /// Returns the adaptation, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
+    pub async fn adapt(&self) -> (Adaptation, Vec<Finding>) {
+        let Surroundings { routing, balancer_mask, uplinks, public_addresses } = self.surroundings.clone();
+        let mut findings = vec![];
+        let mut exceptions = Exceptions {
+            list: self.wishes.direct.clone(),
+            defaults: self.wishes.defaults.clone(),
+            ..Exceptions::default()
+        };
+        exceptions.fail_closed = self.ruleset.guards.iter().map(|guard| guard.service).collect();
+        for service in self.failed_services() {
+            exceptions.failed.insert(service.id);
+            let cause = format!(
+                "no target of service {} responds, so new connections to the Internet bypass Arctic",
+                service.body.name
+            );
+            findings.push(Finding::new(
+                "route.fail_open",
+                cause,
+                "Check the target's agent. New connections return to it once it responds.",
+            ));
+        }
+        exceptions.list.extend(exceptions.failed.first().map(|_| (Selector::default(), Cause::TargetDown)));
+        if !self.wishes.defaults.is_empty() {
+            exceptions.list.extend(host_first::exceptions(self.kernel, &routing, self.desired).await);
+            findings.extend(Family::BOTH.into_iter().filter_map(|family| self.bypassing(family)));
+            match self.closed_networks().await {
+                Ok(closed) => {
+                    for (interface, network) in closed {
+                        findings.push(closed_interface(&interface, network));
+                        let selector =
+                            Selector { source: Some(network), interface: Some(interface), ..Selector::default() };
+                        exceptions.list.push((selector, Cause::Firewall));
+                    }
+                }
+                Err(e) => tracing::warn!("cannot tell whether the firewall lets every network into the tunnel: {e}"),
+            }
+        }
+        let fragments_vpns = self.ruleset.tunnel.is_some() && self.kernel.can_rewrite_headers().await;
+        let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;
+        let balancer_mask = balancer_mask & !self.ruleset.mask.bits();
+        (
+            Adaptation {
+                entry: self.entry,
+                exceptions,
+                balancer_mask,
+                uplinks,
+                public_addresses,
+                has_tftp_helper,
+                fragments_vpns,
+            },
+            findings,
+        )
+    }
+
+    fn failed_services(&self) -> impl Iterator<Item = &Service> {
+        self.desired.services.iter().filter(|service| {
+            self.wishes.fail_open.contains(&service.id)
+                && self.desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down)
+                && service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route))
+        })
+    }
+
+    /// Returns a finding if the host has Internet access in an address family for which it has no route for everything.
+    fn bypassing(&self, family: Family) -> Option<Finding> {
+        let (everything, captures) = (family.everything(), &self.ruleset.captures);
+        let covers = |c: &Capture| {
+            c.dest.is_none_or(is_default_route) && c.dest.or(c.source).is_some_and(|net| everything.contains(&net))
+        };
+        let is_online = self
+            .surroundings
+            .routing
+            .routes
+            .iter()
+            .any(|route| route.network == everything && route.next_hop.is_some());
+        if !is_online || captures.iter().any(covers) || self.wishes.is_direct(everything) {
+            return None;
+        }
+        let other = captures.iter().find(|capture| self.wishes.is_default(capture) && capture.ports.is_any())?;
+        let name = &self.desired.services.iter().find(|service| service.id == other.service)?.body.name;
+        let cause = format!(
+            "{} bypasses service {name}, whose route for everything covers only the other address family",
+            family.name()
+        );
+        Some(Finding::new(
+            "route.family",
+            cause,
+            format!(
+                "Run `arctic routes add {everything} --service {}`. If this is intended, add --direct.",
+                shell_word(name)
+            ),
+        ))
+    }
+
+    /// Returns the networks that the firewall lets out by an uplink but not into the tunnel, with their interfaces.
+    async fn closed_networks(&self) -> Result<Vec<(String, IpNet)>, KernelError> {
+        let gateway = Gateway::read(self.kernel, self.ruleset.mask).await?;
+        let mode = if self.entry == TcpEntry::Input { TcpCapture::Input } else { TcpCapture::Forward };
+        let (mut networks, mut flows) = (vec![], vec![]);
+        for attachment in gateway.with_role(Role::Lan).chain(gateway.with_role(Role::Virtual)) {
+            for network in attachment.networks.iter().copied().take(NETWORKS_MAX) {
+                let (traffic, from) =
+                    (Traffic::between(network, stranger(Family::of(network.addr()))), vec![attachment.id.clone()]);
+                let covers = |c: &Capture| {
+                    self.wishes.is_default(c)
+                        && c.dest.is_some_and(|net| net.contains(&traffic.dest))
+                        && c.source.is_none_or(|net| net.contains(&network))
+                };
+                if self.ruleset.captures.iter().any(covers)
+                    && !self.wishes.is_direct(network)
+                    && !gateway.is_own(network)
+                {
+                    networks.push((attachment.id.1.clone(), network));
+                    flows
+                        .extend([gateway.connection(&traffic, &from, mode), gateway.plain_connection(&traffic, &from)]);
+                }
+            }
+        }
+        flows.iter_mut().flatten().for_each(|need| need.sample.any_port = true);
+        let passes = passing(self.kernel, &flows).await?;
+        Ok(networks
+            .into_iter()
+            .zip(passes.chunks(2))
+            .filter(|(_, passes)| *passes == [false, true])
+            .map(|(closed, _)| closed)
+            .collect())
+    }
+}
+
+fn closed_interface(interface: &str, network: IpNet) -> Finding {
+    Finding::new(
+        "route.firewall",
+        format!(
+            "the Internet traffic of {network} bypasses Arctic, because the firewall does not let {interface} into the tunnel"
+        ),
+        format!(
+            "Allow forwarding from {interface} to arctic-tun*, which is the zone arctic on OpenWrt. If this is intended, \
+             run `arctic routes add --source-cidr {network} --direct`."
+        ),
+    )
+}

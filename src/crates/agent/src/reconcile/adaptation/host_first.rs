@@ -1,0 +1,90 @@
+//! Lists what would come before a default route of the host, and so comes before a route for everything.
+
+use super::Desired;
+use arctic_core::{
+    model::Ports,
+    routing::{NextHop, is_default_route, is_private},
+};
+use arctic_host::kernel::{Cause, HostRoute, HostRouting, HostRule, Kernel, LOOPBACK, Selector};
+use ipnet::IpNet;
+use std::{collections::BTreeSet, net::IpAddr};
+
+const TABLE_MAIN: u32 = 254;
+
+/// Returns the mask of a rule of mwan3, which gives its line n the table n, the mark n and the priority 2000 + n. It marks all
+/// traffic, so its rules are the host's default route and no exception.
+pub(super) fn mwan3_mask(priority: u32, (value, mask): (u32, u32), table: Option<u32>) -> Option<u32> {
+    let line = value.checked_shr(mask.trailing_zeros())?;
+    (priority.checked_sub(2000) == Some(line) && table.is_none_or(|table| table == line)).then_some(mask)
+}
+
+pub(super) async fn exceptions(
+    kernel: &dyn Kernel,
+    routing: &HostRouting,
+    desired: &Desired,
+) -> Vec<(Selector, Cause)> {
+    let peers = peer_addresses(desired);
+    let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN);
+    // A route through a peer is the way that Arctic replaces. So is the way to the peers on a host without a default route.
+    let mut ways_out = BTreeSet::new();
+    for ip in
+        peers.iter().filter(|ip| !main().any(|route| is_default_route(route.network) && route.network.contains(*ip)))
+    {
+        ways_out.extend(kernel.next_hop(*ip).await.ok().flatten().map(|hop| hop.link));
+    }
+    let is_way_out = |hop: NextHop| hop.gateway.is_some_and(|ip| peers.contains(&ip) || ways_out.contains(&hop.link));
+    let specific = main().filter(|route| !is_default_route(route.network) && !route.next_hop.is_some_and(is_way_out));
+    let mut found = Vec::from_iter(specific.map(|route| (Selector::to(route.network), Cause::HostRoute)));
+    found.extend(peers.iter().map(|ip| (Selector::to((*ip).into()), Cause::PeerAddress)));
+    let dns: Ports = "udp/53,tcp/53".parse().expect("these ports are valid");
+    found.extend(
+        routing
+            .name_servers
+            .iter()
+            .map(|ip| (Selector { ports: dns.clone(), ..Selector::to((*ip).into()) }, Cause::NameServer)),
+    );
+    let balancer = routing.rules.iter().find_map(|rule| mwan3_mask(rule.priority, rule.selector.mark?, rule.table));
+    for rule in routing.rules.iter().filter(|rule| rule.selector.mark.is_none_or(|(_, mask)| Some(mask) != balancer)) {
+        let selectors = destinations(rule, &routing.routes)
+            .into_iter()
+            .map(|dest| Selector { dest: Some(dest), ..rule.selector.clone() });
+        found.extend(selectors.map(|selector| (selector, Cause::HostRule(rule.priority))));
+    }
+    found
+}
+
+/// Returns the addresses at which the administrators' hosts are reached. Further private ones belong to their sites.
+fn peer_addresses(desired: &Desired) -> BTreeSet<IpAddr> {
+    let endpoints = desired
+        .peers
+        .iter()
+        .filter(|(peer, _)| !peer.is_restricted())
+        .flat_map(|(_, path)| path.endpoints.iter().enumerate());
+    endpoints
+        .flat_map(|(n, endpoint)| {
+            let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
+            endpoint.ip().into_iter().chain(named).filter(move |ip| n == 0 || !is_private(*ip))
+        })
+        .collect()
+}
+
+/// Returns the destinations for which a policy rule decides.
+fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
+    if rule.table == Some(TABLE_MAIN) || rule.selector.interface.as_deref() == Some(LOOPBACK) {
+        return vec![];
+    }
+    let dest = rule.selector.dest.unwrap_or(rule.family.everything());
+    // The default route behind a rule for all packets is just the host's default route.
+    let takes_default = rule.selector != Selector::default() && !rule.suppresses_default;
+    let Some(table) = rule.table else { return Vec::from_iter(takes_default.then_some(dest)) };
+    let networks = routes
+        .iter()
+        .filter(|route| route.table == table)
+        .map(|route| route.network)
+        .filter(|net| takes_default || !is_default_route(*net));
+    IpNet::aggregate(
+        &networks
+            .filter_map(|net| if dest.contains(&net) { Some(net) } else { net.contains(&dest).then_some(dest) })
+            .collect(),
+    )
+}

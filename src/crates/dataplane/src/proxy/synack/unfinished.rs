@@ -1,0 +1,93 @@
+//! Notices clients whose handshakes never complete, because a stateful router sees only their half of each connection.
+
+use arctic_core::model::{Finding, Findings};
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    time::Duration,
+};
+use tokio::time::Instant;
+
+/// A client is reported once this many of its connections in a row have needed their SYN-ACK again. A scanner resets instead.
+const IN_A_ROW: usize = 4;
+/// The limit on the clients, and on the connections of each.
+const TRACKED_MAX: usize = 64;
+const REMEMBERED_FOR: Duration = Duration::from_secs(300);
+/// A burst of connections or of loss is over within this time.
+const LASTING: Duration = Duration::from_secs(10);
+
+struct Client {
+    /// Whether the SYN-ACK to each port was repeated.
+    ports: BTreeMap<u16, bool>,
+    first: Instant,
+    last: Instant,
+}
+
+pub(super) struct Unfinished {
+    findings: Findings,
+    clients: BTreeMap<IpAddr, Client>,
+    reported: Option<IpAddr>,
+}
+
+impl Unfinished {
+    pub fn new(findings: Findings) -> Self {
+        Self { findings, clients: BTreeMap::new(), reported: None }
+    }
+
+    pub fn on_synack(&mut self, to: SocketAddr, now: Instant) {
+        if self.clients.len() < TRACKED_MAX || self.clients.contains_key(&to.ip()) {
+            let client =
+                self.clients.entry(to.ip()).or_insert(Client { ports: BTreeMap::new(), first: now, last: now });
+            client.last = now;
+            if client.ports.len() < TRACKED_MAX || client.ports.contains_key(&to.port()) {
+                client.ports.entry(to.port()).and_modify(|is_repeated| *is_repeated = true).or_default();
+            }
+        }
+    }
+
+    pub fn on_established(&mut self, client: IpAddr) {
+        self.clients.remove(&client);
+    }
+
+    pub fn report(&mut self, now: Instant) {
+        self.clients.retain(|_, client| now - client.last < REMEMBERED_FOR);
+        let is_stuck = |client: &Client| {
+            client.last - client.first >= LASTING
+                && client.ports.values().filter(|is_repeated| **is_repeated).count() >= IN_A_ROW
+        };
+        let stuck = self.clients.iter().find_map(|(ip, client)| is_stuck(client).then_some(*ip));
+        if std::mem::replace(&mut self.reported, stuck) != stuck {
+            self.findings.set("handshakes", Vec::from_iter(stuck.map(finding)));
+        }
+    }
+}
+
+fn finding(client: IpAddr) -> Finding {
+    Finding::new(
+        "route.asymmetric",
+        format!(
+            "the TCP handshakes of {client} never complete, probably because a router between that client and this host \
+             sees only one direction and drops it as invalid"
+        ),
+        "Give the clients a route to this host, for example by DHCP, or move this host to a network of its own at the router.",
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_repeated_synacks_without_any_success_are_reported() {
+        let (findings, client, start) = (Findings::default(), IpAddr::from([10, 0, 0, 1]), Instant::now());
+        let mut unfinished = Unfinished::new(findings.clone());
+        for expected in [0, 1] {
+            (0..9).for_each(|port| unfinished.on_synack((client, port).into(), start + LASTING * port.into()));
+            unfinished.report(start + 9 * LASTING);
+            assert_eq!(findings.all().len(), expected);
+        }
+        unfinished.on_established(client);
+        unfinished.report(start + 9 * LASTING);
+        assert_eq!(findings.all(), []);
+    }
+}

@@ -1,0 +1,155 @@
+//! The rules that depend on the host's own routing and addresses.
+
+use super::{LOOPBACK, PRIORITY_TUNNEL, Ruleset, TcpEntry};
+use crate::kernel::{
+    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network,
+    captures::{Take, compile},
+};
+use arctic_core::wire::ip::{TCP, UDP};
+use std::{collections::BTreeMap, net::IpAddr};
+
+/// Precedes the chains in which other programs mark packets.
+const PRIORITY_BEFORE_MANGLE: i32 = -160;
+const PRIORITY_BEFORE_DSTNAT: i32 = -101;
+
+/// What the tables depend on besides the released [`Ruleset`].
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct Adaptation {
+    pub entry: TcpEntry,
+    pub exceptions: Exceptions,
+    /// The fwmark bits of mwan3, if it runs beside named uplinks.
+    pub balancer_mask: u32,
+    /// The addresses of each named uplink, if another program routes by fwmarks.
+    pub uplinks: BTreeMap<String, Vec<IpAddr>>,
+    /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
+    pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+    pub has_tftp_helper: bool,
+    pub fragments_vpns: bool,
+}
+
+impl From<TcpEntry> for Adaptation {
+    fn from(entry: TcpEntry) -> Self {
+        Self { entry, ..Self::default() }
+    }
+}
+
+impl Ruleset {
+    /// Adds the chains for bound sockets, VPNs, uplinks and public addresses to the table `arctic`.
+    pub(super) fn adapt(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
+        self.release_bound_sockets(table, &adaptation.exceptions, shape);
+        let (dialled, delivered) = self.translate(&adaptation.public_addresses);
+        let vpns = if adaptation.fragments_vpns { self.fragment_vpns() } else { vec![] };
+        let chains = [
+            Chain::base("vpn", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL + 1, vpns),
+            Chain::base(
+                "balancer",
+                ChainKind::Filter,
+                Hook::Output,
+                PRIORITY_BEFORE_MANGLE,
+                self.evade(adaptation.balancer_mask),
+            ),
+            Chain::base("uplinks", ChainKind::Filter, Hook::Postrouting, 0, self.drop_diverted(&adaptation.uplinks)),
+            Chain::base("public_tcp", ChainKind::Nat, Hook::Output, PRIORITY_BEFORE_DSTNAT, dialled),
+            Chain::base("public", ChainKind::Nat, Hook::Prerouting, PRIORITY_BEFORE_DSTNAT, delivered),
+        ];
+        table.chains.extend(chains.into_iter().filter(|chain| !chain.rules.is_empty()));
+    }
+
+    fn of_agent(&self) -> Match {
+        Match::Mark { value: self.mask.own(), mask: self.mask.bits() }
+    }
+
+    /// No rule can see that a socket is bound to an interface. It shows afterwards, because the SYN leaves by that interface
+    /// despite its fwmark.
+    fn release_bound_sockets(&self, table: &mut Table, exceptions: &Exceptions, shape: Shape) {
+        let Some(kept) = exceptions.for_bound_sockets(&self.captures) else { return };
+        let mask = self.mask.bits();
+        let others =
+            [Match::ProtocolIsNot(TCP), Match::NotOpening, Match::LeavesBy(LOOPBACK.to_owned()), Match::SourceNotLocal];
+        let mut rules = Vec::from(
+            others.map(|other| Rule::new([other], Action::Accept, "skip all but the SYNs that leave this host")),
+        );
+        let kept = compile("bound_", kept, &|_, _| Some(Take { matches: vec![], action: Action::Accept }), shape);
+        rules.extend(kept.rules);
+        rules.push(Rule::new(
+            [Match::Captured { mask }],
+            Action::MarkConnection { value: 0, mask },
+            "leave a socket that is bound to a line to plain routing",
+        ));
+        table.chains.push(Chain::base("bound", ChainKind::Filter, Hook::Postrouting, 0, rules));
+        table.chains.extend(kept.chains);
+        table.sets.extend(kept.maps);
+    }
+
+    /// Linux routes a packet again when a route chain changes its fwmark, and then forgets the uplink that the agent has named.
+    /// mwan3 leaves a packet alone that has all of its bits, and a filter chain can set them without that effect.
+    fn evade(&self, mask: u32) -> Vec<Rule> {
+        let to_peers = [Match::Protocol(UDP), Match::PeerSocket(Family::V4), Match::PeerSocket(Family::V6)];
+        let rule = |to_peer| {
+            Rule::new(
+                [self.of_agent(), to_peer],
+                Action::SetMark { value: mask, mask },
+                "keep mwan3 from choosing the uplink",
+            )
+        };
+        to_peers.into_iter().filter(|_| mask != 0).map(rule).collect()
+    }
+
+    /// With its default MTU, WireGuard sends packets that do not fit the tunnel. After an ICMP error its host would fragment
+    /// them too, but the lost packets would have ended the slow start of the TCP inside.
+    fn fragment_vpns(&self) -> Vec<Rule> {
+        let for_tunnel = [self.has_top_bit(), Match::Dest(alias_network(Family::V4))];
+        for_tunnel
+            .map(|is_for_tunnel| {
+                Rule::new(
+                    [Match::Protocol(UDP), is_for_tunnel, Match::LargeWireGuardData],
+                    Action::AllowFragments,
+                    "fragment a large packet of WireGuard instead of refusing it",
+                )
+            })
+            .into()
+    }
+
+    fn has_top_bit(&self) -> Match {
+        Match::Mark { value: self.mask.tunnel_bit(), mask: self.mask.tunnel_bit() }
+    }
+
+    /// An uplink whose packets another program sends elsewhere must not pass for a working one.
+    fn drop_diverted(&self, uplinks: &BTreeMap<String, Vec<IpAddr>>) -> Vec<Rule> {
+        let mut rules = vec![];
+        for (name, own) in uplinks {
+            for other in uplinks.values().flatten().filter(|address| !own.contains(address)) {
+                let matches = [
+                    Match::LeavesBy(name.clone()),
+                    Match::Source((*other).into()),
+                    Match::Protocol(UDP),
+                    self.has_top_bit(),
+                ];
+                rules.push(Rule::new(
+                    matches,
+                    Action::Drop,
+                    "discard a packet of the agent that was meant for another uplink",
+                ));
+            }
+        }
+        rules
+    }
+
+    /// Returns the rules for the proxy's connections, and those for the packets from the tunnel.
+    fn translate(&self, addresses: &BTreeMap<IpAddr, IpAddr>) -> (Vec<Rule>, Vec<Rule>) {
+        let (mut dialled, mut delivered) = (vec![], vec![]);
+        let comment = "deliver the traffic for the public address of this host to the host itself";
+        for (public, own) in addresses.iter().filter(|_| !self.lacks.contains(&Expression::SourceNat)) {
+            let to = || Match::Dest((*public).into());
+            dialled.push(Rule::new(
+                [to(), Match::PeerSocket(Family::of(*public))],
+                Action::Accept,
+                "skip another peer behind the same NAT",
+            ));
+            dialled.push(Rule::new([to(), Match::Protocol(TCP), self.of_agent()], Action::TranslateTo(*own), comment));
+            let from_tunnel = self.tunnel.iter().map(|tunnel| Match::EnteredBy(tunnel.device.clone()));
+            delivered.extend(from_tunnel.map(|from| Rule::new([to(), from], Action::TranslateTo(*own), comment)));
+        }
+        (dialled, delivered)
+    }
+}

@@ -1,0 +1,133 @@
+//! Reads the routes, the policy rules and the name servers to which a route for everything yields.
+
+use super::{
+    dns, host_routes, netlink,
+    rtnl::{Rtnl, address_family},
+    rule, since_boot,
+};
+use arctic_core::{
+    routing::{NextHop, is_default_route, is_private},
+    wire::ip,
+};
+use arctic_host::kernel::{Family, HostRoute, HostRouting, KernelError, POLICY_PROTOCOL};
+use ipnet::IpNet;
+use rtnetlink::{
+    packet_core::Emitable,
+    packet_route::{
+        AddressFamily,
+        address::AddressHeaderFlags,
+        route::{RouteHeader, RouteProtocol, RouteType},
+    },
+};
+use std::{
+    cell::{Cell, RefCell},
+    collections::BTreeSet,
+    time::Duration,
+};
+
+/// More routes to public networks than this are a table of the Internet, which stands in for a default route.
+const PUBLIC_ROUTES_MAX: u64 = 10_000;
+/// The number of routes divided by this is the lifetime of a reading in seconds.
+const ROUTES_PER_SECOND: u64 = 3_000;
+
+#[derive(Default)]
+pub struct Reader {
+    routes: Vec<HostRoute>,
+    expires: Duration,
+}
+
+/// What a route says about who has added it.
+#[derive(Clone, Copy)]
+struct Origin {
+    protocol: RouteProtocol,
+    has_source: bool,
+}
+
+impl Origin {
+    /// Not every DHCP client labels its routes. OpenWrt calls them static but gives them a source, and the script of dhclient
+    /// leaves only the lease of the interface's address as a trace.
+    fn may_be_the_network(self, is_uplink: bool, is_leased: bool) -> bool {
+        match self.protocol {
+            RouteProtocol::Dhcp | RouteProtocol::Ra | RouteProtocol::IcmpRedirect => true,
+            RouteProtocol::Boot => is_leased || is_uplink && self.has_source,
+            RouteProtocol::Static => is_uplink && self.has_source,
+            // The networks of the interfaces are exempt anyway.
+            RouteProtocol::Kernel => is_uplink,
+            _ => false,
+        }
+    }
+}
+
+impl Reader {
+    pub fn read(&mut self, rtnl: &Rtnl) -> Result<HostRouting, KernelError> {
+        if since_boot() >= self.expires {
+            self.read_routes(rtnl)?;
+        }
+        let rules = [rule::read_selective(rtnl, Family::V4)?, rule::read_selective(rtnl, Family::V6)?].concat();
+        Ok(HostRouting { routes: self.routes.clone(), rules, name_servers: dns::provider_servers() })
+    }
+
+    fn read_routes(&mut self, rtnl: &Rtnl) -> Result<(), KernelError> {
+        let (found, public) = (RefCell::new(vec![]), Cell::new(0));
+        let fits = |route: &HostRoute| public.get() <= PUBLIC_ROUTES_MAX || !is_public(route);
+        for family in Family::BOTH {
+            // A decoded route takes nearly a kilobyte, so none is passed on to the library.
+            let collect = |bytes: &[u8]| {
+                let parsed = parse(family, bytes)
+                    .inspect(|(route, _)| public.update(|count| count + u64::from(is_public(route))));
+                found.borrow_mut().extend(parsed.filter(|(route, _)| fits(route)));
+                false
+            };
+            let all = host_routes::query(family).build();
+            rtnl.list_where("reading routes", collect, |handle| handle.route().get(all.clone()).execute())?;
+        }
+        let mut addresses = rtnl.list("reading addresses", |handle| handle.address().get().execute())?;
+        addresses.retain(|a| {
+            a.header.family == AddressFamily::Inet && !a.header.flags.contains(AddressHeaderFlags::Permanent)
+        });
+        let leased = BTreeSet::from_iter(addresses.iter().map(|address| Some(address.header.index)));
+        let (mut found, link) = (found.into_inner(), |route: &HostRoute| Some(route.next_hop?.link));
+        let uplinks = BTreeSet::from_iter(
+            found.iter().filter(|(route, _)| is_default_route(route.network)).map(|(route, _)| link(route)),
+        );
+        // A DHCP server that sends routes can leave out the default one.
+        let is_uplink = |route: &HostRoute| uplinks.contains(&link(route)) || is_public(route);
+        found.retain(|(route, origin)| {
+            is_default_route(route.network)
+                || fits(route) && !origin.may_be_the_network(is_uplink(route), leased.contains(&link(route)))
+        });
+        self.routes = found.into_iter().map(|(route, _)| route).collect();
+        self.expires = since_boot() + Duration::from_secs(public.get() / ROUTES_PER_SECOND);
+        Ok(())
+    }
+}
+
+fn is_public(route: &HostRoute) -> bool {
+    !is_default_route(route.network) && !is_private(route.network.addr())
+}
+
+fn parse(family: Family, bytes: &[u8]) -> Option<(HostRoute, Origin)> {
+    let header = RouteHeader::parse(bytes)
+        .ok()
+        .filter(|h| h.address_family == address_family(family) && u8::from(h.protocol) != POLICY_PROTOCOL)?;
+    let decides =
+        matches!(header.kind, RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit);
+    let attributes = bytes.get(header.buffer_len()..).filter(|_| decides)?;
+    let value = |kind| netlink::attribute(attributes, kind);
+    let number = |kind| value(kind)?.first_chunk().copied().map(u32::from_ne_bytes);
+    let address = value(libc::RTA_DST).map_or(Some(family.everything().addr()), ip::address)?;
+    let route = HostRoute {
+        network: IpNet::new(address, header.destination_prefix_length).ok()?,
+        table: number(libc::RTA_TABLE)?,
+        next_hop: number(libc::RTA_OIF)
+            .filter(|_| header.kind == RouteType::Unicast)
+            .map(|link| NextHop { link, gateway: value(libc::RTA_GATEWAY).and_then(ip::address) }),
+    };
+    Some((
+        route,
+        Origin {
+            protocol: header.protocol,
+            has_source: value(libc::RTA_PREFSRC).is_some() || header.source_prefix_length > 0,
+        },
+    ))
+}
