@@ -82,6 +82,10 @@ impl Link {
         arctic_links::Link::impaired().into_iter().map(Link::sustained).collect()
     }
 
+    pub fn for_programs() -> Link {
+        Link::sustained(arctic_links::Link::constant("long", 20.0, 160).with(|way| way.loss = 0.01))
+    }
+
     pub fn generated(seed: u64) -> Link {
         Link::sustained(arctic_links::Link::generated(seed))
     }

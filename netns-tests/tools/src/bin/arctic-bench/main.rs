@@ -25,6 +25,7 @@ mod measure;
 mod methods;
 mod office;
 mod plan;
+mod programs;
 mod relayed;
 mod repair;
 mod rivals;
@@ -95,6 +96,8 @@ fn run(plan: &Plan) -> Result<()> {
         over_uplinks(traces, plan)?
     } else if let Some(counts) = &plan.senders {
         office::senders::run(counts, plan)?
+    } else if let Some(chosen) = &plan.programs {
+        programs::run(chosen, plan)?
     } else if plan.office.is_some() {
         office::run(plan)?
     } else {

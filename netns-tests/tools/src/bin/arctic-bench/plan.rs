@@ -12,6 +12,7 @@ use clap::{Parser, ValueEnum};
 use crate::check::Check;
 use crate::links::{Link, Subject, read_traces};
 use crate::methods::{CONGESTIONS, Method, SHAPER, TRANSPORTS};
+use crate::programs::Program;
 use crate::rivals::Rival;
 use crate::table;
 use crate::wireguard::WireGuard;
@@ -94,6 +95,12 @@ pub struct Plan {
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(2..=50))]
     #[arg(conflicts_with_all = ["profiles", "trace", "generated", "only", "quick", "uplinks"])]
     pub senders: Option<Vec<u8>>,
+    /// Measure real programs instead, with auto against plain routing with and without the link's loss; all by default.
+    /// Without a profile or generated links, the link has 20 Mbit/s, an RTT of 160 ms and 1 % loss each way
+    #[arg(long, value_name = "NAME", value_delimiter = ',', num_args = 0..)]
+    #[arg(conflicts_with_all = ["trace", "with", "transports", "only", "quick", "load"])]
+    #[arg(conflicts_with_all = ["office", "senders", "uplinks", "soak"])]
+    pub programs: Option<Vec<Program>>,
     /// Measure idle fleets of this many sites instead; 10, 25 and 50 by default
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(10..=100), exclusive = true)]
     pub fleet: Option<Vec<u8>>,
@@ -227,6 +234,7 @@ impl Plan {
         }
         links.extend(self.seeds().map(Link::generated));
         Ok(match links[..] {
+            [] if self.programs.is_some() => vec![Link::for_programs()],
             [] if self.quick => named(QUICK_PROFILE),
             [] => Link::usual().into_iter().chain(Link::impaired()).collect(),
             _ => links,

@@ -250,7 +250,7 @@ fn kcp_window(link: &Link) -> u64 {
 }
 
 /// Creates a temporary certificate, and returns the path of a PEM file that holds it and its key.
-fn certificate(scratch: &Path) -> Result<PathBuf> {
+pub fn certificate(scratch: &Path) -> Result<PathBuf> {
     let pem = scratch.join("bench.pem");
     let made = std::process::Command::new("openssl")
         .args([
@@ -265,6 +265,8 @@ fn certificate(scratch: &Path) -> Result<PathBuf> {
             "2",
             "-subj",
             "/CN=bench",
+            "-addext",
+            "subjectAltName=DNS:bench",
         ])
         .arg("-keyout")
         .arg(&pem)

@@ -4,6 +4,7 @@
 //! algorithms in virtual time, and verify in network namespaces that the algorithms are connected to the kernel.
 
 mod cgroup;
+mod internet;
 mod limits;
 mod memory;
 mod operations;
@@ -78,6 +79,10 @@ pub enum Check {
     Footprint,
     /// In a cgroup of 128 MiB, that agent carries 90 % of 100 Mbit/s at 150 ms, and survives 2,000 stalled connections
     Cgroup,
+    /// With a route for everything over two unequal lines, downloads by TCP and by HTTP/3 get 0.8 of the sum of their rates
+    Bonding,
+    /// Over those lines, 200 new connections a second all succeed for a minute, with at most 128 MiB of resident memory
+    Browsing,
 }
 
 impl Check {
@@ -102,6 +107,8 @@ impl Check {
             Check::Memory => memory::run(verdicts),
             Check::Footprint => small_hosts::footprint(verdicts),
             Check::Cgroup => small_hosts::in_a_cgroup(verdicts),
+            Check::Bonding => internet::downloads(verdicts),
+            Check::Browsing => internet::connections(verdicts),
             Check::Commands => operations::commands(verdicts),
         }
     }
