@@ -6,6 +6,7 @@
 //! | `wan` | [`wan::Wan`]: a user-space WAN emulator with delay, jitter, loss, duplication, rate, queue and MTU |
 //! | `topology` | [`topology::TwoSites`], which is `client - london =WAN= tokyo - server`, and the named WAN profiles |
 //! | `uplinks` | two sites of which london has several uplinks behind NAT, and a download that records its pauses |
+//! | `house` | a router that bonds two lines through a rented server |
 //! | `office` | one link that carries a call, transfers and pages between an office and its peers |
 //! | `call` | a call between two hosts, with the one-way delay of each packet |
 //! | `deadline` | the deadline that all tests use, and the functions that wait with it |
@@ -23,6 +24,7 @@
 //! | `comparison` | generated gateways, on which Arctic is compared with a plain routed interface |
 //! | `interfaces` | a fixture for services that have their own network interface |
 //! | `lines` | the example commands in the documents and in `--help` |
+//! | `recipe` | a reader who types the commands of one section of the guide |
 //! | `observer` | the fwmarks that the kernel gives to SYN packets |
 //! | `vendor` | temporary licenses for tests |
 //! | `world` | the standard fixture: two agents, a `tcp` service, a `kcp` service and test servers |
@@ -48,12 +50,14 @@ pub mod datagram;
 pub mod deadline;
 pub mod disk;
 pub mod dns;
+pub mod house;
 pub mod interfaces;
 pub mod lab;
 pub mod lines;
 pub mod observer;
 pub mod office;
 pub mod probe;
+pub mod recipe;
 pub mod service;
 pub mod topology;
 pub mod transfer;

@@ -33,6 +33,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic bootstrap --license-file", "only names a flag; the full command appears elsewhere"),
     ("arctic up *", "run by tests/first_minutes.rs"),
     ("arctic routes add 10.71.2.0/24 --via tokyo", "run by tests/first_minutes.rs"),
+    ("arctic routes add default --via server *", "run by tests/bonded_internet.rs"),
+    ("ip route add 10.71.2.0/24 via 10.71.1.2", "run by tests/layouts.rs"),
     ("arctic sites *", "changes the routes of every peer: tests/sites.rs"),
     ("arctic policy *", "needs root on the agent's host: tests/policy.rs"),
     ("arctic routes add 10.71.2.0/24 --service backups *", "needs the service of the line before it: tests/sites.rs"),
@@ -100,9 +102,9 @@ const PROMPTING: [&str; 8] = [
 
 /// Words that identify an example command from the documentation as read-only. The test runs such a command a second
 /// time with `-j`, and checks that it prints valid JSON.
-const READING: [&str; 14] = [
+const READING: [&str; 15] = [
     "doctor", "ping", "list", "get", "status", "show", "explain", "help", "version", "health", "validate", "identity",
-    "history", "view",
+    "history", "view", "usage",
 ];
 
 /// Words that identify an example command from the documentation as one that may change the cluster. The test restores

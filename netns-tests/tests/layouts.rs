@@ -1,0 +1,112 @@
+//! Runs the recipes of docs/guide/layouts.md.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use netns_tests::company::{Company, address, up};
+use netns_tests::house::{House, Mirror, PORT, SERVER, WEB, check_route_findings, sources, wait_for_source};
+use netns_tests::lab::Host;
+use netns_tests::recipe::{Reader, Recipe};
+use netns_tests::topology::at;
+use netns_tests::world::{ATTEMPT, DEADLINE, PRODUCT, SHORT, wait};
+
+const GUIDE: &str = include_str!("../../docs/guide/layouts.md");
+
+#[test]
+fn a_port_forward_reaches_a_machine_behind_nat_with_the_visitors_address() {
+    require!(PRODUCT);
+    let mut house = House::bonded("published", "10.71.1", crate::bonded_internet::GUIDE).unwrap();
+    let visitor = house.company.lab.host("visitor").unwrap();
+    house.company.lab.veth(&visitor, &house.company.internet, &["198.18.9.2/24"], &["198.18.9.1/24"]).unwrap();
+    visitor.route("default", "198.18.9.1").unwrap();
+    let _mirror = Mirror::start(&house.laptop, "10.71.1.10").unwrap();
+
+    let recipe = Recipe::under(GUIDE, "Forward a port");
+    house.reader.follow(recipe, &[&house.router, &house.server]).unwrap();
+    house.server.host().sh(&format!("nft '{}'", recipe.block("nft").unwrap())).unwrap();
+    wait_for_source(&visitor, SERVER, "198.18.9.2");
+    wait_for_source(&house.laptop, WEB, SERVER);
+}
+
+#[test]
+fn a_stateful_router_before_a_gateway_with_one_interface_is_reported_and_a_route_avoids_it() {
+    require!(PRODUCT);
+    let mut company = Company::new("one-arm").unwrap();
+    let [router, gateway, client] = ["router", "gateway", "client"].map(|name| company.lab.host(name).unwrap());
+    company.connect(&router, 1).unwrap();
+    router.forward().unwrap();
+    router.sh("ip link add lan up type bridge && ip address add 10.71.1.1/24 dev lan").unwrap();
+    // The bridge stands for a switch, and a redirect would give the client the route by itself.
+    for key in ["bridge/bridge-nf-call-iptables", "ipv4/conf/all/send_redirects", "ipv4/conf/lan/send_redirects"] {
+        router.sysctl(&format!("net/{key}"), "0").unwrap();
+    }
+    for (host, own) in [(&gateway, "10.71.1.2/24"), (&client, "10.71.1.10/24")] {
+        company.lab.veth(&router, host, &[], &[own]).unwrap();
+        router.ip(&format!("link set to-{host} master lan")).unwrap();
+        host.route("default", "10.71.1.1").unwrap();
+    }
+    router.route("10.71.2.0/24", "10.71.1.2").unwrap();
+    let nat = "chain out { type nat hook postrouting priority srcnat; oifname to-internet masquerade; }";
+    router.sh(&format!("nft 'table ip router {{ {nat}; }}'")).unwrap();
+
+    let (office, (_agent, cli)) = (company.site(2, false).unwrap(), company.start_agent(&gateway).unwrap());
+    let _mirrors = [Mirror::start(&office.host, "10.71.2.2").unwrap(), Mirror::start(&client, "10.71.1.10").unwrap()];
+    company.found(&office).unwrap();
+    up(&cli, 1, &["--join", &office.invite(&[]).unwrap()]).unwrap();
+    wait_for_source(&client, "10.71.2.2", "10.71.2.1");
+    wait_for_source(&office.host, "10.71.1.10", "10.71.1.2");
+
+    let stateful = "chain forward { type filter hook forward priority 0; ct state invalid drop; }";
+    router.sh(&format!("nft 'table ip router {{ {stateful}; }}'")).unwrap();
+    let mut stuck = vec![];
+    wait("doctor reports the router", DEADLINE, || {
+        let mut stream = client.run(|| TcpStream::connect_timeout(&at(address(2, 2), PORT), ATTEMPT))?;
+        stream.set_read_timeout(Some(SHORT))?;
+        stream.write_all(b"x")?;
+        assert!(stream.read(&mut [0]).is_err(), "the router drops the rest of the handshake");
+        stuck.push(stream);
+        check_route_findings(&cli, &["route.asymmetric"])
+    });
+
+    client.sh(&Recipe::under(GUIDE, "A gateway with one interface").commands().join(" && ")).unwrap();
+    wait_for_source(&client, "10.71.2.2", "10.71.2.1");
+    wait("the finding is gone", DEADLINE, || check_route_findings(&cli, &[]));
+}
+
+/// Builds a server with the address 172.16.n.2. Its provider does not send packets for `public` back to it.
+fn cloud_server(company: &mut Company, name: &str, n: u8, public: &str) -> Host {
+    let [server, edge] = [name, &format!("edge{n}")].map(|name| company.lab.host(name).unwrap());
+    company.lab.veth(&server, &edge, &[&format!("172.16.{n}.2/24")], &[&format!("172.16.{n}.1/24")]).unwrap();
+    server.route("default", &format!("172.16.{n}.1")).unwrap();
+    company.connect(&edge, n).unwrap();
+    company.internet.route(public, &format!("10.70.{n}.2")).unwrap();
+    edge.forward().unwrap();
+    edge.sh(&format!(
+        "ip route add blackhole {public} && nft 'table ip nat {{
+            chain in {{ type nat hook prerouting priority dstnat; iifname to-internet dnat to 172.16.{n}.2; }}
+            chain out {{ type nat hook postrouting priority srcnat; oifname to-internet snat to {public}; }}
+        }}'"
+    ))
+    .unwrap();
+    server
+}
+
+#[test]
+fn a_cloud_server_behind_nat_is_reached_through_arctic_at_both_of_its_addresses() {
+    require!(PRODUCT);
+    let mut company = Company::new("cloud").unwrap();
+    let london = cloud_server(&mut company, "london", 1, "198.51.100.10");
+    let tokyo = cloud_server(&mut company, "tokyo", 2, "203.0.113.20");
+    let _mirror = Mirror::start(&tokyo, "172.16.2.2").unwrap();
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    // From now on, only what Arctic carries can reach the mirror.
+    let closed = format!("type filter hook forward priority 0; meta l4proto {{ tcp, udp }} th dport {PORT} reject");
+    company.internet.sh(&format!("nft 'table ip closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
+
+    let [(_london, cli), (_tokyo, tokyo_cli)] = [&london, &tokyo].map(|host| company.start_agent(host).unwrap());
+    Reader::new(&company.lab).follow(Recipe::under(GUIDE, "Two cloud servers"), &[&cli, &tokyo_cli, &cli]).unwrap();
+    let reach = |mirror| sources(&london, mirror).into_iter().try_for_each(|seen| seen.map(drop));
+    wait("the public address responds", DEADLINE, || reach("203.0.113.20"));
+    cli.ok(&["routes", "add", "172.16.2.2/32", "--via", "tokyo"]).unwrap();
+    wait("the private address responds", DEADLINE, || reach("172.16.2.2"));
+}

@@ -1,0 +1,87 @@
+//! Tests that `arctic usage` counts each byte of a connection once.
+
+use std::io::{Read, Write};
+use std::net::TcpStream;
+
+use anyhow::ensure;
+use netns_tests::agent::{Agent, Cli};
+use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::world::{DEADLINE, ECHO_PORT, PRODUCT, World, wait};
+use serde_json::{Value, json};
+
+const ROUND_BYTES: usize = 20_000;
+
+/// Opens a connection through the `tcp` service and one through the `kcp` service.
+fn connect(world: &World) -> [TcpStream; 2] {
+    [SERVER, SERVER_DIRECT]
+        .map(|server| world.sites.client.run(|| TcpStream::connect_timeout(&at(server, ECHO_PORT), DEADLINE)).unwrap())
+}
+
+fn echo_one_round(streams: &[TcpStream; 2]) {
+    for mut stream in streams {
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.write_all(&[0; ROUND_BYTES]).unwrap();
+        stream.read_exact(&mut [0; ROUND_BYTES]).unwrap();
+    }
+}
+
+/// Waits until the traffic in a host's record has these rows: client, destination, peer, sent and received bytes.
+#[track_caller]
+fn wait_for_rows(operator: &Cli, host: &str, expected: &[Value]) {
+    wait(&format!("{host} has recorded {}", json!(expected)), DEADLINE, || {
+        // The default period would end at midnight.
+        let report: Vec<Value> =
+            operator.json(&["usage", "--since", "1d", "--by", "client,destination,peer", "--peer", host])?;
+        let rows = report.iter().filter(|row| row["kind"] != "overhead");
+        let keys = ["client", "destination", "peer_name", "bytes_sent", "bytes_received"];
+        let rows: Vec<_> = rows.map(|row| json!(keys.map(|key| &row[key]))).collect();
+        ensure!(rows.len() == expected.len() && expected.iter().all(|row| rows.contains(row)), "{report:?}");
+        Ok(())
+    });
+}
+
+#[track_caller]
+fn wait_for_rounds(world: &World, rounds: usize) {
+    let bytes = rounds * ROUND_BYTES;
+    for (host, peer) in [("london", "tokyo"), ("tokyo", "london")] {
+        let rows = [SERVER, SERVER_DIRECT].map(|server| json!([CLIENT, server, peer, bytes, bytes]));
+        wait_for_rows(&world.cluster.operator, host, &rows);
+    }
+}
+
+#[test]
+fn connections_count_while_they_are_open_and_once_across_a_reload() {
+    require!(PRODUCT);
+    let mut world = World::new("usage-reload", Profile::CLEAN);
+    let open = connect(&world);
+    echo_one_round(&open);
+    wait_for_rounds(&world, 1);
+
+    let mut old = world.cluster.london.reload().unwrap();
+    wait_for_rounds(&world, 1);
+    echo_one_round(&open);
+    echo_one_round(&connect(&world));
+    drop(open);
+    assert!(old.process().wait(DEADLINE).unwrap().is_some(), "the old process exits");
+    wait_for_rounds(&world, 3);
+    let log = world.cluster.london.log().unwrap();
+    assert!(!log.contains("drift.repaired"), "the old process records, but leaves the kernel to its successor: {log}");
+}
+
+#[test]
+fn a_restart_loses_nothing_and_a_setting_hides_the_clients() {
+    require!(PRODUCT);
+    let mut world = World::new("usage-restart", Profile::CLEAN);
+    let mut settings = world.cluster.london.settings().clone();
+    let open = connect(&world);
+    echo_one_round(&open);
+    echo_one_round(&connect(&world));
+    assert!(world.cluster.london.stop().unwrap().success());
+    world.cluster.london = Agent::start(&world.sites.london, settings.clone()).unwrap();
+    wait_for_rounds(&world, 2);
+
+    assert!(world.cluster.london.stop().unwrap().success());
+    settings.environment.insert("USAGE_CLIENTS".into(), "off".into());
+    world.cluster.london = Agent::start(&world.sites.london, settings).unwrap();
+    wait_for_rows(&world.cluster.operator, "london", &[json!([null, null, "tokyo", 4 * ROUND_BYTES, 4 * ROUND_BYTES])]);
+}
