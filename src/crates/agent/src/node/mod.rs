@@ -180,7 +180,7 @@ pub fn hide_clients(node: &Node) {
 
 /// Returns the work of recording the usage of an old process until it has `drained`.
 pub fn record_until(node: &Node, drained: tokio_util::sync::CancellationToken) -> impl Future<Output = ()> + use<> {
-    node.inner.diagnostics.figures.clone().record_until(drained)
+    node.inner.diagnostics.figures.recorder.clone().record_until(drained)
 }
 
 /// Returns the name and the license that an agent had before it lost its database.

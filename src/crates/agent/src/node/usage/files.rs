@@ -12,8 +12,8 @@ use std::{
 };
 
 const FILE_MAX_BYTES: usize = 4096;
-/// The room beyond `KEPT_HOURS` is for the hours of a wrong clock.
-const FILES_MAX: usize = 1000;
+/// The first hour of 2020. A clock that shows an earlier one has not been set.
+const PLAUSIBLE_FROM: u64 = 438_288;
 const ACCOUNTS_MAX: usize = 400;
 const SUFFIX: &str = ".json.gz";
 const TALLIES: &str = "uplinks.json";
@@ -46,13 +46,7 @@ impl Files {
 
     pub fn add(&self, hour: u64, more: &Period) -> io::Result<()> {
         let (_lock, hours) = (self.lock()?, self.hours());
-        // A clock that is ahead for less than a day neither counts as the latest time, nor makes the record expire.
-        let latest = hours.iter().rev().take(24).next_back().map_or(hour, |latest| *latest);
-        let hour = if hour + KEPT_HOURS < latest && hours.len() >= 24 {
-            hours.last().map_or(hour, |last| *last)
-        } else {
-            hour
-        };
+        let hour = if hour < PLAUSIBLE_FROM { hours.last().map_or(hour, |last| hour.max(*last)) } else { hour };
         let (mut period, mut count) = (self.read(hour), ACCOUNTS_MAX);
         period.add(more);
         let bytes = loop {
@@ -64,8 +58,14 @@ impl Files {
                 _ => count = count * 4 / 5,
             }
         };
-        let is_dropped = |(newer, old): &(usize, &u64)| *newer >= FILES_MAX || **old + KEPT_HOURS < latest.min(hour);
-        hours.iter().rev().enumerate().filter(is_dropped).try_for_each(|(_, old)| fs::remove_file(self.path(*old)))?;
+        // A clock that is ahead for less than a day makes nothing expire, and neither does one that is months ahead.
+        let latest = hours.iter().rev().take(24).next_back().map_or(hour, |latest| hour.min(*latest));
+        let has_expired = |old: u64| (KEPT_HOURS + 1..2 * KEPT_HOURS).contains(&latest.saturating_sub(old));
+        let mut hours = Vec::from_iter(hours);
+        hours.sort_by_key(|other| other.abs_diff(hour));
+        // Once the present has a whole record, the hours of other times go too.
+        let is_dropped = |(nearer, other): &(usize, u64)| *nearer as u64 > KEPT_HOURS + 24 || has_expired(*other);
+        hours.into_iter().enumerate().filter(is_dropped).try_for_each(|(_, old)| fs::remove_file(self.path(old)))?;
         self.replace(self.path(hour), &bytes)
     }
 
@@ -87,7 +87,9 @@ impl Files {
 
     fn replace(&self, path: PathBuf, bytes: &[u8]) -> io::Result<()> {
         let partial = self.0.join("new");
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?.write_all(bytes)?;
+        let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+        file.write_all(bytes)?;
+        file.sync_data()?;
         fs::rename(partial, path)
     }
 }

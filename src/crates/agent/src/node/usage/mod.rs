@@ -2,11 +2,12 @@
 
 mod attribution;
 mod files;
+mod recorder;
 mod summary;
 #[cfg(test)]
 mod tests;
 
-pub use attribution::Attribution;
+pub(super) use recorder::Recorder;
 pub use summary::{Dimension, Group, RowKind, UsageQuery};
 
 use arctic_core::model::{Account, Accounts, Mono, Tally, UnixTime, lock};

@@ -82,12 +82,15 @@ fn an_uplink_adds_up_to_its_counter_across_a_reload_and_a_flood() {
 fn old_hours_expire_but_a_wrong_clock_loses_nothing() {
     let directory = tempfile::tempdir().unwrap();
     let record = UsageRecord::open(directory.path());
-    for hour in [TODAY - 900, TODAY - 800].into_iter().chain(TODAY - 30..TODAY).chain([0, 2 * TODAY]) {
+    for hour in
+        [TODAY - 900, TODAY - 800].into_iter().chain(TODAY - 30..TODAY).chain([0]).chain(2 * TODAY..2 * TODAY + 30)
+    {
         record.add(at(hour), sample([(1, 0, 1)]), []);
         record.save(Mono::default(), true).unwrap();
     }
     assert_eq!(clients(&record, 1..TODAY)[0].2, 32);
     [0, TODAY].into_iter().for_each(|hour| record.add(at(hour), sample([(1, 0, 1)]), []));
+    record.save(Mono::default(), true).unwrap();
     assert_eq!(clients(&record, TODAY..TODAY + 1)[0].2, 2);
 }
 

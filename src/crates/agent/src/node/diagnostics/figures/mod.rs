@@ -9,13 +9,13 @@ use crate::{
     node::{
         events::history::History,
         reachability::Reachability,
-        state::{EngineHandle, Shared, SharedMember, peers},
+        state::{Shared, SharedMember, peers},
         uplinks::Uplinks,
-        usage::{Attribution, UsageRecord},
+        usage::Recorder,
     },
     store::{Store, allowed_to_block},
 };
-use arctic_core::model::{PeerId, UnixTime, UsageByPeer, lock};
+use arctic_core::model::{PeerId, UnixTime, lock};
 use arctic_host::env::{Clock, UsageMeter};
 use ledger::{Interval, Ledger};
 use std::{
@@ -49,10 +49,8 @@ pub struct Figures {
     usage: Arc<UsageMeter>,
     ledger: Mutex<Ledger>,
     history: History<Interval>,
-    engines: Arc<EngineHandle>,
     uplinks: Arc<Uplinks>,
-    attribution: Mutex<Attribution>,
-    record: Arc<UsageRecord>,
+    pub recorder: Arc<Recorder>,
 }
 
 impl Figures {
@@ -63,10 +61,8 @@ impl Figures {
             member: shared.member.clone(),
             reachability: reachability.clone(),
             usage: shared.usage.clone(),
-            engines: shared.engines.clone(),
             uplinks: uplinks.clone(),
-            attribution: Mutex::default(),
-            record: shared.record.clone(),
+            recorder: Recorder::new(shared),
             ledger: Mutex::new(Ledger::new(shared.env.clock.mono())),
             history: History::open_with_capacity(shared.config.data_dir.join("peer-history.jsonl"), INTERVALS_MAX),
         })
@@ -130,31 +126,10 @@ impl Figures {
         }
     }
 
-    /// Goes on recording in an old process, whose successor counts the uplinks.
-    pub async fn record_until(self: Arc<Self>, drained: CancellationToken) {
-        let mut is_last = false;
-        while !is_last {
-            is_last = drained.run_until_cancelled(sleep(SAMPLE_INTERVAL)).await.is_none();
-            allowed_to_block(|| self.record_usage(&self.usage.take(), false, is_last));
-        }
-    }
-
-    fn record_usage(&self, used: &UsageByPeer, counts_uplinks: bool, is_last: bool) {
-        let Some(engines) = self.engines.questions() else { return };
-        let uplinks = self.uplinks.statuses();
-        let sessions = if uplinks.is_empty() { Default::default() } else { engines.sessions() };
-        let sample = lock(&self.attribution).divide(engines.take_accounts(), used, &sessions, &uplinks);
-        let tallies = uplinks.into_iter().filter(|_| counts_uplinks).map(|uplink| (uplink.named.name, uplink.tally));
-        self.record.add(self.clock.unix(), sample, tallies);
-        if let Err(error) = self.record.save(self.clock.mono(), is_last) {
-            tracing::warn!(%error, "cannot save the usage record, so it stays in memory for now");
-        }
-    }
-
     /// Takes a sample, and returns the interval that ends with it, if any.
     fn sample(&self, is_last: bool) -> Option<Interval> {
         let (used, now) = (self.usage.take(), self.clock.mono());
-        self.record_usage(&used, true, is_last);
+        self.recorder.sample(&used, Some(self.uplinks.statuses()), is_last);
         // The link keeps its last RTT through an outage.
         let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
         let mut ledger = lock(&self.ledger);
