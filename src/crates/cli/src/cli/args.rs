@@ -324,7 +324,7 @@ pub enum ServicesCommand {
     /// List the services
     ///
     /// In the FLAGS column, I means that the service has its own interface, T that it is fully transparent, Q that it
-    /// has a bandwidth limit, C that it fails closed, and A that it is automatic.
+    /// has a bandwidth limit, C that it fails closed, O that it fails open, and A that it is automatic.
     #[command(visible_alias = "ls")]
     List(ServicesListArgs),
     /// Show the details and routes of one service

@@ -191,7 +191,11 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
 }
 
 fn is_for_everything(args: &RoutesAddArgs) -> bool {
-    args.network.as_ref().is_some_and(|word| word.eq_ignore_ascii_case("default"))
+    args.network.as_deref().is_some_and(is_default)
+}
+
+fn is_default(word: &str) -> bool {
+    word.eq_ignore_ascii_case("default")
 }
 
 pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
@@ -295,6 +299,20 @@ fn explain_text(response: &Explanation) -> String {
 }
 
 async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
+    if !args.network.as_deref().is_some_and(is_default) {
+        return delete_one(globals, args).await;
+    }
+    let of = |family: Family| RoutesDeleteArgs { network: Some(family.everything().to_string()), ..args.clone() };
+    let is_missing = |outcome: &Result<(), CliError>| outcome.as_ref().is_err_and(|e| e.code == "NOT_FOUND");
+    let first = delete_one(globals, &of(Family::V4)).await;
+    if first.is_err() && !is_missing(&first) {
+        return first;
+    }
+    let second = delete_one(globals, &of(Family::V6)).await;
+    if is_missing(&second) { first } else { second }
+}
+
+async fn delete_one(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
     let choice = RouteChoice::of(args)?;
     let asks = must_ask(globals)?;
     let session = CliSession::open(globals).await?;

@@ -28,17 +28,28 @@ version: v1
 
 peers:
   # Each endpoint must be reachable from this machine and from the other peers. The default port is 8080.
-  - { name: syd, endpoints: [\"203.0.113.10:8080\"] }
-  - { name: fra, endpoints: [\"198.51.100.7:8080\"] }
+  # To add a branch that cannot change the cluster, invite it with `arctic peers invite --restricted`.
+  - name: syd
+    endpoints: [\"203.0.113.10:8080\"]
+    # Each site offers its networks and accepts those of the others. These services use the transport auto.
+    advertise: [10.1.0.0/16]
+    accept_routes: true
+    # The site's servers see the real addresses of their clients.
+    keep_addresses: true
+  - name: fra
+    endpoints: [\"198.51.100.7:8080\"]
+    advertise: [10.2.0.0/16]
+    accept_routes: true
+    keep_addresses: true
 
+# A service carries traffic that no offer covers.
 services:
   - name: syd-to-fra
     source_peer: syd
     target_peer: fra
-    # transport_type: kcp
-    qos: { bandwidth_limit_mbps: 0 }
+    transport_type: auto
     routes:
-      - { source_cidr: 10.0.0.0/8, dest_cidr: 192.168.100.0/24, priority: 100 }
+      - { dest_cidr: 192.168.100.0/24 }
 ";
 
 /// Writes a compose file that describes the current cluster, or an example file if no agent responds.

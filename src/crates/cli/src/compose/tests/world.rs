@@ -52,6 +52,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
     for (i, (source, dest, priority)) in wished.into_iter().enumerate() {
         let (source, dest) = (source.map(net), dest.map(net));
         let route = LiveRoute {
+            direct: false,
             id: i as u32 + 1,
             version: 1,
             source,
@@ -93,6 +94,7 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
     let requires_interface = interface || routes.is_empty();
     let fully_transparent = transparent && requires_interface;
     LiveService {
+        fail_open: false,
         id: service_id(n as u64),
         // A change of the class changes the version.
         version: 7 + u64::from(kcp),
@@ -200,6 +202,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
                 let priority = u16::try_from(route["priority"].as_u64().unwrap()).unwrap();
                 let (source, dest) = (cidr("source_cidr"), cidr("dest_cidr"));
                 service.routes.push(LiveRoute {
+                    direct: false,
                     id,
                     version: 1,
                     source,
