@@ -45,11 +45,12 @@ struct Origin {
 
 impl Origin {
     /// Not every DHCP client labels its routes. OpenWrt calls them static but gives them a source, and the script of dhclient
-    /// leaves only the lease of the interface's address as a trace.
-    fn may_be_the_network(self, is_uplink: bool, is_leased: bool) -> bool {
+    /// leaves only the lease of the interface's address as a trace. BusyBox leaves none, so an unlabelled route into the
+    /// Internet by an uplink does not count either.
+    fn may_be_the_network(self, is_uplink: bool, is_suspect: bool) -> bool {
         match self.protocol {
             RouteProtocol::Dhcp | RouteProtocol::Ra | RouteProtocol::IcmpRedirect => true,
-            RouteProtocol::Boot => is_leased || is_uplink && self.has_source,
+            RouteProtocol::Boot => is_suspect || is_uplink && self.has_source,
             RouteProtocol::Static => is_uplink && self.has_source,
             // The networks of the interfaces are exempt anyway.
             RouteProtocol::Kernel => is_uplink,
@@ -92,9 +93,13 @@ impl Reader {
         );
         // A DHCP server that sends routes can leave out the default one.
         let is_uplink = |route: &HostRoute| uplinks.contains(&link(route)) || is_public(route);
+        let is_suspect = |route: &HostRoute| {
+            leased.contains(&link(route))
+                || is_public(route) && uplinks.contains(&link(route)) && route.next_hop.is_some()
+        };
         found.retain(|(route, origin)| {
             is_default_route(route.network)
-                || fits(route) && !origin.may_be_the_network(is_uplink(route), leased.contains(&link(route)))
+                || fits(route) && !origin.may_be_the_network(is_uplink(route), is_suspect(route))
         });
         self.routes = found.into_iter().map(|(route, _)| route).collect();
         self.expires = since_boot() + Duration::from_secs(public.get() / ROUTES_PER_SECOND);

@@ -94,7 +94,6 @@ struct Sockets {
     /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
     has_all_expressions: bool,
     has_tftp_helper: Option<bool>,
-    can_rewrite_headers: Option<bool>,
 }
 
 impl LinuxKernel {
@@ -111,7 +110,6 @@ impl LinuxKernel {
             tables: nft::Written::default(),
             has_all_expressions: false,
             has_tftp_helper: None,
-            can_rewrite_headers: None,
         };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
@@ -311,13 +309,6 @@ impl Kernel for LinuxKernel {
     fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
         let asked = self.run("checking for the TFTP helper", |s| {
             Ok(*s.has_tftp_helper.get_or_insert_with(|| nft::has_tftp_helper(&s.netfilter)))
-        });
-        Box::pin(async { asked.await == Ok(true) })
-    }
-
-    fn can_rewrite_headers(&self) -> BoxFuture<'_, bool> {
-        let asked = self.run("checking whether rules may change packets", |s| {
-            Ok(*s.can_rewrite_headers.get_or_insert_with(|| nft::can_rewrite_headers(&s.netfilter)))
         });
         Box::pin(async { asked.await == Ok(true) })
     }

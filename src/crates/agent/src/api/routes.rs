@@ -385,7 +385,14 @@ mod tests {
         let many: Vec<RouteRequest> = (0..1000u32)
             .map(|n| {
                 let dest = format!("10.{}.{}.0/24", n / 256, n % 256).parse().unwrap();
-                RouteRequest { source: None, dest: Some(dest), priority: 100, ports: Default::default(), class: None }
+                RouteRequest {
+                    source: None,
+                    dest: Some(dest),
+                    priority: 100,
+                    ports: Default::default(),
+                    class: None,
+                    is_direct: false,
+                }
             })
             .collect();
         assert!(append(&mut s.body, &many, 1, now).is_ok());

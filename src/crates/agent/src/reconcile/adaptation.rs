@@ -61,6 +61,14 @@ impl Wishes {
         wishes
     }
 
+    pub(super) fn failed_services<'a>(&self, desired: &'a Desired) -> impl Iterator<Item = &'a Service> {
+        desired.services.iter().filter(|service| {
+            self.fail_open.contains(&service.id)
+                && desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down)
+                && service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route))
+        })
+    }
+
     fn is_default(&self, capture: &Capture) -> bool {
         capture.route.is_some_and(|route| self.defaults.contains(&(capture.service, route)))
     }
@@ -134,7 +142,7 @@ impl Adapter<'_> {
             ..Exceptions::default()
         };
         exceptions.fail_closed = self.ruleset.guards.iter().map(|guard| guard.service).collect();
-        for service in self.failed_services() {
+        for service in self.wishes.failed_services(self.desired) {
             exceptions.failed.insert(service.id);
             let cause = format!(
                 "no target of service {} responds, so new connections to the Internet bypass Arctic",
@@ -162,29 +170,12 @@ impl Adapter<'_> {
                 Err(e) => tracing::warn!("cannot tell whether the firewall lets every network into the tunnel: {e}"),
             }
         }
-        let fragments_vpns = self.ruleset.tunnel.is_some() && self.kernel.can_rewrite_headers().await;
         let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;
         let balancer_mask = balancer_mask & !self.ruleset.mask.bits();
         (
-            Adaptation {
-                entry: self.entry,
-                exceptions,
-                balancer_mask,
-                uplinks,
-                public_addresses,
-                has_tftp_helper,
-                fragments_vpns,
-            },
+            Adaptation { entry: self.entry, exceptions, balancer_mask, uplinks, public_addresses, has_tftp_helper },
             findings,
         )
-    }
-
-    fn failed_services(&self) -> impl Iterator<Item = &Service> {
-        self.desired.services.iter().filter(|service| {
-            self.wishes.fail_open.contains(&service.id)
-                && self.desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down)
-                && service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route))
-        })
     }
 
     /// Returns a finding if the host has Internet access in an address family for which it has no route for everything.

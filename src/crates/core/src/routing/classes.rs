@@ -65,7 +65,11 @@ mod tests {
             Route { id, source_cidr: None, dest_cidr, ports, priority: 100, version: 1, created_at: now }
         });
         let body = ServiceBody { routes: routes.into(), ..ServiceBody::plain("s", peer, peer, now) };
-        let classes = ServiceOptions { service: Some(Background), routes: [(1, Normal), (3, Realtime)].into() };
+        let classes = ServiceOptions {
+            service: Some(Background),
+            routes: [(1, Normal), (3, Realtime)].into(),
+            ..Default::default()
+        };
         let table = ClassTable::new([&Service { id, version: 1, body }], [(id, classes)].into());
         let class = |to: &str| table.of_flow(id, [192, 0, 2, 1].into(), Destination::tcp(to.parse().unwrap()));
         assert_eq!(["10.1.0.1:22", "10.2.0.1:80", "10.2.0.1:22"].map(class), [Normal, Background, Realtime].map(Some));

@@ -98,6 +98,8 @@ pub struct Forwarding {
     /// The peers of version 0.2.0 and earlier, which have no session and speak the protocols of `arctic-compat`.
     pub released_peers: BTreeSet<PeerId>,
     pub classes: ClassTable,
+    /// The services that fail open at the moment. Their routes for everything come last, as in the kernel.
+    pub failed_open: BTreeSet<ServiceId>,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,
@@ -178,7 +180,14 @@ impl Forwarding {
     ) -> Option<&CompiledRoute> {
         let (source, dest) = (source.to_canonical(), dest.to_canonical());
         let dest_min = network_of(&self.own_networks, dest).map(|own| own.prefix_len());
-        self.routes.get(self.index.first(source, dest, entered, dest_min, |at| fits(&self.routes[at].ports))?)
+        let has_failed = |route: &CompiledRoute| {
+            self.failed_open.contains(&route.service) && route.dest.is_none_or(is_default_route)
+        };
+        let find = |skips_failed: bool| {
+            let counts = |at: usize| fits(&self.routes[at].ports) && !(skips_failed && has_failed(&self.routes[at]));
+            self.routes.get(self.index.first(source, dest, entered, dest_min, counts)?)
+        };
+        find(false).map(|best| if has_failed(best) { find(true).unwrap_or(best) } else { best })
     }
 
     /// Tells the checks which site each network belongs to. The routes of this host are added to `sites`.

@@ -34,6 +34,7 @@ struct RouteKey {
 }
 
 /// The interface on which a packet arrived.
+#[derive(Clone, Copy)]
 pub(super) enum Entered<'a> {
     By(Option<&'a str>),
     /// The packet arrived on some service interface, but it is unknown which.

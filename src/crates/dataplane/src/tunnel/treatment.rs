@@ -48,7 +48,7 @@ mod tests {
         let (dest_cidr, ports) = ("10.0.0.2/32".parse().ok(), "udp/69".parse().unwrap());
         let route = Route { id: 1, source_cidr: None, dest_cidr, ports, priority: 100, version: 1, created_at: now };
         let body = ServiceBody { routes: vec![route], ..ServiceBody::plain("s", peer, peer, now) };
-        let classes = ServiceOptions { service: None, routes: [(1, Background)].into() };
+        let classes = ServiceOptions { routes: [(1, Background)].into(), ..Default::default() };
         let mut forwarding = Forwarding::default();
         forwarding.classes = ClassTable::new([&Service { id, version: 1, body }], [(id, classes)].into());
         let class = |to_target, packet: Vec<u8>| treatment_of(&forwarding, id, to_target, &packet).class;

@@ -183,7 +183,7 @@ fn condition(condition: program::Match) -> Match {
         Own::TransparentSocket => Match::TransparentSocket,
         Own::Alive => Match::Alive,
         Own::NotAlive => Match::NotAlive,
-        Own::SourceNotLocal | Own::LargeWireGuardData => unreachable!("`TcpEntry::Input` has no such rule"),
+        Own::SourceNotLocal => unreachable!("`TcpEntry::Input` has no such rule"),
     }
 }
 
@@ -201,8 +201,7 @@ fn action(action: program::Action) -> Action {
         Own::HandOver { group } => Action::HandOver { group },
         Own::Vouch(family) => Action::Vouch(family),
         Own::JumpBy { map, key } => Action::JumpBy { map, key },
-        Own::AllowFragments
-        | Own::FollowTftp
+        Own::FollowTftp
         | Own::TranslateTo(_)
         | Own::Jump(_)
         | Own::Return

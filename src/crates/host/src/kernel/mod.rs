@@ -206,12 +206,6 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { false })
     }
 
-    /// Returns whether rules may change a packet, which a kernel can forbid in a user namespace.
-    #[doc(hidden)]
-    fn can_rewrite_headers(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { false })
-    }
-
     /// Makes plain IPv4 routing take the default route of this interface, or the host's own choice again.
     #[doc(hidden)]
     fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {

@@ -179,8 +179,6 @@ pub enum Match {
     PeerSocket(Family),
     EnteredBy(String),
     EnteredByBridge,
-    /// The UDP payload begins like a data message of WireGuard, and the IPv4 packet may exceed the MTU of the tunnel.
-    LargeWireGuardData,
     /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
     LeavesBy(String),
@@ -242,8 +240,6 @@ pub enum Action {
     SetPriority(u32),
     /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
     FollowTftp,
-    /// Clears the DF bit of an IPv4 packet, and continues with the next rule.
-    AllowFragments,
     /// Applies destination NAT.
     TranslateTo(IpAddr),
     /// Like `Intercept`, for a packet that has no tracked connection.

@@ -35,10 +35,6 @@ const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
 const NAT_RANDOM_PORT: u32 = 16;
 const SOCKET_MARK: u32 = 1;
-const IPV4_LENGTH_OFFSET: u32 = 2;
-const IPV4_FLAGS_OFFSET: u32 = 6;
-const IPV4_CHECKSUM_OFFSET: u32 = 10;
-const DONT_FRAGMENT: u16 = 0x4000;
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_SYN_ACK: u8 = 0x12;
@@ -370,13 +366,6 @@ impl Expressions {
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
             Match::EnteredBy(name) => self.link(META_IIFNAME, name),
-            Match::LargeWireGuardData => {
-                self.family(Family::V4);
-                self.payload(REG_1, NETWORK_HEADER, IPV4_LENGTH_OFFSET, 2);
-                self.compare(CMP_GTE, &1280u16.to_be_bytes());
-                self.payload(REG_1, TRANSPORT_HEADER, 8, 4);
-                self.compare(CMP_EQ, &[4, 0, 0, 0]);
-            }
             Match::EnteredByBridge => self.link(META_IIFKIND, "bridge"),
             Match::EnteredFromOutside => {
                 self.meta(META_IIFNAME, REG_1);
@@ -523,20 +512,6 @@ impl Expressions {
                 w.be32(1, REG_VERDICT);
                 w.nested(2, |w| jump_verdict(w, chain));
             }),
-            Action::AllowFragments => {
-                self.payload(REG_1, NETWORK_HEADER, IPV4_FLAGS_OFFSET, 2);
-                self.mask(&(!DONT_FRAGMENT).to_be_bytes(), &[0; 2]);
-                let write = [
-                    (5, REG_1),
-                    (2, NETWORK_HEADER),
-                    (3, IPV4_FLAGS_OFFSET),
-                    (4, 2),
-                    (6, 1),
-                    (7, IPV4_CHECKSUM_OFFSET),
-                    (8, 0),
-                ];
-                self.expression("payload", |w| write.into_iter().for_each(|(kind, value)| w.be32(kind, value)));
-            }
             Action::FollowTftp => self.expression("objref", |w| {
                 w.string(2, TFTP_HELPER);
                 w.be32(1, OBJECT_CT_HELPER);

@@ -40,10 +40,6 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
     accepts(netlink, rules.collect())
 }
 
-pub fn can_rewrite_headers(netlink: &Netlink) -> bool {
-    accepts(netlink, vec![Rule::new([Match::Family(Family::V4)], Action::AllowFragments, "")]) == Ok(true)
-}
-
 pub fn has_tftp_helper(netlink: &Netlink) -> bool {
     let is_there = matches!(accepts(netlink, vec![Rule::new([], Action::FollowTftp, "")]), Ok(true));
     if !is_there {

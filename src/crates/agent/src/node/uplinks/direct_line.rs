@@ -15,9 +15,12 @@ impl Uplinks {
     pub(super) async fn choose_direct_line(self: &Arc<Self>) {
         let (mut exceptions, mut current) = (self.exceptions.clone(), None);
         while current.is_some() || exceptions.wait_for(|known| !known.failed.is_empty()).await.is_ok() {
+            let usual = self.env.kernel.default_route().await.ok().flatten().map(|route| route.link);
+            let avoids_metered =
+                exceptions.borrow().failed.iter().any(|id| self.engines.forwarding.borrow().avoids_metered(*id));
             let mut uplinks = lock(&self.state).uplinks.clone();
-            uplinks.retain(|uplink| uplink.state.is_usable());
-            uplinks.sort_by_key(|uplink| (uplink.cost(), Some(uplink.index()) != current));
+            uplinks.retain(|uplink| uplink.state.is_usable() && !(avoids_metered && uplink.named.is_metered()));
+            uplinks.sort_by_key(|uplink| (uplink.cost(), Some(uplink.index()) != current.or(usual)));
             let lines = Vec::from_iter(uplinks.iter().map(|uplink| uplink.index()));
             let found = race::first(lines, HEAD_START, |line| self.clone().try_line(line)).await.and_then(Result::ok);
             // Another line would end the connections on this one, so it stays until another is known to work.

@@ -2,8 +2,8 @@
 
 use super::Desired;
 use arctic_core::{
-    model::Ports,
-    routing::{NextHop, is_default_route, is_private},
+    model::{Endpoint, Ports},
+    routing::{NextHop, is_default_route, is_private, without},
 };
 use arctic_host::kernel::{Cause, HostRoute, HostRouting, HostRule, Kernel, LOOPBACK, Selector};
 use ipnet::IpNet;
@@ -23,7 +23,7 @@ pub(super) async fn exceptions(
     routing: &HostRouting,
     desired: &Desired,
 ) -> Vec<(Selector, Cause)> {
-    let peers = peer_addresses(desired);
+    let peers = BTreeSet::from_iter(peer_addresses(desired).map(|(ip, _)| ip));
     let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN);
     // A route through a peer is the way that Arctic replaces. So is the way to the peers on a host without a default route.
     let mut ways_out = BTreeSet::new();
@@ -35,7 +35,15 @@ pub(super) async fn exceptions(
     let is_way_out = |hop: NextHop| hop.gateway.is_some_and(|ip| peers.contains(&ip) || ways_out.contains(&hop.link));
     let specific = main().filter(|route| !is_default_route(route.network) && !route.next_hop.is_some_and(is_way_out));
     let mut found = Vec::from_iter(specific.map(|route| (Selector::to(route.network), Cause::HostRoute)));
-    found.extend(peers.iter().map(|ip| (Selector::to((*ip).into()), Cause::PeerAddress)));
+    found.extend(peer_addresses(desired).map(|(ip, endpoint)| {
+        // A name server could name any address, so a name exempts only SSH and the agent's own port.
+        let ports =
+            if endpoint.ip().is_some() { "any".to_owned() } else { format!("tcp/22,tcp/{}", endpoint.port().max(1)) };
+        (
+            Selector { ports: ports.parse().expect("these ports are valid"), ..Selector::to(ip.into()) },
+            Cause::PeerAddress,
+        )
+    }));
     let dns: Ports = "udp/53,tcp/53".parse().expect("these ports are valid");
     found.extend(
         routing
@@ -48,24 +56,33 @@ pub(super) async fn exceptions(
         let selectors = destinations(rule, &routing.routes)
             .into_iter()
             .map(|dest| Selector { dest: Some(dest), ..rule.selector.clone() });
-        found.extend(selectors.map(|selector| (selector, Cause::HostRule(rule.priority))));
+        let earlier = routing.rules.iter().filter(|other| {
+            other.priority < rule.priority && other.table == Some(TABLE_MAIN) && !other.suppresses_default
+        });
+        let selectors = earlier.fold(Vec::from_iter(selectors), |left, other| {
+            left.into_iter().flat_map(|selector| except(selector, &other.selector, rule.family.everything())).collect()
+        });
+        found.extend(selectors.into_iter().map(|selector| (selector, Cause::HostRule(rule.priority))));
     }
     found
 }
 
 /// Returns the addresses at which the administrators' hosts are reached. Further private ones belong to their sites.
-fn peer_addresses(desired: &Desired) -> BTreeSet<IpAddr> {
+fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)> {
     let endpoints = desired
         .peers
         .iter()
         .filter(|(peer, _)| !peer.is_restricted())
         .flat_map(|(_, path)| path.endpoints.iter().enumerate());
-    endpoints
-        .flat_map(|(n, endpoint)| {
-            let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
-            endpoint.ip().into_iter().chain(named).filter(move |ip| n == 0 || !is_private(*ip))
-        })
-        .collect()
+    endpoints.flat_map(|(n, endpoint)| {
+        let named = desired.addresses.get(endpoint.host()).into_iter().flatten().copied();
+        endpoint
+            .ip()
+            .into_iter()
+            .chain(named)
+            .filter(move |ip| n == 0 || !is_private(*ip))
+            .map(move |ip| (ip, endpoint))
+    })
 }
 
 /// Returns the destinations for which a policy rule decides.
@@ -87,4 +104,37 @@ fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
             .filter_map(|net| if dest.contains(&net) { Some(net) } else { net.contains(&dest).then_some(dest) })
             .collect(),
     )
+}
+
+/// Removes the addresses that an earlier rule sends to the main table, if that rule has no further condition.
+fn except(selector: Selector, earlier: &Selector, everything: IpNet) -> Vec<Selector> {
+    let rest = |network: Option<IpNet>, hole| without(network.unwrap_or(everything), &[hole]).into_iter().map(Some);
+    let applies = earlier.ports.is_any()
+        && earlier.mark.is_none()
+        && (earlier.interface.is_none() || earlier.interface == selector.interface);
+    if !applies || !earlier.source.or(earlier.dest).is_some_and(|network| everything.contains(&network)) {
+        return vec![selector];
+    }
+    let sources = earlier.source.into_iter().flat_map(|hole| rest(selector.source, hole));
+    let dests = earlier.dest.into_iter().flat_map(|hole| rest(selector.dest, hole));
+    let parts = Vec::from_iter(
+        sources
+            .map(|source| Selector { source, ..selector.clone() })
+            .chain(dests.map(|dest| Selector { dest, ..selector.clone() })),
+    );
+    if parts.contains(&selector) { vec![selector] } else { parts }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_earlier_rule_for_the_main_table_keeps_its_clients_in_the_tunnel() {
+        let from = |source: &str| Selector { source: source.parse().ok(), ..Selector::default() };
+        let left = |earlier| except(from("10.0.0.0/24"), &from(earlier), IpNet::default());
+        assert_eq!(left("10.0.0.0/25"), [from("10.0.0.128/25")]);
+        assert_eq!(left("10.9.0.0/25"), [from("10.0.0.0/24")]);
+        assert_eq!(left("10.0.0.0/8"), []);
+    }
 }

@@ -68,6 +68,7 @@ impl<S: Source> Reconcile<S> {
         compiled.forwarding.set_sites(self.with_public_addresses(sites.clone()));
         compiled.forwarding.released_peers = self.source.released_peers();
         compiled.forwarding.classes = self.source.classes();
+        compiled.forwarding.failed_open = self.wishes.failed_services(&desired).map(|service| service.id).collect();
         self.sites = sites;
         self.keep_marks().await;
         if let EngineState::Failed(reason) = engines {

@@ -284,7 +284,7 @@ impl SynAckGate {
         } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
             log_failure(answers.vouch(&answer), &answer);
         } else {
-            lock(&self.unfinished).on_synack(answer.client, now);
+            lock(&self.unfinished).on_synack(answer.client, answer.dest, now);
             log_failure(answers.pass_on(&answer), &answer);
         }
     }
@@ -305,7 +305,7 @@ impl SynAckGate {
             Ahead::Opened(opened) => {
                 let good = self.waiting.put(ends, opened, Instant::now());
                 if let Some(answer) = &good {
-                    lock(&self.unfinished).on_synack(answer.client, Instant::now());
+                    lock(&self.unfinished).on_synack(answer.client, answer.dest, Instant::now());
                     log_failure(answers.pass_on(answer), answer);
                 }
                 if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()

@@ -8,7 +8,7 @@ use std::{
 };
 use tokio::time::Instant;
 
-/// A client is reported once this many of its connections in a row have needed their SYN-ACK again. A scanner resets instead.
+/// A client is reported once this many of its connections in a row to one server have stalled. A scanner moves on instead.
 const IN_A_ROW: usize = 4;
 /// The limit on the clients, and on the connections of each.
 const TRACKED_MAX: usize = 64;
@@ -17,8 +17,8 @@ const REMEMBERED_FOR: Duration = Duration::from_secs(300);
 const LASTING: Duration = Duration::from_secs(10);
 
 struct Client {
-    /// Whether the SYN-ACK to each port was repeated.
-    ports: BTreeMap<u16, bool>,
+    /// The server of each of the client's ports.
+    ports: BTreeMap<u16, SocketAddr>,
     first: Instant,
     last: Instant,
 }
@@ -34,13 +34,13 @@ impl Unfinished {
         Self { findings, clients: BTreeMap::new(), reported: None }
     }
 
-    pub fn on_synack(&mut self, to: SocketAddr, now: Instant) {
+    pub fn on_synack(&mut self, to: SocketAddr, server: SocketAddr, now: Instant) {
         if self.clients.len() < TRACKED_MAX || self.clients.contains_key(&to.ip()) {
             let client =
                 self.clients.entry(to.ip()).or_insert(Client { ports: BTreeMap::new(), first: now, last: now });
             client.last = now;
-            if client.ports.len() < TRACKED_MAX || client.ports.contains_key(&to.port()) {
-                client.ports.entry(to.port()).and_modify(|is_repeated| *is_repeated = true).or_default();
+            if client.ports.len() < TRACKED_MAX {
+                client.ports.insert(to.port(), server);
             }
         }
     }
@@ -52,8 +52,8 @@ impl Unfinished {
     pub fn report(&mut self, now: Instant) {
         self.clients.retain(|_, client| now - client.last < REMEMBERED_FOR);
         let is_stuck = |client: &Client| {
-            client.last - client.first >= LASTING
-                && client.ports.values().filter(|is_repeated| **is_repeated).count() >= IN_A_ROW
+            let attempts = |server| client.ports.values().filter(|other| *other == server).count();
+            client.last - client.first >= LASTING && client.ports.values().any(|server| attempts(server) >= IN_A_ROW)
         };
         let stuck = self.clients.iter().find_map(|(ip, client)| is_stuck(client).then_some(*ip));
         if std::mem::replace(&mut self.reported, stuck) != stuck {
@@ -78,11 +78,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_repeated_synacks_without_any_success_are_reported() {
+    fn only_repeated_attempts_without_any_success_are_reported() {
         let (findings, client, start) = (Findings::default(), IpAddr::from([10, 0, 0, 1]), Instant::now());
         let mut unfinished = Unfinished::new(findings.clone());
-        for expected in [0, 1] {
-            (0..9).for_each(|port| unfinished.on_synack((client, port).into(), start + LASTING * port.into()));
+        for (servers, expected) in [(9, 0), (1, 1)] {
+            let server = |port: u16| SocketAddr::from(([10, 0, 1, 1], port % servers));
+            (0..9).for_each(|port| {
+                unfinished.on_synack((client, port).into(), server(port), start + LASTING * port.into())
+            });
             unfinished.report(start + 9 * LASTING);
             assert_eq!(findings.all().len(), expected);
         }

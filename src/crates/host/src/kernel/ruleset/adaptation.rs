@@ -1,8 +1,8 @@
 //! The rules that depend on the host's own routing and addresses.
 
-use super::{LOOPBACK, PRIORITY_TUNNEL, Ruleset, TcpEntry};
+use super::{LOOPBACK, Ruleset, TcpEntry};
 use crate::kernel::{
-    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network,
+    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
 };
 use arctic_core::wire::ip::{TCP, UDP};
@@ -24,7 +24,6 @@ pub struct Adaptation {
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
-    pub fragments_vpns: bool,
 }
 
 impl From<TcpEntry> for Adaptation {
@@ -34,13 +33,11 @@ impl From<TcpEntry> for Adaptation {
 }
 
 impl Ruleset {
-    /// Adds the chains for bound sockets, VPNs, uplinks and public addresses to the table `arctic`.
+    /// Adds the chains for bound sockets, uplinks and public addresses to the table `arctic`.
     pub(super) fn adapt(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
         self.release_bound_sockets(table, &adaptation.exceptions, shape);
         let (dialled, delivered) = self.translate(&adaptation.public_addresses);
-        let vpns = if adaptation.fragments_vpns { self.fragment_vpns() } else { vec![] };
         let chains = [
-            Chain::base("vpn", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL + 1, vpns),
             Chain::base(
                 "balancer",
                 ChainKind::Filter,
@@ -93,21 +90,6 @@ impl Ruleset {
             )
         };
         to_peers.into_iter().filter(|_| mask != 0).map(rule).collect()
-    }
-
-    /// With its default MTU, WireGuard sends packets that do not fit the tunnel. After an ICMP error its host would fragment
-    /// them too, but the lost packets would have ended the slow start of the TCP inside.
-    fn fragment_vpns(&self) -> Vec<Rule> {
-        let for_tunnel = [self.has_top_bit(), Match::Dest(alias_network(Family::V4))];
-        for_tunnel
-            .map(|is_for_tunnel| {
-                Rule::new(
-                    [Match::Protocol(UDP), is_for_tunnel, Match::LargeWireGuardData],
-                    Action::AllowFragments,
-                    "fragment a large packet of WireGuard instead of refusing it",
-                )
-            })
-            .into()
     }
 
     fn has_top_bit(&self) -> Match {

@@ -284,7 +284,6 @@ fn sample_adaptation() -> Adaptation {
     Adaptation {
         exceptions: Exceptions { list, ..Exceptions::default() },
         balancer_mask: 0x3f00,
-        fragments_vpns: true,
         uplinks: [1, 2].map(|n| (format!("wan{n}"), vec![address(n)])).into(),
         public_addresses: [(address(3), address(4))].into(),
         ..TcpEntry::Forward.into()
