@@ -21,6 +21,16 @@ fn a_route_through_arctic_differs_from_plain_routing_in_exactly_the_known_ways()
 }
 
 #[test]
+fn routes_for_everything_and_the_rules_of_mwan3_add_no_difference() {
+    require!(PRODUCT);
+    // These seeds have routes for everything, the rules of mwan3, and both.
+    for seed in [3, 7, 6] {
+        let comparison = Comparison::run(seed);
+        assert!(comparison.passed(), "{comparison}");
+    }
+}
+
+#[test]
 fn the_guide_lists_exactly_the_known_differences() {
     let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/limits.md")).unwrap();
     let rows = guide.lines().skip_while(|line| !line.starts_with("| Difference |")).skip(2);

@@ -11,7 +11,9 @@ use super::plan::{
 
 /// How many flows the rate limit admits. It refills so slowly that the speed of the machine does not matter.
 pub const RATE_LIMIT_BURST: usize = 3;
+pub const MWAN3_TABLE: &str = "1";
 const TUNNEL: &str = "\"arctic-tun*\"";
+const CONNECTED: [(Address, &str); 3] = [(PROVIDER, "wan"), (LAPTOP, "lan"), (GUEST, "guests")];
 const PORT: &str = "meta l4proto { tcp, udp } th dport";
 const ESTABLISHED: &str = "ct state established,related accept";
 
@@ -41,6 +43,16 @@ pub struct Settings {
     pub wan_mtu: u16,
     pub far_lan_mtu: u16,
     pub far_end_reloads_first: bool,
+    /// True if the tunnel is the gateway's default route.
+    pub routes_everything: bool,
+    pub has_mwan3: bool,
+}
+
+impl Settings {
+    /// Returns the network that the gateway routes through the tunnel.
+    pub fn routed(&self, family: Family) -> String {
+        if self.routes_everything { family.select("0.0.0.0/0", "::/0").into() } else { SERVER.site(family) }
+    }
 }
 
 impl Configuration {
@@ -60,6 +72,8 @@ impl Configuration {
             far_end_reloads_first: dice.one_in(2),
             spoofing_rule_covers_lo: seed.is_multiple_of(2),
             saves_marks: false,
+            routes_everything: seed.is_multiple_of(3),
+            has_mwan3: matches!(seed % 5, 1 | 2),
         };
         let (mut firewall, mut far_firewall) = (Table::new(), Table::new());
         forward(dice, &mut firewall, &settings);
@@ -71,7 +85,15 @@ impl Configuration {
         far_forward(dice, &mut far_firewall);
         input(dice, &mut far_firewall);
         marks(dice, &mut far_firewall);
-        Configuration { settings, routes: routes(dice), firewall, far_firewall }
+        follow_tftp(&mut firewall);
+        if settings.has_mwan3 {
+            mwan3_marks(&mut firewall);
+        }
+        if settings.routes_everything {
+            far_firewall.chain("source_nat", "nat hook postrouting priority srcnat");
+            far_firewall.rule(format!("iifname {TUNNEL} oifname wan masquerade"));
+        }
+        Configuration { routes: routes(dice, &settings), settings, firewall, far_firewall }
     }
 }
 
@@ -107,7 +129,8 @@ fn forward(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     table.rule_if(!dice.one_in(4), "ct status dnat accept");
     table.rule("iifname { lan, guests } oifname wan accept");
     table.rule(format!("iifname lan oifname {TUNNEL} accept"));
-    table.rule_if(dice.one_in(3), format!("iifname guests oifname {TUNNEL} accept"));
+    // Otherwise a route for everything would let the guests go direct, which tests/bonded_internet.rs covers.
+    table.rule_if(dice.one_in(3) || settings.routes_everything, format!("iifname guests oifname {TUNNEL} accept"));
     table.rule_if(!dice.one_in(5), dice.refusal());
 }
 
@@ -131,6 +154,8 @@ fn far_forward(dice: &mut Dice, table: &mut Table) {
     table.rule(ESTABLISHED);
     table.rule_if(!dice.one_in(4), format!("{PORT} {} {}", port::BLOCKED_AT_FAR_END, dice.refusal()));
     table.rule(format!("iifname {TUNNEL} accept"));
+    // This firewall has no helper for TFTP, which would hide whether Arctic brings its own.
+    table.rule(format!("udp sport {} accept", port::TFTP_DATA));
     table.rule_if(dice.one_in(2), dice.refusal());
 }
 
@@ -206,21 +231,63 @@ fn marks(dice: &mut Dice, table: &mut Table) -> bool {
     saves.is_some()
 }
 
-fn routes(dice: &mut Dice) -> Vec<String> {
+fn follow_tftp(table: &mut Table) {
+    table.chain("helpers", "filter hook prerouting priority filter");
+    table.rule(format!("iifname lan udp dport {} ct helper set \"tftp\"", port::TFTP));
+}
+
+/// Marks each packet that has none of mwan3's bits: with all of them for a connected network, and otherwise for the line.
+fn mwan3_marks(table: &mut Table) {
+    let mark = |bits| {
+        format!("meta mark & 0x3f00 == 0 meta mark set meta mark | {bits} ct mark set ct mark & 0xffffc0ff | {bits}")
+    };
+    for (kind, hook) in [("filter", "prerouting"), ("route", "output")] {
+        table.chain(&format!("mwan3_{hook}"), &format!("{kind} hook {hook} priority mangle"));
+        for (network, _) in CONNECTED {
+            table.rules(|f| format!("{} daddr {} {}", f.select("ip", "ip6"), network.subnet(f), mark("0x3f00")));
+        }
+        table.rule(format!("ip6 daddr {{ fe80::/10, ff00::/8 }} {}", mark("0x3f00")));
+        table.rule(mark("0x100"));
+    }
+}
+
+/// Returns the rules of mwan3's line, and the routes of its table, which is a copy of the main table.
+fn mwan3_routes(family: Family, others: &[String], settings: &Settings) -> Vec<String> {
+    let mut main = vec![format!("route add default via {}", PROVIDER.ip(family))];
+    main.extend(CONNECTED.map(|(network, device)| format!("route add {} dev {device}", network.subnet(family))));
+    main.extend(others.iter().filter(|other| other.starts_with("route") && !other.contains("table")).cloned());
+    let mut all: Vec<_> = main.iter().map(|route| format!("{route} table {MWAN3_TABLE}")).collect();
+    // Beside a default route, this rule would send the stranger back to the provider, whose replies miss the gateway.
+    all.extend((!settings.routes_everything).then(|| format!("rule add pref 1001 iif wan lookup {MWAN3_TABLE}")));
+    all.extend([
+        format!("rule add pref 2001 fwmark 0x100/0x3f00 lookup {MWAN3_TABLE}"),
+        "rule add pref 2061 fwmark 0x3d00/0x3f00 blackhole".into(),
+        "rule add pref 2062 fwmark 0x3e00/0x3f00 unreachable".into(),
+        "rule add pref 3001 fwmark 0x100/0x3f00 unreachable".into(),
+    ]);
+    all
+}
+
+fn routes(dice: &mut Dice, settings: &Settings) -> Vec<String> {
     let mut all = vec![];
     for family in FAMILIES {
         let (provider, rerouted) = (PROVIDER.ip(family), REROUTED.ip(family));
-        let priority = dice.pick(&[1000, 30_000]);
+        // No packet gets past the rules of mwan3.
+        let priority = if settings.has_mwan3 { 900 } else { dice.pick(&[1000, 30_000]) };
         let mut routes = vec![format!("route add default via {provider} table 100")];
         routes.extend(dice.pick(&[
             None,
             Some(format!("route add {rerouted} via {provider}")),
             Some(format!("rule add pref {priority} from {} to {rerouted} lookup 100", LAPTOP.subnet(family))),
         ]));
-        if dice.one_in(2) {
+        // These rules replace the default route, so they would leave nothing to a tunnel that has it.
+        if dice.one_in(2) && !settings.routes_everything && !settings.has_mwan3 {
             let which = dice.pick(&["fwmark 0x100/0xff00", "not fwmark 0xca6c"]);
             routes.push(format!("rule add pref {} lookup main suppress_prefixlength 0", priority + 1));
             routes.push(format!("rule add pref {} {which} lookup 100", priority + 2));
+        }
+        if settings.has_mwan3 {
+            routes.extend(mwan3_routes(family, &routes, settings));
         }
         all.extend(routes.iter().map(|route| format!("{} {route}", family.select("-4", "-6"))));
     }
@@ -264,6 +331,7 @@ impl Table {
 impl fmt::Display for Table {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "table inet host {{\n  set admitted {{ type inet_service; flags dynamic; }}")?;
+        writeln!(f, "  ct helper tftp {{ type \"tftp\" protocol udp; }}")?;
         write!(f, "{}\n  }}\n}}", self.0.join("\n"))
     }
 }

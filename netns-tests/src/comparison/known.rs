@@ -106,7 +106,10 @@ pub const KNOWN: &[Known] = &[
     Known {
         row: "Arctic's routes come before the host's static and policy routes.",
         explains: |d| {
-            d.probe.to == REROUTED && is_answered_by(d.plain, "provider") && is_answered_by(d.arctic, "servers")
+            !d.settings.routes_everything
+                && d.probe.to == REROUTED
+                && is_answered_by(d.plain, "provider")
+                && is_answered_by(d.arctic, "servers")
         },
     },
     Known {
@@ -116,6 +119,15 @@ pub const KNOWN: &[Known] = &[
                 && d.probe.from == MISPLACED
                 && *d.plain == Dropped
                 && is_answered_by(d.arctic, "provider")
+        },
+    },
+    Known {
+        row: "A TCP connection loses its DSCP.",
+        explains: |d| {
+            d.probe.port == port::WITH_DSCP
+                && d.is_tcp()
+                && is_answered_by(d.plain, "servers")
+                && matches!(d.arctic, Dropped | Failed(_))
         },
     },
 ];

@@ -14,6 +14,7 @@ mod plan;
 mod probes;
 mod server;
 mod sockets;
+mod tftp;
 
 use std::fmt;
 
@@ -52,9 +53,9 @@ fn compare(seed: u64, configuration: &Configuration, findings: &mut Findings) ->
     setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
     let settings = &configuration.settings;
     let plain = Network::build(&format!("plain-{seed}"), configuration)?;
-    plain.connect_plainly()?;
+    plain.connect_plainly(settings)?;
     let arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
-    let mut agents = arctic.connect_with_arctic(settings.transport)?;
+    let mut agents = arctic.connect_with_arctic(settings)?;
     let mut pair = Pair { networks: [&plain, &arctic], settings, findings, phase: "at first".into(), dropped: vec![] };
     probes::run(&mut pair, &mut agents).with_context(|| format!("stopped {}", pair.phase))
 }

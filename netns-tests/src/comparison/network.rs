@@ -14,8 +14,8 @@ use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Result, ensure};
 
-use super::drops::DropLog;
-use super::generator::{Configuration, Settings};
+use super::drops::{DROP, DropLog};
+use super::generator::{Configuration, MWAN3_TABLE, Settings};
 use super::plan::*;
 use super::server::Server;
 use crate::agent::{Agent, AgentSettings, Cli};
@@ -32,10 +32,11 @@ pub struct Network {
     lan: Host,
     guests: Host,
     stranger: Host,
+    servers: Host,
     pub server: Server,
     pub public_server: Server,
     _gateway_servers: [Server; 2],
-    drops: [DropLog; 2],
+    drops: [DropLog; 3],
     next_port: AtomicU16,
     // This field is last, so that everything else is dropped before the lab looks for leftover processes.
     lab: Lab,
@@ -81,7 +82,9 @@ impl Network {
         leaf(&[SERVER, PRINTER, REROUTED], FAR_LAN).run(&servers)?;
         Script::default().up("wan", &[STRANGER]).default_route(PROVIDER).route(SERVER, GATEWAY_WAN).run(&stranger)?;
 
-        let drops = [DropLog::open(&gateway)?, DropLog::open(&far)?];
+        let drops = [DropLog::open(&gateway)?, DropLog::open(&far)?, DropLog::open(&lan)?];
+        require_dscp(&lan, ("dport", "ef"), ("sport", "af41"), DROP)?;
+        require_dscp(&servers, ("sport", "af41"), ("dport", "ef"), "reject")?;
         for (router, firewall) in [(&gateway, &configuration.firewall), (&far, &configuration.far_firewall)] {
             router.sh(&format!("nft '{firewall}'"))?;
             configure_router(router, settings)?;
@@ -96,6 +99,7 @@ impl Network {
             lan,
             guests,
             stranger,
+            servers,
             drops,
             lab,
         };
@@ -104,9 +108,14 @@ impl Network {
     }
 
     /// Connects the two sites with a veth pair that has the name and the MTU of Arctic's tunnel.
-    pub fn connect_plainly(&self) -> Result<()> {
+    pub fn connect_plainly(&self, settings: &Settings) -> Result<()> {
         let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
-        script.up(TUNNEL, &[GATEWAY_TUNNEL]).route(SERVER, FAR_TUNNEL).run(&self.gateway)?;
+        let mut script = script.up(TUNNEL, &[GATEWAY_TUNNEL]);
+        for table in ["main", MWAN3_TABLE] {
+            script =
+                script.both(|f| format!("route replace {} via {} table {table}", settings.routed(f), FAR_TUNNEL.ip(f)));
+        }
+        script.run(&self.gateway)?;
         let script = Script::default().up(TUNNEL, &[FAR_TUNNEL]).route(LAPTOP, GATEWAY_TUNNEL);
         script
             .both(|family| format!("route add {} via {}", STRANGER.ip(family), GATEWAY_TUNNEL.ip(family)))
@@ -114,7 +123,7 @@ impl Network {
     }
 
     /// Connects the two sites with Arctic, and returns the agents of the gateway and of the far end.
-    pub fn connect_with_arctic(&self, transport: &str) -> Result<[Agent; 2]> {
+    pub fn connect_with_arctic(&self, settings: &Settings) -> Result<[Agent; 2]> {
         let scratch = self.lab.scratch();
         let license = scratch.join("license.json");
         Vendor::find()?.issue(&Grant::default(), &license)?;
@@ -127,9 +136,11 @@ impl Network {
         let ((gateway, operator), (far, far_operator)) =
             (start(&self.gateway, GATEWAY_WAN)?, start(&self.far, FAR_WAN)?);
         up_and_join((&operator, "london"), &[(&far_operator, "tokyo")], &license)?;
-        let [v4, v6] = FAMILIES.map(|family| SERVER.site(family));
-        serve_with(&operator, &["--transport", transport], &[&v4, &v6])?;
-        wait_for_route(&self.gateway, &v6)?;
+        let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
+        serve_with(&operator, &["--transport", settings.transport], &[&v4, &v6])?;
+        if !settings.routes_everything {
+            wait_for_route(&self.gateway, &v6)?;
+        }
         Ok([gateway, far])
     }
 
@@ -140,10 +151,11 @@ impl Network {
         Ok(())
     }
 
-    pub fn host_of(&self, client: Address) -> &Host {
-        match client {
+    pub fn host_of(&self, address: Address) -> &Host {
+        match address {
             GATEWAY_WAN => &self.gateway,
             STRANGER => &self.stranger,
+            SERVER => &self.servers,
             GUEST | MISPLACED => &self.guests,
             _ => &self.lan,
         }
@@ -155,9 +167,9 @@ impl Network {
         Ok(port)
     }
 
-    /// Returns true if either firewall has dropped a packet from or to this port.
+    /// Returns true if any firewall has dropped a packet from or to this port.
     pub fn has_dropped(&self, port: u16) -> Result<bool> {
-        Ok(self.drops[0].contains(port)? || self.drops[1].contains(port)?)
+        Ok(self.drops[0].contains(port)? || self.drops[1].contains(port)? || self.drops[2].contains(port)?)
     }
 }
 
@@ -175,6 +187,17 @@ fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
         host.sysctl(&format!("net/{key}"), value)?;
     }
     Ok(host)
+}
+
+/// Makes a host mark what it sends, and refuse what arrives unmarked. Each direction has the field of the port and a DSCP.
+fn require_dscp(host: &Host, sent: (&str, &str), received: (&str, &str), refusal: &str) -> Result<()> {
+    let chain = |hook, (field, dscp), operator, verdict| {
+        let packets = format!("meta l4proto {{ tcp, udp }} th {field} {}", port::WITH_DSCP);
+        let rules = ["ip", "ip6"].map(|ip| format!("{packets} {ip} dscp {operator} {dscp} {verdict};")).concat();
+        format!("chain {hook} {{ type filter hook {hook} priority filter; {rules} }};")
+    };
+    let chains = chain("output", sent, "set", "") + &chain("input", received, "!=", refusal);
+    host.sh(&format!("nft 'table inet marked {{ {chains} }}'")).map(drop)
 }
 
 fn configure_router(router: &Host, settings: &Settings) -> Result<()> {

@@ -78,10 +78,15 @@ pub mod port {
     pub const BLOCKED_BY_MARK: u16 = 7007;
     /// The gateway's own service. DNAT may lead other destinations to it, as routers do with DNS.
     pub const LOCAL: u16 = 7008;
-    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=LOCAL;
+    /// Both ends set a DSCP on the packets of this port, and discard those that arrive without it.
+    pub const WITH_DSCP: u16 = 7009;
+    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=WITH_DSCP;
     /// DNAT may lead this port of any address to the server.
     pub const FORWARDED: u16 = 7100;
     pub const CLOSED: u16 = 7101;
+    pub const TFTP: u16 = 69;
+    /// The port from which the TFTP server replies.
+    pub const TFTP_DATA: u16 = 7102;
     pub const SIP: u16 = 5060;
     /// Each probe has its own source port, which identifies its packets. The kernel's ephemeral ports begin above.
     pub const SOURCES: std::ops::Range<u16> = 10_000..32_768;

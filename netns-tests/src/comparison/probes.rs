@@ -14,13 +14,14 @@ use super::generator::RATE_LIMIT_BURST;
 use super::known::Situation::{BlockedWhileOpen, FirstAttempt, Ordinary};
 use super::pair::{Pair, Twins, in_parallel};
 use super::plan::*;
+use super::tftp;
 use crate::agent::Agent;
 use crate::deadline::{DEADLINE, SHORT, SetOnDrop, poll};
 
 type Step = fn(&mut Pair) -> Result<()>;
 
 /// These steps run at the start, and again after each change of a host.
-const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_servers];
+const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_servers, dscp, reply_from_another_port];
 /// These steps run once, because they are costly or use up a limit.
 const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules];
 
@@ -139,6 +140,18 @@ fn unreachable_servers(pair: &mut Pair) -> Result<()> {
     let all = [closed, probes(&[Tcp, Udp, Ping], &clients, DEAD_HOST, port::OPEN)].concat();
     pair.ask("a first attempt", FirstAttempt, &mut pair.flows(&all)?)?;
     pair.compare("a second attempt", &all)
+}
+
+fn dscp(pair: &mut Pair) -> Result<()> {
+    pair.compare("a DSCP", &probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::WITH_DSCP))
+}
+
+fn reply_from_another_port(pair: &mut Pair) -> Result<()> {
+    for probe in probes(&[Udp], &[LAPTOP], SERVER, port::TFTP) {
+        let [plain, arctic] = pair.networks.map(|network| tftp::transfer(network, probe));
+        pair.record("TFTP", Ordinary, probe, &[plain.context("by plain routing")?, arctic.context("with Arctic")?]);
+    }
+    Ok(())
 }
 
 /// Opens more connections at once than OpenWrt's SYN limit admits.
