@@ -26,7 +26,8 @@ pub fn damaged_percent(program: Program, sites: &TwoSites) -> Result<f64> {
     shell.run(&sites.client, &format!("{FFMPEG} {ENCODING} -t {SECONDS} clip.ts"))?;
     shell.run(&sites.client, &format!("{FFMPEG} -i clip.ts {CHECKSUMS} sent"))?;
     let url = format!("{}://{SERVER}:{PORT}", program.name());
-    let (format, listening) = if program == Program::Srt { ("mpegts", "?mode=listener") } else { ("rtp_mpegts", "") };
+    let (format, listening) =
+        if program == Program::Srt { ("mpegts", "?mode=listener") } else { ("rtp -pkt_size 1328", "") };
     let _receiver =
         shell.serve(&sites.server, PORT, &format!("{FFMPEG} -i '{url}{listening}' {CHECKSUMS} received"))?;
     let mut sender = shell.spawn(&sites.client, &format!("exec {FFMPEG} -re -i clip.ts -c copy -f {format} {url}"))?;
