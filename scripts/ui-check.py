@@ -41,6 +41,7 @@ PAGES = [
     "services",
     "sites",
     "flows",
+    "usage",
     f"explain?src=10.72.0.1&dst={SERVER}&dport=443",
     "peers",
     "perf",
@@ -69,6 +70,14 @@ BROKEN_WORDS = """() => {
         }
     }
     return broken;
+}"""
+# Returns the labels of the map that overlap another one.
+CROWDED_LABELS = """() => {
+    const labels = [...document.querySelectorAll(".map text")].map((text) => [text, text.getBoundingClientRect()]);
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
+    return labels
+        .filter(([text, a]) => labels.some(([other, b]) => other.parentNode !== text.parentNode && overlap(a, b)))
+        .map(([text]) => text.textContent);
 }"""
 
 
@@ -264,10 +273,19 @@ class Visitor:
             self.problems.append(f"{name}: the page or a table scrolls sideways at {width} px")
         if broken := page.evaluate(BROKEN_WORDS):
             self.problems.append(f"{name}: words are split across lines at {width} px: {broken}")
+        if crowded := page.evaluate(CROWDED_LABELS):
+            self.problems.append(f"{name}: labels of the map overlap at {width} px: {crowded}")
         if page.locator("img:not([src='icon.svg'])").count():
             self.problems.append(f"{name}: a name was parsed as HTML")
         if self.shots:
             page.screenshot(path=Path(self.shots) / f"{name}-{self.scheme}-{width}.png", full_page=True)
+
+    def inspect_both_themes(self, name):
+        """Inspects a state that takes long to reach on a phone in the dark theme, and then on a desktop in the light one."""
+        for viewport, self.scheme in ((NARROW, "dark"), (WIDE, "light")):
+            self.page.set_viewport_size(viewport)
+            self.page.emulate_media(color_scheme=self.scheme)
+            self.inspect(name)
 
     def finish(self, expected=None):
         """Closes the browser profile, and exits if there was a problem that does not contain the text `expected`."""
@@ -294,6 +312,7 @@ def check_every_page(browser, credential, viewport, scheme, shots):
     page.get_by_role("link", name="tokyo").click()
     for figure in ("RTT", "Packet loss", "Rate on the wire"):
         expect(page.get_by_role("img", name=f"{figure} for tokyo")).to_be_visible()
+    expect(page.get_by_role("img", name="Rate on the wire in the last minutes")).to_be_visible()
     visitor.inspect("peer")
     shown = {
         "peers": [MARKUP, "Uplinks of this host", "eth0"],
@@ -328,6 +347,21 @@ def check_problem_of_another_host(browser, world, credential):
     print("the overview opens with history, and leads to another host's dead uplink")
 
 
+def day_with_a_bad_night():
+    """Returns 24 hours of a peer's history, of which two have loss and delay."""
+    return [
+        {
+            "ended_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() - 300 * age)),
+            "duration_ms": 300_000,
+            "rtt_ms": (310 if age // 24 == 5 else 50) + age % 7,
+            "loss_percent": 6 if age // 24 == 5 else 0.1,
+            **dict.fromkeys(("bps_sent", "bps_received"), 800_000),
+            **dict.fromkeys(("bytes_sent", "bytes_received"), 30_000_000),
+        }
+        for age in reversed(range(288))
+    ]
+
+
 def check_many_sites(browser, world, credential, screen, sites, shots):
     """Shows `sites` sites, by adding copies of tokyo to london's responses. Every fifth is down, and some have problems."""
     peers = json.loads(world.cli("london", "api", "GET", "/v1/peers"))["peers"]
@@ -355,15 +389,19 @@ def check_many_sites(browser, world, credential, screen, sites, shots):
     page = visitor.page
     page.route("**/v1/peers", lambda route: route.fulfill(json={"peers": peers}))
     page.route("**/v1/cluster/hosts", lambda route: route.fulfill(json={"hosts": hosts}))
-    page.route("**/v1/peers/*/history", lambda route: route.fulfill(json={"intervals": []}))
+    page.route("**/v1/peers/*/history", lambda route: route.fulfill(json={"intervals": day_with_a_bad_night()}))
     visitor.sign_in(*credential)
-    for name, path, text in (
+    views = (
         ("overview", "overview", "branch-05: its agent does not respond (last heard 6 min 40 s ago)"),
         ("topology", "topology", "4.2 %"),
         ("peers", "peers", "sat0 silent"),
         ("peer", f"peers/peer_{5:026}", "Uplinks (last heard 6 min 40 s ago)"),
-    ):
+    )
+    # The first site that is down is the fifth.
+    for name, path, text in views if sites >= 5 else views[1:2]:
         visitor.open(path)
+        if name == "topology":
+            expect(page.locator(".map, .tiles")).to_contain_text("on backup wwan0")
         expect(page.locator("main")).to_contain_text(text)
         visitor.inspect(f"{name}-{sites}-sites")
     visitor.finish()
@@ -498,6 +536,117 @@ def check_flows(visitor):
     print("flows show their protocol, pings have no port, and the search finds both")
 
 
+def check_busy_flow(visitor, world):
+    (world.work / "site" / "large").write_bytes(bytes(20_000_000))
+    fetch = ["curl", "--silent", "--output", "/dev/null"]
+    run("ip", "netns", "exec", "london", *fetch, f"http://{SERVER}:443/large")
+    sender = world.spawn("london", "ping", "-i", "0.1", "-s", "1000", SERVER, stdout=subprocess.DEVNULL)
+    visitor.open("flows")
+    first = visitor.page.locator("tbody tr").first
+    expect(first).to_contain_text(re.compile("ICMP.*kbit/s"))
+    world.spawn("london", *fetch, f"http://{SERVER}:445/").wait()
+    expect(visitor.page.locator("main")).to_contain_text(f"{SERVER}:445")
+    expect(first).to_contain_text("ICMP")
+    visitor.inspect_both_themes("flows-busy")
+    sender.kill()
+    print("a busy flow stays above a newer one")
+
+
+def check_usage(visitor, world):
+    page, content = visitor.page, visitor.page.locator("main")
+    until("the download is recorded", lambda: "MB" in world.cli("london", "usage", "--since", "1d", "--destination", SERVER))
+    visitor.open("usage?day=7d")
+    expect(page.locator("tbody tr").first).to_contain_text(re.compile(f"{HOSTS['london']}.* MB"))
+    visitor.inspect_both_themes("usage-clients")
+    content.get_by_role("link", name=HOSTS["london"]).click()
+    expect(content.get_by_role("link", name=SERVER)).to_be_visible()
+    assert SERVER in world.cli("london", *page.inner_text(".cli .command").split()[1:])
+    content.get_by_role("link", name="Remove this filter").click()
+    for group in ("uplink", "peer", "day", "hour"):
+        page.get_by_label("Group by").select_option(group)
+        expect(page.locator("caption")).to_have_text(f"Usage by {group}")
+        if group == "uplink":
+            visitor.inspect_both_themes("usage-uplinks")
+        page.locator("tbody a").first.click()
+        expect(content.get_by_role("link", name=HOSTS["london"])).to_be_visible()
+    assert HOSTS["london"] in world.cli("london", *page.inner_text(".cli .command").split()[1:])
+    visitor.inspect_both_themes("usage-filtered")
+    page.get_by_label("Period").select_option(index=10)
+    expect(content).to_contain_text("No matching traffic")
+    visitor.open("usage?day=2026-99-99&hour=x&by=x&client=nonsense")
+    expect(page.get_by_role("alert")).to_contain_text("`client` is not valid")
+    print("the usage page breaks a download down, and its commands find the same traffic")
+
+
+def check_direct_route(visitor, world):
+    page = visitor.page
+    world.cli("london", "routes", "add", "default", "--via", "tokyo", "--fail-open", "--wait")
+    world.cli("london", "routes", "add", "10.74.0.0/24", "--via", "tokyo", "--direct", "--wait")
+    visitor.open("services")
+    page.locator("tr", has_text="fails open").get_by_role("link").click()
+    expect(page.locator(".facts")).to_contain_text("fails open")
+    expect(page.locator("tr", has_text="10.74.0.0/24")).to_contain_text("direct")
+    visitor.inspect_both_themes("service-fail-open")
+    visitor.open(f"explain?src={HOSTS['london']}&dst=10.74.0.1&dport=443")
+    expect(page.locator(".health")).to_contain_text("goes direct")
+    visitor.inspect_both_themes("explain-direct")
+    print("direct routes and fail-open services are shown as such")
+
+
+def check_backup(visitor, world):
+    """Gives tokyo a metered second line to london, and cuts first its primary uplink and then the backup."""
+    page = visitor.page
+    for line in (
+        "-n tokyo link add lte0 type veth peer name cell0 netns london",
+        "-n london address add 10.75.0.1/24 dev cell0",
+        "-n london link set cell0 up",
+        "-n tokyo address add 10.75.0.2/24 dev lte0",
+        "-n tokyo link set lte0 up",
+        "-n tokyo route add default via 10.75.0.1 metric 50",
+    ):
+        run("ip", *line.split())
+    world.cli("london", "uplinks", "delete", "eth0")
+    world.cli("tokyo", "uplinks", "add", "eth0")
+    world.cli("tokyo", "uplinks", "add", "lte0", "--role", "backup", "--allowance", "20GB")
+    visitor.open("peers")
+    expect(page.locator("main")).to_contain_text("lte0 standby")
+    run("ip", "-n", "tokyo", "link", "set", "eth0", "down")
+    for name, selector, text in (
+        ("peers", "main", "on its metered backup"),
+        ("topology", ".map", "on backup lte0"),
+        ("events", "main", "tokyo moved to its backup lte0"),
+        ("overview", ".health", "tokyo is on its backup lte0"),
+    ):
+        visitor.open(name)
+        expect(page.locator(selector)).to_contain_text(text)
+        visitor.inspect_both_themes(f"{name}-backup")
+    page.get_by_role("link", name="tokyo").first.click()
+    expect(page.locator(".health")).to_contain_text("of 20.0 GB left")
+    visitor.inspect_both_themes("peer-backup")
+    page.locator("tr", has_text="lte0").get_by_role("link").click()
+    expect(page.locator(".cli")).to_contain_text("arctic usage --uplink lte0 --peer tokyo")
+    expect(page.locator(".health")).to_contain_text("in total")
+
+    run("ip", "-n", "tokyo", "link", "set", "lte0", "down")
+    visitor.open("overview")
+    expect(page.locator(".facts")).to_contain_text("Uplinks of tokyo0 of 2", timeout=3 * TIMEOUT_S * 1000)
+    expect(page.locator(".facts")).to_contain_text("Services0 of 1")
+    visitor.inspect_both_themes("overview-dark-site")
+    silence = page.locator(".issues li", has_text=re.compile("respond|unreachable"))
+    expect(silence).to_contain_text(["tokyo: its agent does not respond", "new connections to the Internet bypass Arctic"])
+    expect(silence).to_have_count(2)
+    print("a branch on its backup shows its allowance, and a dead one is listed once and has no active service")
+
+
+def check_unplugged_lan(visitor):
+    for line in ("link add lan0 type veth", "address add 10.73.9.1/24 dev lan0", "link set lan0 up"):
+        run("ip", "-n", "tokyo", *line.split())
+    visitor.open("overview")
+    expect(visitor.page.locator(".issues li", has_text="lan0 has no carrier")).to_have_count(1)
+    run("ip", "-n", "tokyo", "link", "delete", "lan0")
+    print("a LAN without a carrier is listed once")
+
+
 def check_audit(visitor):
     visitor.open("audit")
     table = visitor.page.locator("main table")
@@ -512,6 +661,7 @@ def check_relayed_link(visitor):
     page = visitor.page
     visitor.open("topology")
     expect(page.locator(".edge.relayed")).to_contain_text("via london")
+    expect(page.locator(".edge-label", has_text="via london")).to_be_visible()
     expect(page.locator("tbody tr", has_text=f"{MARKUP} – tokyo")).to_contain_text("via relay london")
     expect(page.locator("tbody tr", has_text="london – tokyo")).to_contain_text("direct")
     print("the topology marks the relayed link")
@@ -581,7 +731,7 @@ def main():
             browser = driver.chromium.launch(executable_path=shutil.which("chromium"), args=["--no-sandbox"])
             for viewport, scheme in screens:
                 check_every_page(browser, credential, viewport, scheme, options.shots)
-                for sites in (5, 50):
+                for sites in (4, 5, 50):
                     check_many_sites(browser, world, credential, (viewport, scheme), sites, options.shots)
             check_problem_of_another_host(browser, world, credential)
             check_reload_and_sign_out(browser, credential)
@@ -592,11 +742,16 @@ def main():
             check_keyboard_navigation(visitor)
             check_redraw_before_hashchange(visitor)
             check_flows(visitor)
+            check_busy_flow(visitor, world)
             check_audit(visitor)
             check_relayed_link(visitor)
             check_speed_test(visitor)
+            check_usage(visitor, world)
             check_broken_link(visitor)
             check_agent_restart(visitor, world)
+            check_unplugged_lan(visitor)
+            check_direct_route(visitor, world)
+            check_backup(visitor, world)
             # The browser logs each request that failed while a link or an agent was down.
             visitor.finish(expected="Failed to load resource")
             browser.close()

@@ -19,8 +19,9 @@ import services from "./services.js";
 import { callPublic, grants, isSignedIn, resumeSession, signIn, signInWithToken, signOut } from "./session.js";
 import sites from "./sites.js";
 import topology from "./topology.js";
+import usage from "./usage.js";
 
-const PAGES = { overview, topology, sites, services, flows, explain, peers, perf, events, audit, doctor };
+const PAGES = { overview, topology, sites, services, flows, usage, explain, peers, perf, events, audit, doctor };
 const BADGES = { live: ["ok", "Live"], reconnecting: ["warn", "Reconnecting"], stale: ["bad", "Offline"] };
 /** The start of the URL fragment in a sign-in link from `arctic dashboard`. The access token follows. */
 const TOKEN_PREFIX = "#token=";
@@ -161,7 +162,8 @@ async function load() {
     }
     if (load.last !== attempt || !cluster) return;
     loaded = { key: here.key, value, error };
-    if (page.every) load.next = setTimeout(load, page.every);
+    const every = typeof page.every === "function" ? page.every({ cluster, ...here }) : page.every;
+    if (every) load.next = setTimeout(load, every);
     draw();
 }
 

@@ -1,17 +1,26 @@
 // Charts of figures over time. The vertical axis starts at 0, and periods without samples appear as gaps.
 
 import { h } from "./dom.js";
-import { clock, duration, rate } from "./format.js";
+import { clock, rate } from "./format.js";
 import { table } from "./parts.js";
 
 const SPAN_MIN_MS = 60_000;
 /** How far back a chart of samples that the browser has taken reaches. */
 const LIVE_SPAN_MS = 300_000;
-/** Two samples that are at least this far apart are not joined by a line. */
-const GAP_MS = 12_000;
+/** Two samples that are at least this far apart are not joined by a line. A slow agent is polled less often. */
+const GAP_MS = 60_000;
+/** Where the time axis has its labels. */
+const TICKS = [0, 1 / 3, 2 / 3, 1];
 const STEPS = [1, 1.5, 2, 3, 4, 5, 6, 8, 10];
 /** The CSS classes of the first and the second series of a chart. */
 const COLOURS = ["first", "second"];
+
+/**
+ * Formats a time for a chart that covers `span` milliseconds. Only a short chart needs the seconds.
+ * @param {number} at
+ * @param {number} span
+ */
+const timeOfDay = (at, span) => clock(at, at).slice(0, span > LIVE_SPAN_MS ? 5 : 8);
 
 /** Rounds a value up to a round number for the top of the vertical axis. */
 function ceiling(value) {
@@ -23,9 +32,9 @@ function ceiling(value) {
 function plot(samples, name, colour, [end, span], top) {
     const runs = [];
     const x = (at) => Math.max(0, 1000 * (1 - (end - at) / span)).toFixed(1);
-    samples.forEach(({ at, since = at, [name]: value }, i) => {
+    samples.forEach(({ at, since = at, isAfterGap, [name]: value }, i) => {
         const y = (100 * (1 - value / top)).toFixed(2);
-        if (i === 0 || since - samples[i - 1].at >= GAP_MS) runs.push([]);
+        if (i === 0 || isAfterGap || since - samples[i - 1].at >= GAP_MS) runs.push([]);
         runs.at(-1).push([x(since), y], [x(at), y]);
     });
     const line = (run) => `M${run.join("L")}`;
@@ -74,6 +83,7 @@ export function chart(title, samples, { series, format, period: [start, end], to
                 "svg",
                 { viewBox: "0 0 1000 100", preserveAspectRatio: "none", role: "img", "aria-label": title },
                 h("path", { class: "grid", d: "M0 0H1000M0 50H1000M0 100H1000" }),
+                h("path", { class: "grid", d: TICKS.map((share) => `M${1000 * share} 0V100`).join("") }),
                 limit > 0 && h("path", { class: "limit", d: `M0 ${100 * (1 - limit / top)}H1000` }),
                 series.map(([name], i) => plot(samples, name, COLOURS[i], [end, span], top)),
             ),
@@ -81,8 +91,7 @@ export function chart(title, samples, { series, format, period: [start, end], to
         h(
             "div",
             { class: "span", "aria-hidden": "true" },
-            h("span", null, `${duration(span)} ago`),
-            h("span", null, clock(end)),
+            TICKS.map((share) => h("span", null, timeOfDay(end - span * (1 - share), span))),
         ),
         h(
             "div",
@@ -108,21 +117,28 @@ export function chart(title, samples, { series, format, period: [start, end], to
     );
 }
 
-/** Draws the throughput samples that the browser has taken of one or more services. */
-export function throughputChart(title, all, limitMbps = 0) {
-    const end = all.at(-1)?.at ?? 0;
+/**
+ * Draws the last minutes of the samples that the browser has taken.
+ * @param {string} title
+ * @param {{at: number}[]} all
+ * @param {{series: string[][], format: (value: number) => string, topMin: number, limit?: number}} options
+ */
+export function liveChart(title, all, options, end = all.at(-1)?.at ?? 0) {
     const samples = all.filter((sample) => sample.at > end - LIVE_SPAN_MS);
-    if (samples.length < 2) return h("p", { class: "waiting" }, "Collecting samples…");
-    const interval = Math.round((end - samples[0].at) / (samples.length - 1) / 1000);
-    return chart(title, samples, {
+    if (samples.length < 2) return h("p", { class: "empty quiet" }, "Collecting samples…");
+    const interval = Math.max(1, Math.round((samples.at(-1).at - samples[0].at) / (samples.length - 1) / 1000));
+    return chart(title, samples, { ...options, period: [samples[0].at, end], resolution: `Every ${interval} s` });
+}
+
+/** Draws the throughput samples of one or more services. */
+export function throughputChart(title, all, limitMbps = 0) {
+    return liveChart(title, all, {
         series: [
             ["toTarget", "To target"],
             ["toSource", "To source"],
         ],
         format: rate,
-        period: [samples[0].at, end],
         topMin: 1000,
-        resolution: interval > 0 ? `Sampled every ${interval} s` : "Direction",
         limit: limitMbps * 1e6,
     });
 }

@@ -1,5 +1,6 @@
 // The dashboard's snapshot of the cluster. It is refreshed every few seconds and after each event.
 
+import { backupOf } from "./health.js";
 import { call, grants, now } from "./session.js";
 
 const REFRESH_INTERVAL_MS = 3_000;
@@ -12,6 +13,8 @@ const CONCURRENT_POLLS = 3;
 const PEER_TIMEOUT_MS = 4_000;
 const EVENTS_MAX = 1_000;
 const SAMPLES_MAX = 120;
+/** The check that reports an uplink in these states. For all others, it is `uplink.state`. */
+const UPLINK_CHECKS = { no_route: "uplink.route", exhausted: "uplink.allowance" };
 
 export class Cluster {
     /** The latest responses from this agent. Each is null or empty until the first response arrives. */
@@ -31,6 +34,10 @@ export class Cluster {
     samples = [];
     /** The throughput samples of each service that has carried traffic, by service ID. */
     samplesOf = new Map();
+    /** The recent figures of the path to each peer, by peer ID. @type {Map<string, object[]>} */
+    pathSamples = new Map();
+    /** The recent rates on the wire with all peers together. @type {object[]} */
+    wireSamples = [];
     /** The error of the last refresh, or null if it succeeded. */
     failure = null;
     /** How many milliseconds this agent took to respond during the last refresh. */
@@ -109,6 +116,8 @@ export class Cluster {
             ]);
             this.#latency = Date.now() - began;
             Object.assign(this, { status, peers, hosts: new Map(hosts.map((host) => [host.id, host])), failure: null });
+            this.#samplePaths();
+            this.#markMoves();
             this.changed();
             await this.#pollPeers(services);
         } catch (e) {
@@ -158,6 +167,34 @@ export class Cluster {
         }
     }
 
+    #samplePaths() {
+        const sum = { at: now(), bps_sent: 0, bps_received: 0 };
+        const before = this.pathSamples;
+        this.pathSamples = new Map();
+        for (const { id, is_local, rtt_ms, loss_percent, bps_sent, bps_received } of this.peers) {
+            if (is_local) continue;
+            // The agent may still list the last RTT and loss of a peer that has stopped responding.
+            const sample = { at: sum.at, bps_sent, bps_received, ...(!this.isDown(id) && { rtt_ms, loss_percent }) };
+            this.pathSamples.set(id, appended(before.get(id) ?? [], sample));
+            sum.bps_sent += bps_sent ?? 0;
+            sum.bps_received += bps_received ?? 0;
+        }
+        this.wireSamples = appended(this.wireSamples, sum);
+    }
+
+    /** Only a host's own log has `uplink.switched`. For other hosts, this names the backup in the event about the cause. */
+    #markMoves() {
+        for (const host of this.hosts.values()) {
+            const backup = !host.is_local && backupOf(host);
+            if (!backup) continue;
+            const failed = host.uplinks.filter(({ role }) => role !== "backup");
+            const isAbout = ({ check, reason }, { name, state }) =>
+                check === (UPLINK_CHECKS[state] ?? "uplink.state") && reason.split(" ").includes(name);
+            const event = this.events.find((e) => e.peer_id === host.id && failed.some((uplink) => isAbout(e, uplink)));
+            if (event?.type === "problem.began") event.backup ??= backup.name;
+        }
+    }
+
     #sample() {
         const at = now();
         const sum = { at, toTarget: null, toSource: null };
@@ -189,5 +226,6 @@ function merged(service, atSource, cluster) {
         traffic: atSource?.traffic ?? service.traffic ?? null,
         conditions: [...source, ...own],
         isSourceDown: cluster.isDown(service.source_peer_id),
+        areTargetsDown: [service.target_peer_id, ...(service.fallback_peer_ids ?? [])].every((id) => cluster.isDown(id)),
     };
 }

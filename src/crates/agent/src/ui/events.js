@@ -8,8 +8,25 @@ const SHOWN_MAX = 200;
 const BAD = ["peer.unhealthy", "peer.unreachable", "service.failed", "cluster.locked", "problem.began", "policy.conflict", "change.reverted"];
 const GOOD = ["peer.healthy", "service.applied", "problem.ended"];
 
+/**
+ * One failed uplink changes many paths, and their events would bury the one that says what happened.
+ * @param {{type: string}} event
+ */
+export const isMainEvent = ({ type }) => type !== "path.changed";
+
+/**
+ * Returns the backup uplink to which an event has moved a host, if any.
+ * @param {{type: string, role?: string, to?: string, backup?: string}} event
+ */
+const movedTo = ({ type, role, to, backup }) => (type === "uplink.switched" && role === "backup" ? to : backup);
+
 /** Describes an event in one sentence that starts with the event's subject. */
 export function describeEvent(event, cluster) {
+    if (event.backup) return `${event.name} moved to its backup ${event.backup}: ${event.reason}`;
+    if (event.type === "uplink.switched" && event.role && (event.from || movedTo(event))) {
+        const role = event.role === "backup" ? "backup" : `${event.role} uplink`;
+        return `${cluster.own?.name} moved to its ${role} ${event.to}${event.from ? ` from ${event.from}` : ""}`;
+    }
     const [kind, what] = event.type.split(".");
     const why = event.type === "service.applied" ? null : (event.message ?? event.reason);
     const subject =
@@ -58,15 +75,18 @@ const level = (type) => (BAD.includes(type) ? "bad" : GOOD.includes(type) ? "ok"
 export default {
     title: "Events",
     view({ cluster, query, go }) {
-        const family = query.get("type") ?? "";
+        const shown = query.get("type") ?? "";
+        const family = shown === "all" ? "" : shown;
         const families = [...new Set(cluster.events.map((event) => event.type.split(".")[0]))].sort();
-        const chosen = cluster.events.filter((event) => !family || event.type.startsWith(`${family}.`));
-        const options = [["", "all events"], ...families.map((name) => [name, name])];
+        const chosen = cluster.events.filter((event) =>
+            family ? event.type.startsWith(`${family}.`) : shown === "all" || isMainEvent(event),
+        );
+        const options = [["", "all but path changes"], ["all", "all events"], ...families.map((name) => [name, name])];
         return [
             head(
                 "Events",
                 command("events", "-f", family && "--type", family && `${family}.*`),
-                choice("Show ", family, (type) => go({ type }), options),
+                choice("Show ", shown, (type) => go({ type }), options),
             ),
             chosen.length === 0 && empty("There are no events yet."),
             chosen.length > 0 &&
@@ -77,7 +97,11 @@ export default {
                         {
                             name: "Event",
                             class: "description",
-                            cell: (event) => [mark(level(event.type)), " ", describeEvent(event, cluster)],
+                            cell: (event) => [
+                                mark(movedTo(event) ? "warn" : level(event.type)),
+                                " ",
+                                describeEvent(event, cluster),
+                            ],
                         },
                         { name: "Type", class: "optional", cell: (event) => h("code", null, event.type) },
                     ],

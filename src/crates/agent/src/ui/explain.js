@@ -9,6 +9,7 @@ const PROTOCOLS = ["tcp", "udp", "icmp", "icmpv6"];
 const RESULTS = {
     captured: ["ok", "Arctic carries this packet."],
     excluded: ["warn", "Arctic excludes this packet."],
+    direct: ["none", "This packet goes direct, outside Arctic."],
     not_captured: ["none", "Arctic does not carry this packet."],
 };
 const CANDIDATES_SHOWN = 100;
@@ -20,7 +21,8 @@ function packetOf(query) {
 }
 
 function explanation(found) {
-    const [level, text] = RESULTS[found.result] ?? ["none", found.result];
+    const result = found.message.includes("the traffic goes direct") ? "direct" : found.result;
+    const [level, text] = RESULTS[result] ?? ["none", found.result];
     const service = found.service_name && [
         " The service ",
         h("a", { href: `#/services/${encodeURIComponent(found.service_id)}` }, found.service_name),

@@ -19,7 +19,7 @@ const BUSIEST = "busiest";
 const CHOICES = [["", "all flows"], ...[BUSIEST, "open", "ended", "refused"].map((name) => [name, name])];
 
 const isIcmp = (flow) => flow.protocol.startsWith("icmp");
-const totalRate = (flow) => flow.bps_to_target + flow.bps_to_source;
+const totalRate = (flow) => (flow.state === "open" ? flow.bps_to_target + flow.bps_to_source : 0);
 const isIdlePing = (flow) => isIcmp(flow) && totalRate(flow) === 0;
 const flowState = (flow) => state(flow.state, { open: "ok", refused: "bad" }[flow.state] ?? "none");
 
@@ -108,7 +108,9 @@ function summary({ open, flows, order, limit }, found, shown, isSearch) {
     return [
         `${count(open, "flow is", "flows are")} open.`,
         isSearch && `${count(found.length, "flow matches", "flows match")} the search${among}.`,
-        (shown.length < found.length || (isPartial && !isSearch)) && `Showing the ${order} ${shown.length}.`,
+        (shown.length < found.length || (isPartial && !isSearch)) &&
+            `Showing the ${isSearch ? "first" : order} ${shown.length}.`,
+        "Only the source peer lists a UDP flow.",
     ]
         .filter(Boolean)
         .join(" ");
@@ -128,10 +130,15 @@ export default {
             return { ...response, limit, order: filter === BUSIEST ? "busiest" : "newest" };
         };
         const filter = query.get("state");
-        if (query.get("find")) return list(SEARCHED, filter);
-        if (filter || !narrow.matches) return list(narrow.matches ? SHOWN_NARROW : SHOWN, filter);
-        // A phone shows few flows. The newest would miss long transfers, and the busiest would miss refused flows.
-        const [busiest, newest] = await Promise.all([list(SHOWN_NARROW / 2, BUSIEST), list(SHOWN)]);
+        if (query.get("find")) {
+            const searched = await list(SEARCHED, filter);
+            searched.flows.sort((a, b) => totalRate(b) - totalRate(a));
+            return searched;
+        }
+        const most = narrow.matches ? SHOWN_NARROW : SHOWN;
+        if (filter && filter !== "open") return list(most, filter);
+        // The newest flows would miss long transfers, and the busiest would miss refused flows.
+        const [busiest, newest] = await Promise.all([list(most / 2, BUSIEST), list(SHOWN, filter)]);
         const active = busiest.flows.filter((flow) => totalRate(flow) > 0);
         const others = newest.flows.filter(({ id }) => !active.some((flow) => flow.id === id));
         others.sort((a, b) => isIdlePing(a) - isIdlePing(b));

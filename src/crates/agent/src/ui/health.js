@@ -15,6 +15,34 @@ export const failure = (service) => service.conditions.find((condition) => condi
 const stoppage = (service) =>
     service.conditions.find(({ status, message }) => status === "failed" && !message.includes("go over TCP"));
 
+/**
+ * Returns whether a service can carry traffic. As in `arctic status`, it needs its source and one of its targets.
+ * @param {{state: string, isSourceDown: boolean, areTargetsDown: boolean}} service
+ */
+export const isActive = (service) =>
+    service.state === "active" && !stoppage(service) && !service.isSourceDown && !service.areTargetsDown;
+
+/**
+ * @typedef {{name: string, role: string, state: string, degradation: ?string, metered: boolean}} Uplink
+ * @typedef {{id: string, name: string, is_local: boolean, reachable: boolean, uplinks: Uplink[]}} Host
+ */
+
+/**
+ * Returns the backup uplink that has taken over a host's traffic, if any.
+ * @param {Host} [host]
+ */
+export function backupOf(host) {
+    const active = host?.reachable ? host.uplinks.filter(({ state }) => state === "active") : [];
+    if (active.some(({ role, degradation }) => role !== "backup" && !degradation)) return undefined;
+    return active.find(({ role }) => role === "backup");
+}
+
+/** @param {Host} [host] */
+export function backupSentence(host) {
+    const backup = backupOf(host);
+    return backup && `${host?.name} is on its backup ${backup.name}${backup.metered ? ", which is metered" : ""}.`;
+}
+
 export const alerts = (host) => host?.problems.filter(({ severity }) => severity !== "advice") ?? [];
 
 /** Says how old the state of an unreachable host is. */
@@ -31,7 +59,10 @@ export function issues(cluster) {
             if (!host.is_local || !SHOWN_LIVE.includes(id)) add(SEVERITY_LEVELS[severity], cause, fix, host);
         }
     }
-    for (const { name, status } of peers) if (status === "unreachable") add("bad", `${name} is unreachable`);
+    for (const { id, name, status } of peers) {
+        const isListed = found.some(({ host, level }) => host?.id === id && level === "bad");
+        if (status === "unreachable" && !isListed) add("bad", `${name} is unreachable`);
+    }
     for (const [id, since] of unresponsive) {
         add("bad", `${cluster.peerName(id)} has not responded since ${clock(since)}`);
     }
@@ -55,7 +86,9 @@ export function issues(cluster) {
         const text = ends[license.state] ?? `expired on ${date(license.expires_at)}`;
         add(license.state === "warning" ? "warn" : "bad", `The license ${text}`, RENEW);
     }
-    return found.sort((a, b) => RANK[a.level] - RANK[b.level]);
+    // A silent host comes first, because it is often the cause of the other hosts' problems.
+    const silence = ({ host }) => Number(host?.reachable === false);
+    return found.sort((a, b) => RANK[a.level] - RANK[b.level] || silence(b) - silence(a));
 }
 
 const needAttention = (n, more = "") => `${count(n, `${more}issue needs`, `${more}issues need`)} attention`;
@@ -89,6 +122,13 @@ export function headline(cluster, found = issues(cluster)) {
         };
     }
     const troubled = [...new Set(found.map(({ host }) => host?.name))].filter(Boolean);
+    const moved = [...cluster.hosts.values()].filter(backupOf);
+    if (moved.length) {
+        const all = moved.map(({ name }) => name);
+        const others = troubled.filter((name) => !all.includes(name));
+        const text = moved.length === 1 ? backupSentence(moved[0]) : `${names(all)} are on their backups.`;
+        return { level: "warn", text: others.length ? `${text} Also check ${names(others)}.` : text };
+    }
     if (troubled.length) {
         return { level: "warn", text: `${names(troubled)} ${troubled.length === 1 ? "needs" : "need"} attention.` };
     }

@@ -27,7 +27,7 @@ pub const INDEX: &str = "index.html";
 const FILES: &[File] = files! {
     "index.html" "style.css" "icon.svg" "app.js" "audit.js" "chart.js" "cluster.js" "doctor.js" "dom.js" "events.js"
     "explain.js" "flows.js" "format.js" "health.js" "live.js" "login.js" "overview.js" "parts.js" "peers.js"
-    "perf.js" "services.js" "session.js" "sites.js" "topology.js"
+    "perf.js" "services.js" "session.js" "sites.js" "topology.js" "usage.js"
 };
 
 pub fn file(name: &str) -> Option<&'static File> {

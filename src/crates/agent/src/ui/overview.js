@@ -1,11 +1,11 @@
 // The Overview page: the cluster's health, its issues, its traffic and recent events.
 
 import { h } from "./dom.js";
-import { describeEvent } from "./events.js";
-import { clock, count, date, rate } from "./format.js";
-import { headline, issues, lastHeard } from "./health.js";
+import { describeEvent, isMainEvent } from "./events.js";
+import { clock, count, date, names, rate } from "./format.js";
+import { headline, isActive, issues, lastHeard } from "./health.js";
 import { fixAdvice, head, mark, quiet, section, state, verdict } from "./parts.js";
-import { link, trafficChart } from "./peers.js";
+import { link, trafficCharts } from "./peers.js";
 import { call } from "./session.js";
 
 const ISSUES_MAX = 12;
@@ -13,10 +13,13 @@ const ISSUES_MAX = 12;
 function facts(cluster) {
     const { peers, services, samples, license } = cluster;
     const healthy = peers.filter((peer) => peer.is_local || (peer.status === "healthy" && !cluster.isDown(peer.id)));
-    const active = services.filter((service) => service.state === "active" && !service.isSourceDown);
+    const active = services.filter(isActive);
     const measured = services.filter((service) => service.traffic);
     const open = measured.reduce((sum, service) => sum + service.traffic.connections, 0);
-    const uplinks = [...cluster.hosts.values()].flatMap((host) =>
+    // Only named uplinks are counted, so the count must not seem to cover the other hosts.
+    const owners = [...cluster.hosts.values()].filter((host) => host.uplinks.length > 0);
+    const where = owners.length > 2 ? count(owners.length, "host") : names(owners.map(({ name }) => name));
+    const uplinks = owners.flatMap((host) =>
         host.uplinks.map((uplink) => host.reachable && ["active", "standby"].includes(uplink.state)),
     );
     const last = samples.at(-1);
@@ -27,7 +30,8 @@ function facts(cluster) {
         { class: "facts" },
         fact("Peers", `${healthy.length} of ${peers.length}`, "healthy"),
         fact("Services", `${active.length} of ${services.length}`, "active"),
-        uplinks.length > 0 && fact("Uplinks", `${uplinks.filter(Boolean).length} of ${uplinks.length}`, "working"),
+        uplinks.length > 0 &&
+            fact(`Uplinks of ${where}`, `${uplinks.filter(Boolean).length} of ${uplinks.length}`, "working"),
         last && fact("Throughput", rate(last.toTarget + last.toSource), count(open, "connection")),
         license && fact("License", state(license.state), `expiry date ${date(license.expires_at)}`),
     );
@@ -62,7 +66,8 @@ export default {
                             h("a", { href: "#/peers" }, "All peers"),
                         ),
                 ),
-            loaded.value?.length > 0 && section("Traffic of this host with all peers", trafficChart(loaded.value)),
+            loaded.value?.length > 0 &&
+                section("Traffic of this host with all peers", trafficCharts(cluster.wireSamples, loaded.value)),
             section(
                 "Recent events",
                 cluster.events.length === 0 && quiet("There are no events yet."),
@@ -70,6 +75,7 @@ export default {
                     "ol",
                     { class: "recent-events" },
                     cluster.events
+                        .filter(isMainEvent)
                         .slice(0, 6)
                         .map((event) =>
                             h(

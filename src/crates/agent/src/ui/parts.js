@@ -59,7 +59,7 @@ export function head(title, line, ...controls) {
 export function peerHead({ cluster, query, go }, title, words, ...controls) {
     const peer = query.get("peer");
     const line = words && command(...words, peer && "--peer", peer && cluster.peerName(peer));
-    const reachable = cluster.peers.filter((peer) => peer.is_local || peer.status === "healthy");
+    const reachable = cluster.peers.filter((one) => one.is_local || one.status === "healthy" || one.id === peer);
     const options = reachable.map((peer) => [peer.is_local ? "" : peer.id, peer.name]);
     const menu = reachable.length > 1 && choice("Peer ", peer, (id) => go({ peer: id }), options);
     return head(title, line, menu, ...controls);
@@ -90,6 +90,26 @@ export function search({ query, go }, hint) {
     );
 }
 
+/**
+ * Shows `text` above a bar that is filled to `share`, from 0 to 1.
+ * @param {string} text
+ * @param {number} share
+ */
+export function gauge(text, share, isWarning = false) {
+    const width = share > 0 ? Math.min(100, Math.max(1, share * 100)) : 0;
+    return h(
+        "span",
+        { class: "gauge" },
+        text,
+        h(
+            "svg",
+            { viewBox: "0 0 100 4", preserveAspectRatio: "none", "aria-hidden": "true" },
+            h("rect", { class: "track", width: 100, height: 4 }),
+            h("rect", { class: isWarning ? "full" : "part", width, height: 4 }),
+        ),
+    );
+}
+
 export const field = (label, props) => h("label", null, label, h("input", props));
 
 /** Returns one entry of a list of facts. */
@@ -106,6 +126,7 @@ export const verdict = (level, text, role = "status") =>
 /**
  * Returns a table. Each column is `{name, class?, cell(row)}`, and the first column holds the row headers. `key(row)`
  * identifies a row across redraws, and `kind` is the table's CSS class. A table that is too wide scrolls sideways.
+ * @param {(row: any) => unknown} key
  */
 export function table(caption, columns, rows, key = ({ id }) => id, kind = null) {
     const cell = (column, row, first) =>

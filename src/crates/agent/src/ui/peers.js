@@ -1,15 +1,16 @@
 // The Peers page: the members of the cluster, the RTT between each pair of them, and the history of the path to each.
 
-import { chart } from "./chart.js";
+import { chart, liveChart } from "./chart.js";
 import { h } from "./dom.js";
 import { ago, bytes, clock, count, loss, rate, roundTrip } from "./format.js";
-import { SEVERITY_LEVELS, alerts, lastHeard } from "./health.js";
+import { SEVERITY_LEVELS, alerts, backupOf, backupSentence, lastHeard } from "./health.js";
 import {
     address,
     command,
     empty,
     fact,
     fixAdvice,
+    gauge,
     head,
     mark,
     placeholder,
@@ -18,11 +19,20 @@ import {
     state,
     table,
     unbroken,
+    verdict,
 } from "./parts.js";
 import { call, now } from "./session.js";
 
 /** The most peers whose RTTs fit in a matrix. The Topology page has the links of a larger cluster. */
 const MATRIX_MAX = 8;
+/** The share of an allowance from which the agent warns about it. */
+const ALLOWANCE_WARN = 0.8;
+const UPLINKS_TIMEOUT_MS = 4_000;
+
+/**
+ * @typedef {import("./health.js").Host} Host
+ * @typedef {{name: string, state: string, used_bytes: number, allowance_bytes: ?number, renews_at: string}} UplinkFigures
+ */
 
 /** Returns the entry for the peer `to` in the peer list of `from`, or null if that list is not available. */
 export function viewOf(cluster, from, to) {
@@ -48,7 +58,11 @@ function status(peer, cluster) {
     const since = cluster.unresponsive.get(peer.id);
     const problems = alerts(cluster.hosts.get(peer.id));
     if (problems.length && !cluster.isDown(peer.id)) {
-        return state(count(problems.length, "problem"), SEVERITY_LEVELS[problems[0].severity]);
+        const backup = backupOf(cluster.hosts.get(peer.id));
+        return [
+            state(count(problems.length, "problem"), SEVERITY_LEVELS[problems[0].severity]),
+            backup && h("small", null, `on its ${backup.metered ? "metered " : ""}backup`),
+        ];
     }
     if (peer.is_local) return state("this agent", "ok");
     if (since) return [state("not responding", "bad"), h("small", null, `since ${clock(since)}`)];
@@ -86,14 +100,61 @@ function sampleOf(interval) {
     return { ...interval, at, since: at - interval.duration_ms };
 }
 
-export function trafficChart(intervals) {
+/**
+ * Draws a figure twice: from the browser's `recent` samples, and from the `intervals` that the agent has recorded.
+ * @param {string[]} titles
+ * @param {{at: number}[]} recent
+ * @param {object[]} intervals
+ * @param {(typeof HISTORY)[number]} options
+ */
+function charts(titles, recent, intervals, options) {
     const all = intervals.map(sampleOf);
-    const period = [all[0].since, all.at(-1).at];
-    return chart("Traffic with all peers", all, { ...HISTORY.at(-1), period, resolution: "Per 5 min" });
+    /** @type {[number, number]} */
+    const period = [all[0]?.since, all.at(-1)?.at];
+    const isMeasured = (sample) => Number.isFinite(sample?.[options.series[0][0]]);
+    const half = (heading, samples, draw) => {
+        const measured = samples.map((one, i) => ({ ...one, isAfterGap: !isMeasured(samples[i - 1]) })).filter(isMeasured);
+        const missing = quiet("This has not been measured, because too few packets were exchanged.");
+        return h("div", null, h("h3", null, heading), measured.length ? draw(measured) : missing);
+    };
+    return h(
+        "div",
+        { class: "pair" },
+        half("Last minutes", recent, (samples) => liveChart(titles[0], samples, options, recent.at(-1).at)),
+        half("Up to 24 hours", all, (samples) => chart(titles[1], samples, { ...options, period, resolution: "Per 5 min" })),
+    );
 }
 
-/** Shows what a host has reported about itself. */
-function report(host) {
+/** @param {{at: number}[]} recent @param {object[]} intervals */
+export const trafficCharts = (recent, intervals) =>
+    charts(["Recent traffic", "Traffic with all peers"], recent, intervals, HISTORY.at(-1));
+
+/** @param {UplinkFigures} uplink */
+const allowanceLeft = ({ used_bytes: used, allowance_bytes: allowance }) =>
+    `${bytes(Math.max(0, allowance - used))} of ${bytes(allowance)}`;
+
+/** @param {Host} [host] @param {UplinkFigures[]} [figures] */
+function backupVerdict(host, figures) {
+    const backup = backupOf(host);
+    if (!backup) return null;
+    const limited = figures?.find(({ name, allowance_bytes: allowance }) => name === backup.name && allowance !== null);
+    return verdict("warn", backupSentence(host) + (limited ? ` It has ${allowanceLeft(limited)} left.` : ""));
+}
+
+/** @param {Host} host @param {UplinkFigures[]} [figures] */
+function uplinkTable(host, figures) {
+    const rows = host.uplinks.map((uplink) => {
+        const fetched = figures?.find(({ name }) => name === uplink.name);
+        // The host's report is newer than the figures, so a reason may belong to an earlier state.
+        const outdated = fetched?.state !== uplink.state && { reason: null, preferred: false };
+        return { ...fetched, ...uplink, ...outdated, peer: host.is_local ? null : host.id };
+    });
+    const hasFigures = host.reachable && rows.every((row) => "used_bytes" in row);
+    return table("Uplinks", hasFigures ? UPLINK_COLUMNS : UPLINK_COLUMNS.slice(0, 3), rows, ({ name }) => name);
+}
+
+/** Shows what a host has reported about itself, with the `figures` of its uplinks if they could be fetched. */
+function report(host, figures) {
     const age = lastHeard(host) ? ` (${lastHeard(host)})` : "";
     const problem = ({ severity, cause, fix }) =>
         h("li", { key: cause }, mark(SEVERITY_LEVELS[severity]), h("div", null, h("p", null, cause), fixAdvice(fix)));
@@ -102,8 +163,7 @@ function report(host) {
         host.as_of === null && quiet("This host has not reported its problems and uplinks to this agent."),
         host.on_reserve && quiet("Only the reserve of an exhausted uplink connects this host, so it carries no services."),
         list(`Problems${age}`, alerts(host)),
-        host.uplinks.length > 0 &&
-            section(`Uplinks${age}`, table("Uplinks", UPLINK_COLUMNS.slice(0, 3), host.uplinks, ({ name }) => name)),
+        host.uplinks.length > 0 && section(`Uplinks${age}`, uplinkTable(host, figures)),
         list("Advice", host.problems.filter(({ severity }) => severity === "advice")),
     ];
 }
@@ -115,24 +175,18 @@ function uplinksOf(host) {
     });
 }
 
-function history(peer, intervals) {
+function history(peer, recent, intervals) {
     if (intervals.length === 0) return quiet("This agent has exchanged nothing with this peer in the last 24 hours.");
     const all = intervals.map(sampleOf);
-    const period = [all[0].since, all.at(-1).at];
     const total = (name) => bytes(all.reduce((sum, interval) => sum + interval[name], 0));
     return [
-        HISTORY.map(({ title, ...options }) => {
-            const samples = all.filter((sample) => sample[options.series[0][0]] !== null);
-            return section(
-                title,
-                samples.length === 0
-                    ? quiet("This has not been measured, because too few packets were exchanged.")
-                    : chart(`${title} for ${peer.name}`, samples, { ...options, period, resolution: "Per 5 min" }),
-            );
+        HISTORY.map((figure) => {
+            const titles = [`${figure.title} in the last minutes`, `${figure.title} for ${peer.name}`];
+            return section(figure.title, charts(titles, recent, intervals, figure));
         }),
         section(
             "Bytes on the wire",
-            quiet(`${total("bytes_sent")} sent and ${total("bytes_received")} received since ${clock(period[0])}.`),
+            quiet(`${total("bytes_sent")} sent and ${total("bytes_received")} received since ${clock(all[0].since)}.`),
         ),
     ];
 }
@@ -141,12 +195,15 @@ function details({ cluster, path, loaded }) {
     const peer = cluster.peers.find((peer) => peer.id === path[1]);
     const back = h("p", { class: "back" }, h("a", { href: "#/peers" }, "All peers"));
     if (!peer) return [back, head("Peer", null), h("p", null, mark("none"), " This peer is not in the cluster.")];
-    const reported = cluster.hosts.has(peer.id) && report(cluster.hosts.get(peer.id));
-    if (peer.is_local) return [back, head(peer.name, "arctic doctor"), reported];
+    const [host, figures] = [cluster.hosts.get(peer.id), loaded.value?.uplinks];
+    const reported = host && report(host, figures);
+    const backup = !cluster.isDown(peer.id) && backupVerdict(host, figures);
+    if (peer.is_local) return [back, head(peer.name, "arctic doctor"), backup, reported];
     const traffic = (bps, count) => [rate(bps), h("small", null, `${bytes(count)} since this agent started`)];
     return [
         back,
         head(peer.name, command("peers", "get", peer.name)),
+        backup,
         h(
             "dl",
             { class: "facts" },
@@ -162,7 +219,7 @@ function details({ cluster, path, loaded }) {
         ),
         reported,
         placeholder(loaded),
-        loaded.value && history(peer, loaded.value.intervals),
+        loaded.value && history(peer, cluster.pathSamples.get(peer.id) ?? [], loaded.value.intervals),
     ];
 }
 
@@ -170,7 +227,7 @@ const UPLINK_LEVELS = { active: "ok", standby: "ok", untested: "none" };
 
 const UPLINK_COLUMNS = [
     { name: "Uplink", cell: (uplink) => [unbroken(uplink.name), uplink.preferred && h("small", null, "preferred")] },
-    { name: "Role", cell: (uplink) => uplink.role },
+    { name: "Role", cell: (uplink) => [uplink.role, uplink.metered && h("small", null, "metered")] },
     {
         name: "State",
         cell: (uplink) => [
@@ -187,17 +244,51 @@ const UPLINK_COLUMNS = [
     {
         name: "Used this month",
         class: "figure",
-        cell: (uplink) => [
-            bytes(uplink.used_bytes),
-            uplink.allowance_bytes !== null && h("small", null, `of ${bytes(uplink.allowance_bytes)}`),
-        ],
+        cell: ({ name, peer, used_bytes: used }) => {
+            const href = `#/usage?${new URLSearchParams({ uplink: name, ...(peer && { peer }) })}`;
+            return [bytes(used), h("small", null, h("a", { href }, "Today's clients"))];
+        },
+    },
+    {
+        name: "Allowance left",
+        class: "figure",
+        cell: (uplink) => {
+            if (uplink.allowance_bytes === null) return "no limit";
+            const used = uplink.used_bytes / uplink.allowance_bytes;
+            return [
+                gauge(allowanceLeft(uplink), 1 - used, used >= ALLOWANCE_WARN),
+                h("small", null, `renews on ${uplink.renews_at.slice(0, 10)}`),
+            ];
+        },
     },
 ];
 
+/**
+ * Fetches the figures of a host's uplinks. If that fails, the host's page still shows what the host has reported.
+ * @param {import("./cluster.js").Cluster} cluster
+ * @param {string} id
+ * @returns {Promise<UplinkFigures[] | undefined>}
+ */
+async function uplinkFigures(cluster, id) {
+    // After a reload, the page loads before the snapshot of the cluster does.
+    const host = cluster.hosts.get(id) ?? (await call("v1/cluster/hosts")).hosts.find((host) => host.id === id);
+    if (!host?.reachable || host.uplinks.length === 0 || (host.on_reserve && !host.is_local)) return undefined;
+    const options = { peer: !host.is_local && id, timeoutMs: UPLINKS_TIMEOUT_MS };
+    return (await call("v1/uplinks", options).catch(() => null))?.uplinks;
+}
+
 export default {
     title: "Peers",
-    every: 15_000,
-    load: async ({ path }) => (path[1] ? call(`v1/peers/${encodeURIComponent(path[1])}/history`) : call("v1/uplinks")),
+    // A request to a metered host uses up its allowance.
+    every: ({ cluster, path }) => (cluster.isMetered(path[1]) ? 60_000 : 15_000),
+    async load({ cluster, path: [, id] }) {
+        if (!id) return call("v1/uplinks");
+        const [{ intervals }, uplinks] = await Promise.all([
+            call(`v1/peers/${encodeURIComponent(id)}/history`),
+            uplinkFigures(cluster, id),
+        ]);
+        return { intervals, uplinks };
+    },
     view(page) {
         if (page.path[1]) return details(page);
         const { cluster } = page;

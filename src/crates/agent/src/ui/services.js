@@ -3,12 +3,13 @@
 import { throughputChart } from "./chart.js";
 import { h } from "./dom.js";
 import { bytes, clock, count, number, rate } from "./format.js";
-import { failure } from "./health.js";
+import { failure, isActive } from "./health.js";
 import {
     choice,
     command,
     empty,
     fact,
+    gauge,
     head,
     mark,
     placeholder,
@@ -41,6 +42,9 @@ function condition(service) {
     if (service.isSourceDown) {
         return [state("unknown"), h("small", null, `${service.source_peer_name} is not responding`)];
     }
+    if (service.areTargetsDown) {
+        return [state("inactive"), h("small", null, `${service.target_peer_name} is not responding`)];
+    }
     if (failed) return [state("failed"), h("small", null, failed.message)];
     return service.state !== "active" ? state(service.state) : state(pending ? "pending" : "active");
 }
@@ -48,22 +52,8 @@ function condition(service) {
 /** Shows the throughput in one direction, with a gauge if the service has a bandwidth limit. */
 function throughput(bps, limitMbps) {
     if (!limitMbps) return rate(bps);
-    const part = Math.min(1, bps / (limitMbps * 1e6));
-    return h(
-        "span",
-        { class: "gauge" },
-        rate(bps),
-        h(
-            "svg",
-            { viewBox: "0 0 100 4", preserveAspectRatio: "none", "aria-hidden": "true" },
-            h("rect", { class: "track", width: 100, height: 4 }),
-            h("rect", {
-                class: part > 0.95 ? "full" : "part",
-                width: Math.max(part * 100, part > 0 ? 1 : 0),
-                height: 4,
-            }),
-        ),
-    );
+    const share = bps / (limitMbps * 1e6);
+    return gauge(rate(bps), share, share > 0.95);
 }
 
 function list(page) {
@@ -77,6 +67,7 @@ function list(page) {
     const byRate = query.get("by") === "throughput";
     const sorted = found.sort(
         (a, b) =>
+            Number(isActive(a)) - Number(isActive(b)) ||
             Boolean(failure(b)) - Boolean(failure(a)) ||
             (byRate && totalRate(b) - totalRate(a)) ||
             a.name.localeCompare(b.name),
@@ -105,7 +96,10 @@ function list(page) {
             table(
                 "Services",
                 [
-                    { name: "Service", cell: link },
+                    {
+                        name: "Service",
+                        cell: (service) => [link(service), service.fail_open && h("small", null, "fails open")],
+                    },
                     { name: "Source peer", cell: (service) => service.source_peer_name ?? "a removed peer" },
                     { name: "Target peer", cell: (service) => target(service, cluster) },
                     { name: "State", cell: condition },
@@ -146,6 +140,8 @@ function details(service, { cluster, loaded }) {
             fact("Source peer", service.source_peer_name ?? "a removed peer"),
             fact("Target peer", target(service, cluster)),
             fact("Transport", service.effective_transport),
+            service.fail_open &&
+                fact("Without a target", "fails open", h("small", null, "New flows of its default routes go direct.")),
             service.class && fact("Class", service.class),
             fact("Limit", limit(service)),
             traffic && fact("Transferred", bytes(traffic.bytes_to_target + traffic.bytes_to_source)),
@@ -209,6 +205,7 @@ function details(service, { cluster, loaded }) {
                         { name: "Source", cell: (route) => route.source_cidr ?? "any" },
                         { name: "Destination", cell: (route) => route.dest_cidr ?? "any" },
                         { name: "Ports", cell: (route) => route.ports ?? "any" },
+                        { name: "Path", cell: (route) => (route.direct ? "direct, outside Arctic" : "this service") },
                         { name: "Priority", class: "figure", cell: (route) => route.priority },
                         { name: "Class", cell: (route) => route.class ?? service.class ?? "none" },
                     ],

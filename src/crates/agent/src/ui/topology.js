@@ -2,15 +2,16 @@
 
 import { h } from "./dom.js";
 import { count, loss, rate, roundTrip } from "./format.js";
+import { SEVERITY_LEVELS, alerts, backupOf } from "./health.js";
 import { errorMessage, head, mark, peerHead, quiet, table, unbroken } from "./parts.js";
-import { pathOf, relayOf, viewOf } from "./peers.js";
+import { link as peerLink, pathOf, relayOf, viewOf } from "./peers.js";
 import { totalRate } from "./services.js";
 import { call } from "./session.js";
 
 /** The most peers for which every link is shown, as `[narrow page, wide page]`. Larger clusters show the links of one peer. */
 const MESH_MAX = [5, 8];
-/** The most peers that fit on the map, as `[narrow page, wide page]`. Larger clusters show only the table. */
-const MAP_MAX = [12, 30];
+/** The most peers that fit on the map, as `[narrow page, wide page]`. Larger clusters show a tile for each peer. */
+const MAP_MAX = [7, 13];
 const NODES_MAX = 200;
 /** The loss and the delay under load from which a link is marked. */
 const LOSSY_PERCENT = 2;
@@ -18,6 +19,36 @@ const DELAYED_MS = 100;
 const NARROW = 600;
 /** The approximate width of one character of a label, in pixels. */
 const CHARACTER_WIDTH = 7;
+const LINE_HEIGHT = 16;
+/** The places along a link that its label may take, best first. */
+const LABEL_PLACES = [0.5, 0.36, 0.64, 0.26, 0.74];
+
+/**
+ * @typedef {import("./cluster.js").Cluster} Cluster
+ * @typedef {{id: string, name: string}} Peer
+ * @typedef {{x: number, y: number, wide: number, high: number}} Box A rectangle, given by its centre and its size.
+ */
+
+/** @param {{level: string}} one */
+const rank = ({ level }) => ["warn", "bad"].indexOf(level);
+
+/** @param {Box} a @param {Box} b */
+const overlap = (a, b) => 2 * Math.abs(a.x - b.x) < a.wide + b.wide + 8 && 2 * Math.abs(a.y - b.y) < a.high + b.high + 8;
+
+/**
+ * Says in a few words what is wrong with a peer itself.
+ * @param {Cluster} cluster
+ * @param {Peer} peer
+ * @returns {?{level: string, text: string}}
+ */
+function trouble(cluster, { id }) {
+    if (cluster.isDown(id)) return { level: "bad", text: "not responding" };
+    const host = cluster.hosts.get(id);
+    const [backup, problems] = [backupOf(host), alerts(host)];
+    const level = SEVERITY_LEVELS[problems[0]?.severity ?? "warn"];
+    if (backup) return { level, text: `on backup ${backup.name}` };
+    return problems.length ? { level, text: count(problems.length, "problem") } : null;
+}
 
 const shortened = (name, most) => (name.length > most ? `${name.slice(0, most - 1)}…` : name);
 
@@ -42,6 +73,7 @@ function linkBetween(cluster, a, b, peersOfA) {
         return lost || values.length === 0 ? null : Math.max(...values);
     };
     const [lossPercent, delay] = [worst("loss_percent"), worst("queue_delay_ms")];
+    const hasBackup = [a, b].some(({ id }) => backupOf(cluster.hosts.get(id)));
     const isPoor =
         lossPercent >= LOSSY_PERCENT || delay >= DELAYED_MS || views.some((view) => view.session_path === "tcp");
     return {
@@ -54,7 +86,7 @@ function linkBetween(cluster, a, b, peersOfA) {
         delay,
         views: lost ? [] : views.filter((view) => view.reached_by),
         relay: relayed.length ? relayOf(relayed[0]) : null,
-        level: lost ? "bad" : isPoor ? "warn" : views.length ? "ok" : "none",
+        level: lost ? "bad" : isPoor || hasBackup ? "warn" : views.length ? "ok" : "none",
         text: lost ?? (views.length ? measured : "unknown"),
     };
 }
@@ -68,39 +100,39 @@ function path({ a, b, views }) {
 /** Draws the map: a ring with every link if `isMesh` is set, and otherwise a star with the first node in the centre. */
 function map(cluster, nodes, edges, isMesh, width) {
     const wide = Math.max(300, Math.min(width, 900));
-    const high = nodes.length < 3 ? 160 : nodes.length < 5 ? 340 : 520;
+    const high = nodes.length < 3 ? 160 : nodes.length < 5 ? 380 : 520;
     const [middle, radius] = [
-        [wide / 2, high / 2 - 8],
-        [wide / 2 - (isMesh ? 76 : 52), high / 2 - 46],
+        [wide / 2, high / 2],
+        [wide / 2 - (isMesh ? 76 : 52), high / 2 - 50],
     ];
     const ring = isMesh ? nodes : nodes.slice(1);
     const at = new Map([[nodes[0].id, middle]]);
     ring.forEach((peer, i) => {
-        const angle = Math.PI + (2 * Math.PI * i) / ring.length;
+        // Four peers stand at the corners of a rectangle, where no link crosses a name.
+        const angle = Math.PI * (ring.length === 4 ? 1.25 : 1) + (2 * Math.PI * i) / ring.length;
         at.set(peer.id, [middle[0] + radius[0] * Math.cos(angle), middle[1] + radius[1] * Math.sin(angle)]);
     });
+    // In the upper half of a ring, a name below its peer would cover the links.
+    const isNameAbove = (y) => y < middle[1] - 1;
+    const taken = [...at.values()].map(([x, y]) => ({ x, y: y + (isNameAbove(y) ? -18 : 18), wide: 100, high: 54 }));
+    // Links in trouble get the first choice of a place.
+    const worstFirst = [...edges].sort((a, b) => rank(b) - rank(a));
     const label = `Map of ${count(nodes.length, "peer")}. The table below has the same information.`;
     return h(
         "svg",
         { class: "map", viewBox: `0 0 ${wide} ${high}`, width: wide, height: high, role: "img", "aria-label": label },
-        edges.map((one) => edge(one, at, isMesh)),
+        edges.map((one) => edge(one, at)),
+        isMesh && worstFirst.map((one) => edgeLabel(one, at, taken)),
         nodes.map((peer) => {
             const position = at.get(peer.id);
             const link = isMesh ? null : edges.find(({ b }) => b === peer);
-            // In the upper half of a ring, a name below its peer would cover the links.
-            return node(peer, position, cluster, link, isMesh && position[1] < middle[1] - 1);
+            return node(peer, position, cluster, link, isNameAbove(position[1]));
         }),
     );
 }
 
-function edge({ key, a, b, level, text, throughput, relay, lossPercent }, at, isMesh) {
+function edge({ key, a, b, level, text, throughput, relay }, at) {
     const [[x1, y1], [x2, y2]] = [at.get(a.id), at.get(b.id)];
-    // In a ring of an even size, links cross at their middles, so their labels are off-centre.
-    const along = at.size % 2 ? 0.5 : 0.44;
-    const [x, y] = [x1 + (x2 - x1) * along, y1 + (y2 - y1) * along];
-    const lines = [text, relay && `via ${shortened(relay, 12)}`, throughput > 0 && rate(throughput)].filter(Boolean);
-    if (lossPercent >= LOSSY_PERCENT) lines.push(`${loss(lossPercent)} loss`);
-    const wide = Math.max(...lines.map((line) => line.length)) * CHARACTER_WIDTH + 8;
     return h(
         "g",
         {
@@ -110,24 +142,73 @@ function edge({ key, a, b, level, text, throughput, relay, lossPercent }, at, is
             "data-state": text,
         },
         h("line", { x1, y1, x2, y2, class: throughput > 0 ? "moving" : null }),
-        isMesh && [
-            h("rect", { x: x - wide / 2, y: y - lines.length * 8 - 1, width: wide, height: lines.length * 16 + 2 }),
-            lines.map((line, i) => h("text", { x, y: y + 4 + (i - (lines.length - 1) / 2) * 16 }, line)),
-        ],
+        h("title", null, `${a.name} – ${b.name}: ${text}${relay ? ` via ${relay}` : ""}`),
     );
 }
 
-/** Draws a peer. In a star, `link` is the peer's link to the centre, and the link's RTT appears below the peer's name. */
-function node(peer, [x, y], cluster, link, isNameAbove) {
-    const most = link ? 10 : 16;
+/**
+ * Labels a link at the first free place, and adds that place to `taken`. If none is free, only the table has the figures.
+ * @param {ReturnType<typeof linkBetween>} link
+ * @param {Map<string, number[]>} at
+ * @param {Box[]} taken
+ */
+function edgeLabel({ a, b, level, text, throughput, relay, lossPercent }, at, taken) {
+    const [[x1, y1], [x2, y2]] = [at.get(a.id), at.get(b.id)];
+    const lines = [text, relay && `via ${shortened(relay, 12)}`, throughput > 0 && rate(throughput)].filter(Boolean);
+    if (lossPercent >= LOSSY_PERCENT) lines.push(`${loss(lossPercent)} loss`);
+    const [wide, high] = [Math.max(...lines.map((line) => line.length)) * CHARACTER_WIDTH + 8, lines.length * LINE_HEIGHT];
+    // Links between opposite peers cross at their middles, where a label could belong to either.
+    const ids = [...at.keys()];
+    const isDiameter = at.size > 2 && 2 * Math.abs(ids.indexOf(a.id) - ids.indexOf(b.id)) === at.size;
+    const box = LABEL_PLACES.slice(Number(isDiameter))
+        .map((along) => ({ x: x1 + (x2 - x1) * along, y: y1 + (y2 - y1) * along, wide, high }))
+        .find((box) => at.size === 2 || !taken.some((other) => overlap(box, other)));
+    if (!box) return null;
+    taken.push(box);
+    const top = box.y - high / 2;
     return h(
         "g",
-        { key: peer.id, class: `node ${cluster.isDown(peer.id) ? "bad" : "ok"}${peer.is_local ? " own" : ""}` },
+        { class: `edge-label ${relay ? "warn" : level}` },
+        h("rect", { x: box.x - wide / 2, y: top, width: wide, height: high }),
+        lines.map((line, i) => h("text", { x: box.x, y: top + 12 + i * LINE_HEIGHT }, line)),
+    );
+}
+
+/** Draws a peer, with its trouble below its name. In a star, a sound peer has the RTT of its `link` to the centre there. */
+function node(peer, [x, y], cluster, link, isNameAbove) {
+    const most = link ? 10 : 16;
+    const found = trouble(cluster, peer);
+    const note = (found ?? link)?.text;
+    const nameY = isNameAbove ? y - (note ? 31 : 16) : y + 25;
+    return h(
+        "g",
+        { key: peer.id, class: `node ${found?.level ?? "ok"}${peer.is_local ? " own" : ""}` },
         h("circle", { cx: x, cy: y, r: 9 }),
-        h("text", { x, y: isNameAbove ? y - 16 : y + 25 }, shortened(peer.name, most)),
-        link && h("text", { x, y: y + 40, class: "measured" }, link.text),
+        h("text", { x, y: nameY }, shortened(peer.name, most)),
+        note && h("text", { x, y: nameY + 15, class: "measured" }, note),
         peer.name.length > most && h("title", null, peer.name),
     );
+}
+
+/**
+ * Shows the peers of a large cluster as tiles, worst first.
+ * @param {Cluster} cluster
+ * @param {Peer} centre
+ * @param {ReturnType<typeof linkBetween>[]} edges
+ */
+function tiles(cluster, centre, edges) {
+    const ofLink = ({ b, level, text, lossPercent }) => ({
+        peer: b,
+        level,
+        text: lossPercent >= LOSSY_PERCENT ? `${loss(lossPercent)} loss` : text,
+    });
+    const all = [{ peer: centre, level: "ok", text: "measured from here" }, ...edges.map(ofLink)].map((one) => {
+        const found = trouble(cluster, one.peer);
+        return found && rank(found) >= rank(one) ? { ...one, ...found } : one;
+    });
+    const tile = ({ peer, level, text }) =>
+        h("li", { key: peer.id, class: level }, mark(level), " ", peerLink(peer), h("small", null, text));
+    return h("ul", { class: "tiles", "aria-label": "Peers, worst first" }, all.sort((a, b) => rank(b) - rank(a)).map(tile));
 }
 
 export default {
@@ -146,20 +227,24 @@ export default {
         const edges = pairs
             .filter(([a]) => isMesh || a === nodes[0])
             .map(([a, b]) => linkBetween(cluster, a, b, isCentre(a) ? loaded.value : null));
-        const rank = ({ level }) => ["warn", "bad"].indexOf(level);
+        const note = (peer) => {
+            const found = trouble(cluster, peer);
+            return found && h("small", null, `${peer.name}: ${found.text}`);
+        };
+        const ends = ({ a, b }) => [unbroken(a.name), " – ", unbroken(b.name), isMesh && note(a), note(b)];
         const measured = (value, format) => (value === null ? h("span", { class: "quiet" }, "–") : format(value));
         const worstFirst = [...edges].sort((a, b) => rank(b) - rank(a));
         return [
             isMesh ? head("Topology", "arctic cluster status") : peerHead(page, "Topology", ["peers", "list"]),
             loaded.error && errorMessage(loaded.error),
-            nodes.length <= MAP_MAX[isWide] && map(cluster, nodes, edges, isMesh, width),
+            nodes.length <= MAP_MAX[isWide] ? map(cluster, nodes, edges, isMesh, width) : tiles(cluster, nodes[0], edges),
             cluster.peers.length > NODES_MAX &&
                 quiet(`Showing the first ${NODES_MAX} of ${cluster.peers.length} peers.`),
             edges.length > 0 &&
                 table(
                     "Links between peers",
                     [
-                        { name: "Link", cell: ({ a, b }) => [unbroken(a.name), " – ", unbroken(b.name)] },
+                        { name: "Link", cell: ends },
                         { name: "Path", cell: path },
                         { name: "RTT", cell: ({ level, text }) => [mark(level), " ", text] },
                         { name: "Loss", class: "figure", cell: ({ lossPercent }) => measured(lossPercent, loss) },
