@@ -84,6 +84,11 @@ fn direct_routes_exempt_a_device_and_a_destination_but_not_a_narrower_route() {
     house.router.ok(&["routes", "add", &format!("{BANK}/32"), "--via", "server"]).unwrap();
     wait_for_source(&house.laptop, BANK, SERVER);
     wait_for_source(&house.tv, BANK, SERVER);
+
+    house.router.ok(&["routes", "delete", "default", "--yes"]).unwrap();
+    wait_for_source(&house.laptop, WEB, LINES[0]);
+    wait_for_source(&house.laptop, WEB_V6, LAPTOP_V6);
+    wait_for_source(&house.laptop, BANK, SERVER);
 }
 
 #[test]
@@ -92,7 +97,7 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
     let house = House::bonded("host-first", LAN, GUIDE).unwrap();
     let router = house.router.host();
     router.ip(&format!("route add {WEB} via 100.64.2.1 proto dhcp")).unwrap();
-    router.ip(&format!("route add {BANK} via 100.64.2.1")).unwrap();
+    router.ip(&format!("route add {BANK} via 100.64.2.1 proto static")).unwrap();
     wait_for_source(&house.laptop, BANK, LINES[1]);
     wait_for_source(&house.laptop, WEB, SERVER);
     router.ip(&format!("route delete {WEB}")).unwrap();

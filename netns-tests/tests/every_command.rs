@@ -35,6 +35,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic routes add 10.71.2.0/24 --via tokyo", "run by tests/first_minutes.rs"),
     ("arctic routes add default --via server *", "run by tests/bonded_internet.rs"),
     ("ip route add 10.71.2.0/24 via 10.71.1.2", "run by tests/layouts.rs"),
+    ("arctic routes delete default", "run by tests/bonded_internet.rs"),
+    ("ip route add", "only names a command"),
     ("arctic sites *", "changes the routes of every peer: tests/sites.rs"),
     ("arctic policy *", "needs root on the agent's host: tests/policy.rs"),
     ("arctic routes add 10.71.2.0/24 --service backups *", "needs the service of the line before it: tests/sites.rs"),
