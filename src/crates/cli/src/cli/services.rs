@@ -40,7 +40,7 @@ pub const SERVICE: Noun<Service> = Noun {
 };
 
 const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic, \
-     R = realtime, B = background";
+     R = realtime, B = background, O = fail-open";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {

@@ -54,7 +54,13 @@ pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
     };
     let report: UsageReport =
         session.call(ApiCall::get("/v1/usage").with_query(&query).no_failover()).await.map_err(too_old)?;
-    let UsageReport { since, until, has_clients, total_bytes, rows, .. } = report;
+    let UsageReport { since, until, has_clients, total_bytes, mut rows, .. } = report;
+    if matches!(session.view.format, Format::Csv) {
+        // A removed peer has no name any more, and CSV has no column for its id.
+        for row in rows.iter_mut().filter(|row| row.peer_name.is_none()) {
+            row.json[key!(UsageRow.peer_name)] = row.peer_id.clone().into();
+        }
+    }
     if matches!(session.view.format, Format::Table) && session.view.columns.is_empty() {
         let groups = by.split(',').map(|field| if matches!(field, "hour" | "day") { "time" } else { field });
         session.view.columns = groups.chain(["kind", "bytes", "sent", "received"]).map(str::to_owned).collect();

@@ -18,7 +18,7 @@ pub struct UsageArgs {
     #[arg(long, value_name = "DAY", value_parser = |text: &str| parse_day(text, SystemClock::new().unix()))]
     pub day: Option<UnixTime>,
     /// Hour of that day in UTC
-    #[arg(long, value_name = "0-23", value_parser = clap::value_parser!(u64).range(0..24))]
+    #[arg(long, value_name = "0-23", value_parser = clap::value_parser!(u64).range(0..=23))]
     pub hour: Option<u64>,
     /// Start of the period, as an age or a time, such as 30d or 2026-01-31T22:00
     #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with_all = ["day", "hour"])]
