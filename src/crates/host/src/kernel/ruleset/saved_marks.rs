@@ -13,19 +13,25 @@ impl Ruleset {
     /// Returns the chain that notes the connection mark in the packet, for [`Self::restore_erased_mark`].
     pub(super) fn note_captured(&self) -> Chain {
         let mask = self.mask.bits();
-        let rules =
-            [Match::Captured { mask }, Match::ConnectionMark { value: self.mask.carried(), mask }].map(|marked| {
-                Rule::new(
-                    [marked, Match::Protocol(TCP), Match::NotOpening, Match::EnteredFromOutside],
-                    Action::SetPriority(WAS_CAPTURED),
-                    "remember that the connection is captured, in case another program erases its mark",
-                )
-            });
+        let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
+        let rules = [
+            [Match::Captured { mask }, Match::Protocol(TCP), Match::NotOpening],
+            [carried.clone(), Match::Protocol(TCP), Match::NotOpening],
+            [carried, Match::ProtocolIsNot(TCP), Match::Reply],
+        ]
+        .map(|[marked, protocol, state]| {
+            Rule::new(
+                [marked, protocol, state, Match::EnteredFromOutside],
+                Action::SetPriority(WAS_CAPTURED),
+                "remember that the connection is captured, in case another program erases its mark",
+            )
+        });
         Chain::base("captured", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CONNTRACK, rules.into())
     }
 
     /// Without this rule, a segment that finds no socket would take plain routing. The ACK of a SYN cookie has none, and
     /// neither has a segment that arrives while the kernel completes the handshake or after the connection has closed.
+    /// The replies of a flow that began in the IP tunnel would take it too.
     pub(super) fn restore_erased_mark(&self) -> Rule {
         let mask = self.mask.bits();
         Rule::new(

@@ -31,7 +31,7 @@ impl Ruleset {
         let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
         let for_tcp = self.device_for_tcp(entry);
         if for_tcp.is_some() {
-            marking.remove(from_tunnel);
+            marking[from_tunnel] = self.restore_erased_mark();
             // This is for the ICMP errors about a SYN.
             output.insert(1, self.undo_restored_mark());
         }
