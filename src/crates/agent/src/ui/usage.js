@@ -1,4 +1,5 @@
 // The Usage page: who used the links of one host in the last 35 days. Days and hours are in UTC, as in `arctic usage`.
+// @ts-check
 
 import { h } from "./dom.js";
 import { bytes, capitalized } from "./format.js";
