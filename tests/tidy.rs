@@ -271,7 +271,8 @@ fn every_page_section_and_row_that_a_comment_cites_exists() {
         for source in sources(dir) {
             for (i, line) in source.text.lines().enumerate().filter(|(_, line)| line.contains("//")) {
                 for (before, after) in line.match_indices(".md").map(|(at, _)| line.split_at(at)) {
-                    let start = before.rfind(|c: char| !c.is_alphanumeric() && c != '_').map_or(0, |at| at + 1);
+                    let start =
+                        before.rfind(|c: char| !c.is_alphanumeric() && !"_-".contains(c)).map_or(0, |at| at + 1);
                     let name = format!("{}.md", &before[start..]);
                     let place = |word| {
                         after[3..]

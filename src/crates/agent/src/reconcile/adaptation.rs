@@ -3,7 +3,8 @@
 mod host_first;
 
 use super::{
-    Desired,
+    Desired, Reconciler,
+    report::log,
     samples::{Gateway, NETWORKS_MAX, Role, Traffic, passing, stranger},
 };
 use arctic_core::{
@@ -167,7 +168,9 @@ impl Adapter<'_> {
                         exceptions.list.push((selector, Cause::Firewall));
                     }
                 }
-                Err(e) => tracing::warn!("cannot tell whether the firewall lets every network into the tunnel: {e}"),
+                Err(e) => {
+                    log!(warn, Reconciler::Firewall, "cannot tell whether the firewall lets every network into the tunnel", error = %e)
+                }
             }
         }
         let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;

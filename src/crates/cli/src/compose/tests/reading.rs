@@ -127,7 +127,10 @@ fn suggests_the_intended_key_peer_or_syntax() {
     assert_eq!(suggestion(&with("name: syd,", "nmae: x, name: syd,")), "did you mean name?");
     assert_eq!(suggestion(&with("target_peer: fra", "target_peer: fraa")), "did you mean fra?");
     assert_eq!(suggestion(&with("target_peer: fra", "target_peer: tokyo")), "the file lists these peers: syd, fra");
-    assert_eq!(suggestion(&with("source_cidr:", "src:")), "valid keys: source_cidr, dest_cidr, ports, priority, class");
+    assert_eq!(
+        suggestion(&with("source_cidr:", "src:")),
+        "valid keys: source_cidr, dest_cidr, ports, priority, class, direct"
+    );
     assert_eq!(suggestion(&with("name: syd,", "name: 12,")), "write it in quotes: \"12\"");
     assert_eq!(suggestion(&with("version: v1", "version: 1")), "use `version: v1`");
     assert_eq!(suggestion(&with("priority: 100", "priority: '200'")), "write it without quotes: 200");
