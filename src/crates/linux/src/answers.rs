@@ -21,6 +21,7 @@ const SUBSYSTEM: u16 = 4;
 const PACKET: u16 = 0;
 const CONFIGURE: u16 = 1;
 const BIND: u8 = 1;
+const UNBIND: u8 = 2;
 const COPY_PACKET: u8 = 2;
 /// How many bytes of each intercepted SYN-ACK nflog copies to the agent. A SYN-ACK has at most 40 bytes of TCP options
 /// and 40 bytes of IPv4 options.
@@ -204,6 +205,21 @@ impl Answers {
     fn discard(&self, answer: &SynAck) -> io::Result<()> {
         let reset = segment(answer.client, answer.dest, answer.acknowledged(), [0; 4], TCP_RST);
         self.to_listener.send(answer.client, answer.dest, reset)
+    }
+
+    /// Leaves the nflog group to another process. The SYN-ACKs that were received can still be answered.
+    pub fn stop_listening(&self) -> io::Result<()> {
+        let mut w = Writer::default();
+        w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
+            let [high, low] = ANSWERS_GROUP.to_be_bytes();
+            w.raw(&[0, 0, high, low]);
+            w.bytes(1, &[UNBIND]);
+        });
+        self.netlink
+            .get_ref()
+            .request(&w.bytes)?
+            .map(drop)
+            .map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
     }
 }
 

@@ -185,14 +185,15 @@ impl SynAckGate {
     /// Reinjects SYNs, and decides when each SYN-ACK that nftables has held back is released, until a reload or shutdown.
     pub async fn serve(self: Arc<Self>, answers: Option<Answers>, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
+        let answers = answers.map(Arc::new);
         let serving = async {
             if answers.is_none() {
                 // The agent may lack raw sockets, which is no error until a SYN is forwarded.
                 self.syns.arrival().await;
             }
             let reinjector = Reinjector::open(mask)?;
-            match answers {
-                Some(answers) => self.decide_all(&Arc::new(answers), &reinjector, mask).await,
+            match &answers {
+                Some(answers) => self.decide_all(answers, &reinjector, mask).await,
                 None => loop {
                     if !self.reinject(&reinjector).await {
                         self.syns.arrival().await;
@@ -202,6 +203,10 @@ impl SynAckGate {
         };
         if let Some(Err(e)) = self.lifecycle.run_until(Phase::is_retired, serving).await {
             tracing::error!("cannot pass on SYNs and SYN-ACKs, so new connections can fail until a restart: {e}");
+        }
+        // A connection that still waits for its destination keeps the socket open, but the next process needs the group now.
+        if let Some(Err(e)) = answers.map(|answers| answers.stop_listening()) {
+            tracing::warn!("cannot leave the SYN-ACKs to the next process: {e}");
         }
     }
 
