@@ -116,6 +116,22 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
 }
 
 #[test]
+fn a_policy_rule_exempts_neither_thrown_destinations_nor_other_marks() {
+    require!(PRODUCT);
+    let house = House::bonded("throw", LAN, GUIDE).unwrap();
+    let router = house.router.host();
+    router.ip("route add default via 100.64.2.1 table 7").unwrap();
+    router.ip(&format!("route add throw {BANK} table 7")).unwrap();
+    router.ip("rule add pref 30000 from 192.168.1.50 fwmark 0/0x1 lookup 7").unwrap();
+    wait_for_source(&house.tv, WEB, LINES[1]);
+    wait_for_source(&house.tv, BANK, SERVER);
+
+    let chain = "type filter hook prerouting priority -300; ip saddr 192.168.1.50 meta mark set mark or 1;";
+    router.sh(&format!("nft 'table inet marks {{ chain early {{ {chain} }}; }}'")).unwrap();
+    wait_for_source(&house.tv, WEB, SERVER);
+}
+
+#[test]
 fn only_the_default_route_fails_open_and_it_returns_to_the_server() {
     require!(PRODUCT);
     let house = House::bonded("fail-open", LAN, GUIDE).unwrap();

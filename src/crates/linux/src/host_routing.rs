@@ -89,7 +89,10 @@ impl Reader {
         let leased = BTreeSet::from_iter(addresses.iter().map(|address| Some(address.header.index)));
         let (mut found, link) = (found.into_inner(), |route: &HostRoute| Some(route.next_hop?.link));
         let uplinks = BTreeSet::from_iter(
-            found.iter().filter(|(route, _)| is_default_route(route.network)).map(|(route, _)| link(route)),
+            found
+                .iter()
+                .filter(|(route, _)| !route.is_throw && is_default_route(route.network))
+                .map(|(route, _)| link(route)),
         );
         // A DHCP server that sends routes can leave out the default one.
         let is_uplink = |route: &HostRoute| uplinks.contains(&link(route)) || is_public(route);
@@ -98,7 +101,9 @@ impl Reader {
                 || is_public(route) && uplinks.contains(&link(route)) && route.next_hop.is_some()
         };
         found.retain(|(route, origin)| {
-            is_default_route(route.network)
+            // A `throw` route only narrows an exception, so its origin does not matter.
+            route.is_throw
+                || is_default_route(route.network)
                 || fits(route) && !origin.may_be_the_network(is_uplink(route), is_suspect(route))
         });
         self.routes = found.into_iter().map(|(route, _)| route).collect();
@@ -108,16 +113,17 @@ impl Reader {
 }
 
 fn is_public(route: &HostRoute) -> bool {
-    !is_default_route(route.network) && !is_private(route.network.addr())
+    !route.is_throw && !is_default_route(route.network) && !is_private(route.network.addr())
 }
 
 fn parse(family: Family, bytes: &[u8]) -> Option<(HostRoute, Origin)> {
     let header = RouteHeader::parse(bytes)
         .ok()
         .filter(|h| h.address_family == address_family(family) && u8::from(h.protocol) != POLICY_PROTOCOL)?;
+    let is_throw = header.kind == RouteType::Throw;
     let decides =
         matches!(header.kind, RouteType::Unicast | RouteType::BlackHole | RouteType::Unreachable | RouteType::Prohibit);
-    let attributes = bytes.get(header.buffer_len()..).filter(|_| decides)?;
+    let attributes = bytes.get(header.buffer_len()..).filter(|_| decides || is_throw)?;
     let value = |kind| netlink::attribute(attributes, kind);
     let number = |kind| value(kind)?.first_chunk().copied().map(u32::from_ne_bytes);
     let address = value(libc::RTA_DST).map_or(Some(family.everything().addr()), ip::address)?;
@@ -127,6 +133,7 @@ fn parse(family: Family, bytes: &[u8]) -> Option<(HostRoute, Origin)> {
         next_hop: number(libc::RTA_OIF)
             .filter(|_| header.kind == RouteType::Unicast)
             .map(|link| NextHop { link, gateway: value(libc::RTA_GATEWAY).and_then(ip::address) }),
+        is_throw,
     };
     Some((
         route,

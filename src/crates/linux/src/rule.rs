@@ -182,7 +182,7 @@ impl Listed {
             dest: self.dest().map(|net| net.trunc()),
             ports: ports.parse().ok()?,
             interface: self.interface(FRA_IIFNAME),
-            mark: self.mark().filter(|(value, _)| *value != 0),
+            mark: self.mark().filter(|(_, mask)| *mask != 0),
             // An unbound socket has the address of an uplink only because the default route leads there.
             is_only_forwarded: self.source().is_some(),
         })

@@ -37,13 +37,17 @@ impl Selector {
         Self { dest: Some(dest), ..Self::default() }
     }
 
+    pub fn matches_unmarked(&self) -> bool {
+        self.mark.is_none_or(|(value, _)| value == 0)
+    }
+
     /// The caller cannot know which fwmark another program would give the packet, so it is assumed to have none.
     fn selects(&self, packet: &Arriving<'_>) -> bool {
         self.source.is_none_or(|net| net.contains(&packet.source))
             && self.dest.is_none_or(|net| net.contains(&packet.to.ip))
             && self.ports.matches(packet.to)
             && self.interface.as_deref().is_none_or(|name| packet.interface == Some(name))
-            && self.mark.is_none()
+            && self.matches_unmarked()
             && !(self.is_only_forwarded && packet.is_own)
     }
 

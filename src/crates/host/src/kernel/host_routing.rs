@@ -7,7 +7,8 @@ use std::net::IpAddr;
 
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostRouting {
-    /// The default routes of all tables, and the specific routes that cannot have come from DHCP or a router advertisement.
+    /// The default and `throw` routes of all tables, and the specific routes that cannot have come from DHCP or a router
+    /// advertisement.
     pub routes: Vec<HostRoute>,
     /// The policy rules before that of the main table, unless a [`Selector`] cannot express them.
     pub rules: Vec<HostRule>,
@@ -20,6 +21,8 @@ pub struct HostRoute {
     pub network: IpNet,
     pub table: u32,
     pub next_hop: Option<NextHop>,
+    /// Whether the route ends the lookup in its table, so that the next policy rule decides.
+    pub is_throw: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -14,7 +14,7 @@ const TABLE_MAIN: u32 = 254;
 /// Returns the mask of a rule of mwan3, which gives its line n the table n, the mark n and the priority 2000 + n. It marks all
 /// traffic, so its rules are the host's default route and no exception.
 pub(super) fn mwan3_mask(priority: u32, (value, mask): (u32, u32), table: Option<u32>) -> Option<u32> {
-    let line = value.checked_shr(mask.trailing_zeros())?;
+    let line = value.checked_shr(mask.trailing_zeros()).filter(|line| *line != 0)?;
     (priority.checked_sub(2000) == Some(line) && table.is_none_or(|table| table == line)).then_some(mask)
 }
 
@@ -24,7 +24,7 @@ pub(super) async fn exceptions(
     desired: &Desired,
 ) -> Vec<(Selector, Cause)> {
     let peers = BTreeSet::from_iter(peer_addresses(desired).map(|(ip, _)| ip));
-    let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN);
+    let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN && !route.is_throw);
     // A route through a peer is the way that Arctic replaces. So is the way to the peers on a host without a default route.
     let mut ways_out = BTreeSet::new();
     for ip in
@@ -91,14 +91,19 @@ fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
         return vec![];
     }
     let dest = rule.selector.dest.unwrap_or(rule.family.everything());
-    // The default route behind a rule for all packets is just the host's default route.
-    let takes_default = rule.selector != Selector::default() && !rule.suppresses_default;
+    // The default route behind a rule for all packets, or for all unmarked ones, is just the host's default route.
+    let is_for_all = rule.selector.matches_unmarked()
+        && rule.selector == Selector { mark: rule.selector.mark, ..Selector::default() };
+    let takes_default = !is_for_all && !rule.suppresses_default;
     let Some(table) = rule.table else { return Vec::from_iter(takes_default.then_some(dest)) };
-    let networks = routes
-        .iter()
-        .filter(|route| route.table == table)
-        .map(|route| route.network)
-        .filter(|net| takes_default || !is_default_route(*net));
+    let in_table = |is_throw: bool| {
+        routes.iter().filter(move |route| route.table == table && route.is_throw == is_throw).map(|route| route.network)
+    };
+    let thrown = Vec::from_iter(in_table(true));
+    // The longest prefix wins, so a `throw` route takes nothing from a narrower route.
+    let networks = in_table(false)
+        .filter(|net| takes_default || !is_default_route(*net))
+        .flat_map(|net| without(net, &Vec::from_iter(thrown.iter().copied().filter(|hole| net.contains(hole)))));
     IpNet::aggregate(
         &networks
             .filter_map(|net| if dest.contains(&net) { Some(net) } else { net.contains(&dest).then_some(dest) })
@@ -110,7 +115,7 @@ fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
 fn except(selector: Selector, earlier: &Selector, everything: IpNet) -> Vec<Selector> {
     let rest = |network: Option<IpNet>, hole| without(network.unwrap_or(everything), &[hole]).into_iter().map(Some);
     let applies = earlier.ports.is_any()
-        && earlier.mark.is_none()
+        && earlier.matches_unmarked()
         && (earlier.interface.is_none() || earlier.interface == selector.interface);
     if !applies || !earlier.source.or(earlier.dest).is_some_and(|network| everything.contains(&network)) {
         return vec![selector];
@@ -128,6 +133,30 @@ fn except(selector: Selector, earlier: &Selector, everything: IpNet) -> Vec<Sele
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_host::kernel::Family;
+
+    fn decided(mark: (u32, u32), routes: &[(&str, bool)]) -> Vec<String> {
+        let selector = Selector { mark: Some(mark), ..Selector::default() };
+        let rule = HostRule { family: Family::V4, priority: 100, selector, table: Some(7), suppresses_default: false };
+        let routes = routes.iter().map(|&(network, is_throw)| HostRoute {
+            network: network.parse().unwrap(),
+            table: 7,
+            next_hop: None,
+            is_throw,
+        });
+        destinations(&rule, &Vec::from_iter(routes)).iter().map(IpNet::to_string).collect()
+    }
+
+    #[test]
+    fn a_throw_route_takes_its_network_only_from_wider_routes() {
+        let routes = [("0.0.0.0/0", false), ("128.0.0.0/1", true), ("192.0.2.0/24", false)];
+        assert_eq!(decided((1, 0xff), &routes), ["0.0.0.0/1", "192.0.2.0/24"]);
+    }
+
+    #[test]
+    fn the_default_route_for_all_unmarked_packets_is_no_exception() {
+        assert_eq!(decided((0, 0xff), &[("0.0.0.0/0", false), ("192.0.2.0/24", false)]), ["192.0.2.0/24"]);
+    }
 
     #[test]
     fn an_earlier_rule_for_the_main_table_keeps_its_clients_in_the_tunnel() {
