@@ -247,6 +247,10 @@ pub(super) fn replace_steps(service: &Service, live: &LiveService) -> Lane {
 pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, routes: &[RouteChange]) -> Lane {
     let id = live.id;
     let mut steps = Vec::new();
+    // The agent refuses these settings while the service has a direct route.
+    let forbids_direct =
+        ["fail_closed", "requires_interface"].into_iter().any(|key| body.get(key) == Some(&Value::Bool(true)));
+    let mut first = Vec::new();
     if !body.is_empty() {
         let joining = body.get(FALLBACKS).and_then(Value::as_array).into_iter().flatten().filter_map(Value::as_str);
         let needs = joining.map(|peer| Need::Peer(peer.to_owned())).collect();
@@ -265,7 +269,9 @@ pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Val
             Symbol::Delete => ("delete", Work::Delete { id, route, version }),
             _ => continue,
         };
-        steps.push(step(format!("{verb} route {} of service {name}", change.words()), work));
+        let was_direct = live.routes.iter().any(|old| old.direct && Some(old.id) == route);
+        let lane = if forbids_direct && was_direct { &mut first } else { &mut steps };
+        lane.push(step(format!("{verb} route {} of service {name}", change.words()), work));
     }
     let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
     let new: Vec<Value> = new.map(new_route_body).collect();
@@ -273,7 +279,7 @@ pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Val
         let work = Work::AddRoutes { service: name.to_owned(), id: Some(id), routes: new };
         steps.push(step(format!("add routes to service {name}"), work));
     }
-    steps
+    [first, steps].concat()
 }
 
 pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Lane {

@@ -298,7 +298,7 @@ impl<'a> Run<'a> {
             Work::Uplink { peer, name, body } => {
                 uplinks::write(self.session, self.peer_id(peer)?, name, body.as_ref()).await
             }
-            on_service => self.write_service(on_service).await,
+            on_service => self.write_service(on_service, false).await,
         }
     }
 
@@ -306,20 +306,23 @@ impl<'a> Run<'a> {
     async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), NotDone>)> {
         let mut unmet = self.unmet.clone();
         let mut ended = Vec::with_capacity(lane.len());
+        let mut has_written = false;
         for step in lane {
             let result = match self.begin(step, &unmet).await {
-                Ok(()) => self.write_service(&step.work).await.map_err(NotDone::Failed),
+                Ok(()) => self.write_service(&step.work, has_written).await.map_err(NotDone::Failed),
                 Err(reason) => Err(NotDone::Skipped(reason)),
             };
             if result.is_err() {
                 unmet.extend(step.makes.clone());
             }
+            has_written |= result.is_ok();
             ended.push((step, result));
         }
         ended
     }
 
-    async fn write_service(&self, work: &Work) -> Result<(), CliError> {
+    /// `has_written` says whether this run has already changed the service or one of its routes.
+    async fn write_service(&self, work: &Work, has_written: bool) -> Result<(), CliError> {
         match work {
             Work::CreateService { name, source, target, body } => {
                 let mut body = self.with_ids(body)?;
@@ -332,7 +335,12 @@ impl<'a> Run<'a> {
             }
             Work::Update { id, route, version, body } => {
                 let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
-                self.write_once_free::<Value>(|| ApiCall::put(path.clone(), &body).if_match(*version)).await.map(drop)
+                let put = || {
+                    let call = ApiCall::put(path.clone(), &body);
+                    // Writing a route outdates the planned version of its service. The cluster lock still keeps others out.
+                    if has_written && route.is_none() { call } else { call.if_match(*version) }
+                };
+                self.write_once_free::<Value>(put).await.map(drop)
             }
             Work::Delete { id, route, version } => {
                 self.gone(ApiCall::delete(path_of(*id, *route)).if_match(*version)).await?;

@@ -286,3 +286,21 @@ fn the_suggested_delete_command_is_safe_to_paste_into_a_shell() {
     assert_eq!(command("OSLO", "oslo"), format!("arctic peers delete {id}"));
     assert_eq!(command("--help", "x"), format!("arctic peers delete {id}"));
 }
+
+#[test]
+fn only_direct_routes_change_before_a_service_becomes_fail_closed() {
+    let three = SERVICE.replace("}]", "}, { dest_cidr: 172.16.0.0/16 }, { dest_cidr: 172.17.0.0/16 }]");
+    let mut live = apply(&two_peers(), &file(&three), false, None);
+    live.services[0].routes[0].direct = true;
+    live.services[0].routes[2].direct = true;
+    let closed = file(&SERVICE.replace("    routes", "    fail_closed: true\n    routes"));
+    assert_eq!(
+        titles(&closed, &live, true, None),
+        [
+            "change route any → 10.0.0.0/8 of service s",
+            "delete route any → 172.17.0.0/16 of service s",
+            "change service s",
+            "delete route any → 172.16.0.0/16 of service s"
+        ]
+    );
+}
