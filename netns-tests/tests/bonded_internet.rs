@@ -79,6 +79,9 @@ fn direct_routes_exempt_a_device_and_a_destination_but_not_a_narrower_route() {
     for (source, is_direct) in [("192.168.1.50", true), ("192.168.1.10", false)] {
         let explained = house.router.ok(&["routes", "explain", "--src", source, "--dst", WEB]).unwrap();
         assert_eq!(explained.contains("goes direct"), is_direct, "{explained}");
+        let winner = explained.lines().find(|line| line.starts_with("wins")).expect("a route decides");
+        assert_eq!(winner.contains("this direct route"), is_direct, "{explained}");
+        assert!(!explained.contains("never captured"), "{explained}");
     }
 
     house.router.ok(&["routes", "add", &format!("{BANK}/32"), "--via", "server"]).unwrap();

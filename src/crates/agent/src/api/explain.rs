@@ -13,12 +13,13 @@ use arctic_core::{
     model::{PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
 };
-use arctic_host::kernel::{Arriving, HostFacts};
+use arctic_host::kernel::{Arriving, Cause, HostFacts};
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;
+const EXCLUDED: &str = "EXCLUDED";
 const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
@@ -82,14 +83,30 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         interface: flow.interface.as_deref().or(lan.map(|link| link.name.as_str())),
         is_own: host.addresses().any(|own| own == flow.source),
     };
+    let mut exception = None;
     if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
         && let Some(cause) = r.node().exceptions().cause_for(&status.ruleset.captures, &packet)
     {
-        let cause = names
+        let why = names
             .iter()
             .fold(cause.to_string(), |text, (id, service)| text.replace(&id.to_string(), &service.body.name));
         best.reason = Reason::Excluded;
-        explanation.outcome = CaptureVerdict::Excluded(format!("the traffic goes direct, because {cause}"));
+        explanation.outcome = CaptureVerdict::Excluded(format!("the traffic goes direct, because {why}"));
+        exception = Some((cause, why));
+    }
+    let mut candidates = Vec::from_iter(chosen(&explanation.candidates).map(|c| shown(c, &names)));
+    let mut candidates_total = explanation.candidates.len();
+    if let Some((cause, why)) = exception {
+        if let Some(best) = candidates.iter_mut().find(|candidate| candidate.reason == EXCLUDED) {
+            best.message = format!("the route matches, but {why}");
+        }
+        if let Some(route) = direct_route(r, cause)? {
+            let message = "this direct route leaves the traffic to plain routing".to_owned();
+            candidates
+                .insert(0, CandidateView { message, ..shown(&Candidate { route, reason: Reason::Wins }, &names) });
+            candidates.truncate(CANDIDATES_MAX);
+            candidates_total += 1;
+        }
     }
     let winner = explanation.winner().and_then(|route| Some((route, *names.get(&route.service)?)));
     let target = winner.and_then(|(route, _)| peers.iter().find(|p| p.peer_id == route.target));
@@ -131,10 +148,17 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         transport: winner.map(|(_, s)| s.body.transport_type),
         mark,
         limit_mbps: limit,
-        candidates: chosen(&explanation.candidates).map(|c| shown(c, &names)).collect(),
+        candidates,
         policy_refusal,
-        candidates_total: explanation.candidates.len(),
+        candidates_total,
     })
+}
+
+/// Returns the direct route that `cause` names, unless it has just been deleted.
+fn direct_route(r: &Request, cause: Cause) -> Result<Option<CompiledRoute>, Refused> {
+    let Cause::DirectRoute(service, id) = cause else { return Ok(None) };
+    let Some(service) = r.node().store().read(|v| v.service(service))? else { return Ok(None) };
+    Ok(service.body.routes.iter().find(|route| route.id == id).map(|route| CompiledRoute::new(&service, route)))
 }
 
 fn plane_name(plane: Plane) -> &'static str {
@@ -217,7 +241,7 @@ fn reason_text(reason: &Reason, services: &BTreeMap<ServiceId, &Service>) -> (&'
             ("LESS_PREFERRED", format!("{name} takes precedence: {criterion}"))
         }
         Reason::Mismatch(mismatch) => fixed(mismatch.label(), mismatch.text()),
-        Reason::Excluded => fixed("EXCLUDED", "the route matches, but this traffic is never captured"),
+        Reason::Excluded => fixed(EXCLUDED, "the route matches, but this traffic is never captured"),
         Reason::NotCarried => {
             fixed("NOT_CARRIED", "the route matches, but no transport or tunnel carries this traffic")
         }
