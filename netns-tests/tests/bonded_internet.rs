@@ -135,6 +135,18 @@ fn a_policy_rule_exempts_neither_thrown_destinations_nor_other_marks() {
 }
 
 #[test]
+fn adding_the_default_route_again_adds_only_a_missing_family() {
+    require!(PRODUCT);
+    let house = House::bonded("one-family", LAN, GUIDE).unwrap();
+    house.router.ok(&["routes", "delete", "::/0", "--yes"]).unwrap();
+    wait_for_source(&house.laptop, WEB_V6, LAPTOP_V6);
+    let add = ["routes", "add", "default", "--via", "server"];
+    house.router.ok(&add).unwrap();
+    wait_for_source(&house.laptop, WEB_V6, SERVER_V6);
+    assert!(house.router.ok(&add).is_err(), "both families have the route");
+}
+
+#[test]
 fn only_the_default_route_fails_open_and_it_returns_to_the_server() {
     require!(PRODUCT);
     let house = House::bonded("fail-open", LAN, GUIDE).unwrap();

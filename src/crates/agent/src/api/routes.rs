@@ -153,7 +153,10 @@ fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String
         let found = networks.iter().filter(|net| requests.iter().any(|request| !request.is_direct && is(request, net)));
         found.map(IpNet::to_string).collect::<Vec<_>>().join(", ")
     };
-    let left = some(&|request, net| covers_among_others(request.source, request.dest, *net));
+    // Nobody expects a default route to take the traffic to a local network.
+    let left = some(&|request, net| {
+        !request.dest.is_some_and(is_default_route) && covers_among_others(request.source, request.dest, *net)
+    });
     let taken = some(&|request, net| request.dest.is_some_and(|dest| net.contains(&dest)));
     let left = Some(left).filter(|nets| !nets.is_empty()).map(|nets| {
         format!(
@@ -370,9 +373,10 @@ mod tests {
     fn warns_if_a_new_route_overlaps_a_local_network_of_the_source_peer() {
         let networks = ["10.71.1.0/24", "10.70.0.0/24", "fd71:1::/64"].map(|net| net.parse().unwrap()).into();
         let warnings_for = |route: &str| warnings(&requests(&format!(r#"{{"routes":[{route}]}}"#)), &networks);
-        let everything = warnings_for(r#"{"dest_cidr":"0.0.0.0/0"}"#);
-        assert!(everything[0].contains("not captured: 10.70.0.0/24, 10.71.1.0/24;"), "{everything:?}");
-        assert_eq!(warnings_for(r#"{"source_cidr":"10.9.0.0/16"}"#), everything);
+        assert!(warnings_for(r#"{"dest_cidr":"0.0.0.0/0"},{"dest_cidr":"::/0"}"#).is_empty());
+        let wide = warnings_for(r#"{"dest_cidr":"10.0.0.0/8"}"#);
+        assert!(wide[0].contains("not captured: 10.70.0.0/24, 10.71.1.0/24;"), "{wide:?}");
+        assert_eq!(warnings_for(r#"{"source_cidr":"10.9.0.0/16"}"#), wide);
         let named = warnings_for(r#"{"dest_cidr":"10.71.1.0/24"}"#);
         assert!(named.len() == 1 && named[0].contains("has the local networks 10.71.1.0/24"), "{named:?}");
         assert_eq!(warnings_for(r#"{"dest_cidr":"10.71.1.7/32"}"#), named);

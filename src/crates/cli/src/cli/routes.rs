@@ -17,7 +17,7 @@ use arctic_agent::api::responses::{
     AddedRoutes, Candidate, Class, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
 };
 use arctic_core::{
-    model::{Family, RouteSettings, parse_route_cidr, shell_word},
+    model::{Family, Ports, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
 use serde_json::{Value, json};
@@ -170,11 +170,21 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     if is_for_everything(args) && route.source_cidr.is_none() {
         routes.push(RouteSettings { dest_cidr: Some(Some(Family::V6.everything())), ..route.clone() });
     }
-    let routes = Vec::from_iter(routes.iter().map(|route| args.direct.added_to(args.class.added_to(json!(route)))));
-    let call = ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied();
+    let call = |routes: &[RouteSettings]| {
+        let routes = Vec::from_iter(routes.iter().map(|route| args.direct.added_to(args.class.added_to(json!(route)))));
+        ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied()
+    };
+    let mut added = session.write::<AddedRoutes>(call(&routes)).await;
+    if routes.len() > 1 && added.as_ref().is_err_and(|e| e.code == "ALREADY_EXISTS") {
+        let (existing, is_direct) = (routes_of(session, id).await?, args.direct.given() == Some(true));
+        routes.retain(|new| !existing.iter().any(|old| is_same_route(old, new, is_direct)));
+        if routes.len() == 1 {
+            session.log.hint("The route for one address family exists already, and stays unchanged.");
+            added = session.write(call(&routes)).await;
+        }
+    }
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let response: AddedRoutes =
-        session.write(call).await.map_err(failed).map_err(super::compat::explain_refused_field)?;
+    let response = added.map_err(failed).map_err(super::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
     if args.fail_open.given().is_some() && !session.writing.dry_run {
         let call = ApiCall::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
@@ -188,6 +198,14 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     };
     session.print_result(&text, response.json.clone())?;
     session.writing.check(&response.json)
+}
+
+/// Returns whether two routes match the same packets and send them the same way.
+fn is_same_route(old: &Route, new: &RouteSettings, is_direct: bool) -> bool {
+    new.source_cidr.flatten() == parsed(&old.source_cidr)
+        && new.dest_cidr.flatten() == parsed(&old.dest_cidr)
+        && new.ports.clone().unwrap_or_default() == parsed::<Ports>(&old.ports).unwrap_or_default()
+        && old.json[key!(Class.direct)].as_bool().unwrap_or(false) == is_direct
 }
 
 fn is_for_everything(args: &RoutesAddArgs) -> bool {
