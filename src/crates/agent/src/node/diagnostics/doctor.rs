@@ -154,7 +154,7 @@ impl Doctor {
         let mut found =
             permission_checks([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]);
         found.extend(self.exposure_check(&peers).await);
-        found.extend(route_checks(&ours));
+        found.extend(route_checks(&ours, &self.store.read(|v| v.services())?));
         found.extend(self.overlap_checks(&ours).await);
         found.extend(self.bypass_checks(&services).await);
         let revocations = self.store.read(|v| v.revocations())?;
@@ -482,16 +482,18 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
 }
 
 /// Reports services that have neither a route nor an interface, and routes that never match because another route with
-/// the same CIDRs takes precedence. `ours` are the services whose source peer is this agent.
-fn route_checks(ours: &[&Service]) -> Vec<Check> {
+/// the same CIDRs takes precedence. `ours` are the services whose source peer is this agent, without their direct routes.
+/// The services in `stored` still have them.
+fn route_checks(ours: &[&Service], stored: &[Service]) -> Vec<Check> {
     let name = |route: &CompiledRoute| ours.iter().find(|s| s.id == route.service).map_or("", |s| s.body.name.as_str());
     let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface);
     let mut found: Vec<Check> = empty
         .map(|service| {
             let name = &service.body.name;
             let fix = format!("arctic routes add --service {name} --dest-cidr NETWORK");
-            Finding::new("service.routes", format!("service {name} has no routes, so it carries no traffic"), fix)
-                .into()
+            let has_direct = stored.iter().any(|s| s.id == service.id && !s.body.routes.is_empty());
+            let routes = if has_direct { "only direct routes" } else { "no routes" };
+            Finding::new("service.routes", format!("service {name} has {routes}, so it carries no traffic"), fix).into()
         })
         .collect();
     let mut routes: Vec<CompiledRoute> =
@@ -605,5 +607,32 @@ impl Conditions<'_> {
                 format!("Check the conditions that `arctic services get {name}` lists."),
             ),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::route_checks;
+    use arctic_core::model::{PeerId, Ports, Rng, Route, Service, ServiceBody, ServiceId, UnixTime};
+
+    #[test]
+    fn a_service_with_only_direct_routes_is_not_said_to_have_none() {
+        let (now, mut rng) = (UnixTime::from_secs(1), Rng::from_seed([1; 32]));
+        let peer = PeerId::mint(now, &mut rng);
+        let empty =
+            Service { id: ServiceId::mint(now, &mut rng), version: 1, body: ServiceBody::plain("s", peer, peer, now) };
+        let cause = |stored: Service| route_checks(&[&empty], &[stored]).remove(0).cause.unwrap();
+        let mut stored = empty.clone();
+        assert!(cause(stored.clone()).contains("has no routes"));
+        stored.body.routes.push(Route {
+            id: 1,
+            source_cidr: None,
+            dest_cidr: "192.0.2.0/24".parse().ok(),
+            ports: Ports::ANY,
+            priority: 100,
+            version: 1,
+            created_at: now,
+        });
+        assert!(cause(stored).contains("has only direct routes"));
     }
 }
