@@ -91,11 +91,11 @@ pub struct Released {
 }
 
 impl Released {
-    /// Binds the port of `kcp`, which the processes in `retired` may still hold.
-    pub fn bind(engine: &EngineSetup, retired: Vec<Retired>) -> io::Result<Bound> {
+    /// Binds the port of `kcp`, which the processes in `retired` may still hold even if they have not responded.
+    pub fn bind(engine: &EngineSetup, retired: Vec<Option<Retired>>) -> io::Result<Bound> {
         let bind = if retired.is_empty() { sockets::wan_datagrams } else { sockets::wan_datagrams_after };
         let socket = Datagrams::new(bind(engine.ports.kcp, engine.own_mark)?)?.with_egress(engine.detours.egress());
-        Ok(Bound { socket, retired })
+        Ok(Bound { socket, retired: retired.into_iter().flatten().collect() })
     }
 
     /// Queues a datagram that has arrived on the session's port and belongs to no session.

@@ -55,7 +55,7 @@ pub(crate) struct Predecessors {
     /// Whether there is any, even one that has not responded. It still holds the UDP ports.
     pub exist: bool,
     pub sessions: Vec<(Instance, BoxStream)>,
-    /// The connections for the protocols of released peers.
+    /// One connection to each process for the protocols of released peers. It is closed if the process has not responded.
     pub released: Vec<BoxStream>,
 }
 
@@ -76,6 +76,12 @@ pub(crate) async fn greet(connect: impl Fn() -> Vec<BoxStream>, limit: Duration)
             };
             match timeout(limit, greeted).await {
                 Ok(Ok(_)) if purpose == FOR_RELEASED => found.released.push(stream),
+                _ if purpose == FOR_RELEASED => {
+                    tracing::warn!(
+                        "a draining agent process did not respond, so its kcp flows with older peers will end"
+                    );
+                    found.released.push(Box::new(tokio::io::empty()));
+                }
                 Ok(Ok(Some(instance))) => found.sessions.push((instance, stream)),
                 Ok(Ok(None)) => {}
                 _ => tracing::warn!("a draining agent process did not respond, so its kcp flows will end"),

@@ -261,6 +261,28 @@ async fn flows_continue_across_a_reload() {
     }
 }
 
+#[cfg(feature = "compat")]
+#[tokio::test]
+async fn the_kcp_port_is_taken_over_from_a_process_that_does_not_respond() {
+    use crate::protocols::released::bind;
+
+    let pair = Pair::over(Transport::Kcp);
+    let old = pair.a.engine();
+    soon("the old engine starts draining", old.retire()).await;
+    let config = pair.a.setup(DataPorts { kcp: old.kcp_port(), ..DataPorts::default() });
+    assert!(bind(&config, vec![], NEVER).await.is_err(), "only a reload may share the port");
+
+    let unanswered = std::cell::RefCell::new(vec![]);
+    let connect = || {
+        let (here, there) = tokio::io::duplex(64);
+        unanswered.borrow_mut().push(there);
+        vec![Box::new(here) as _]
+    };
+    let predecessors = greet(connect, Duration::ZERO).await;
+    let bound = soon("the port is bound", bind(&config, predecessors.released, NEVER)).await;
+    assert_eq!(bound.unwrap().port(), old.kcp_port());
+}
+
 #[tokio::test]
 async fn draining_flows_end_on_revocation_or_if_no_new_engine_connects() {
     let mut pair = Pair::over(Transport::Kcp);

@@ -123,8 +123,8 @@ impl Peer {
     pub fn start_at(&mut self, ports: DataPorts, timing: Timing) {
         self.start_after(Predecessors::default(), ports, timing);
     }
-    pub fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
-        let config = EngineSetup {
+    pub fn setup(&self, ports: DataPorts) -> EngineSetup {
+        EngineSetup {
             local: self.id,
             key: self.key.clone(),
             ports,
@@ -136,7 +136,10 @@ impl Peer {
             parity: true,
             usage: Arc::default(),
             retired: Arc::new(Vec::new),
-        };
+        }
+    }
+    pub fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
+        let config = self.setup(ports);
         self.engine =
             Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired, true).unwrap());
     }

@@ -37,13 +37,16 @@ pub struct Retired {
 }
 
 /// Asks the older agent processes that are still draining which kcp sessions they serve. Call this before the first
-/// datagram is received.
-pub async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Retired> {
+/// datagram is received. The result has `None` for each process that did not respond.
+pub async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Vec<Option<Retired>> {
     let mut found = vec![];
     for mut stream in streams {
         match timeout(limit, read(&mut stream)).await {
-            Ok(Ok(Message::Served(served))) => found.push(Retired { stream, served }),
-            _ => tracing::debug!("a draining agent process did not respond, so its kcp flows will end"),
+            Ok(Ok(Message::Served(served))) => found.push(Some(Retired { stream, served })),
+            _ => {
+                tracing::debug!("a draining agent process did not respond, so its kcp flows will end");
+                found.push(None);
+            }
         }
     }
     found
