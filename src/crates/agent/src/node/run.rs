@@ -85,8 +85,10 @@ impl Node {
         drivers.spawn(self.clone().run_as_member(ending.clone()));
         let (delivering, delivered) = oneshot::channel();
         let applying = self.inner.apply.applier.clone().drive_kernel(reserved, delivering, ending.clone());
+        let (holding_engines, released_engines) = oneshot::channel::<()>();
         drivers.spawn(async move {
             applying.await;
+            drop(holding_engines);
             Ok(())
         });
 
@@ -112,6 +114,11 @@ impl Node {
         let all_ended = async { while drivers.join_next().await.is_some() {} };
         if timeout(STOP_TIMEOUT, all_ended).await.is_err() {
             tracing::warn!("some background tasks did not stop within {} s", STOP_TIMEOUT.as_secs());
+            if lifecycle.phase().is_retiring() {
+                // Aborting the driver that holds the engines would reset their connections and delete the TUN device.
+                // If it never ends, the supervisor's watchdog restarts the agent.
+                let _ = stop.run_until_cancelled(released_engines).await;
+            }
         }
         tracing::info!("agent stopped");
         outcome

@@ -15,7 +15,7 @@ use tokio::{
     time::timeout,
 };
 
-/// The timeout for a response on an agent's local control socket. It is longer than an agent takes to shut down.
+/// The timeout for a response on an agent's local control socket.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A connection to another agent process on this host.
@@ -44,9 +44,10 @@ impl Other {
     }
 
     /// Asks the running agent to hand over for a reload, and returns once that agent has released its ports, its data
-    /// directory and its control of the kernel state.
+    /// directory and its control of the kernel state. It has no timeout, because the request cannot be taken back.
     pub async fn retire(&mut self) -> io::Result<()> {
-        self.call(&Request::Retire).await
+        self.send(&Request::Retire).await?;
+        read_message(&mut self.0).await
     }
 
     /// Waits until the agent process at the other end of the control socket has exited.

@@ -24,6 +24,7 @@ use std::{
     collections::BTreeMap,
     io,
     sync::{Arc, Mutex},
+    time::Duration,
 };
 use tempfile::TempDir;
 use tokio::{
@@ -41,6 +42,7 @@ struct RecordingEngines {
     calls: Arc<Mutex<Vec<&'static str>>>,
     detours: Arc<Mutex<Option<Arc<dyn Detours>>>>,
     started: Arc<Notify>,
+    retiring_takes: Arc<Mutex<Option<Duration>>>,
 }
 
 impl RecordingEngines {
@@ -67,7 +69,13 @@ impl RunningEngines for RecordingEngines {
         InterceptPorts { v4: 1, v6: None }
     }
     fn retire(&self) -> BoxFuture<'_, ()> {
-        self.record("retire")
+        let delay = *lock(&self.retiring_takes);
+        Box::pin(async move {
+            if let Some(delay) = delay {
+                tokio::time::sleep(delay).await;
+            }
+            self.record("retire").await;
+        })
     }
     fn finished(&self, reached: bool) -> BoxFuture<'_, ()> {
         self.record(if reached { "drain with UDP" } else { "drain without UDP" })
@@ -162,6 +170,22 @@ async fn the_old_engines_drain_once_the_new_process_serves() {
         });
         assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", drain, "shut down"]));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn both_processes_wait_for_engines_that_are_slow_to_retire() {
+    let mut agent = Agent::start().await;
+    *lock(&agent.engines.retiring_takes) = Some(Duration::from_secs(25));
+    let mut successor = Other(agent.connect().0);
+    let old = async {
+        (&mut agent.running).await.unwrap().unwrap();
+        agent.process.drain(agent.stop.clone()).await
+    };
+    let (outcome, ()) = tokio::join!(old, async move {
+        successor.retire().await.unwrap();
+        Caller(successor.0).call("serves").await;
+    });
+    assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", "drain without UDP", "shut down"]));
 }
 
 #[tokio::test(start_paused = true)]
