@@ -41,7 +41,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::yield_now,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{MissedTickBehavior, interval, sleep},
 };
 use tracking::Tracking;
 
@@ -51,7 +51,7 @@ const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
 /// How often the IP tunnel checks that its TUN device exists, publishes its state and expires idle flows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a parked device waits for the next process, and how often that is checked.
+/// How long a parked device waits after the next process has begun to serve, and how often that is checked.
 const PARKED_MAX: Duration = Duration::from_secs(10);
 const PARKED_POLL: Duration = Duration::from_millis(20);
 /// The number of packets that are read from the device before they are sent. The last GSO frame may exceed it.
@@ -168,14 +168,24 @@ impl Tunnel {
         };
         let in_use = Arc::downgrade(&device);
         drop(device);
+        let lifecycle = self.sessions().lifecycle.clone();
         self.sessions().lifecycle.spawn_flow(async move {
-            let _ = timeout(PARKED_MAX, async {
+            // If no process ever serves, the reload is abandoned, which cancels this task.
+            let overdue = async {
+                lifecycle.reached(Phase::is_draining).await;
+                sleep(PARKED_MAX).await;
+            };
+            let taken_over = async {
                 // A peer's task may still be writing to the device.
                 while in_use.strong_count() > 0 || !parked.has_successor() {
                     sleep(PARKED_POLL).await;
                 }
-            })
-            .await;
+            };
+            tokio::select! {
+                biased;
+                () = taken_over => {}
+                () = overdue => {}
+            }
         });
     }
 
