@@ -14,8 +14,8 @@ use netns_tests::agent::Cli;
 use netns_tests::cluster::form;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
-use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, ThreeSites, at};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
+use netns_tests::world::{ATTEMPT, DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -185,4 +185,26 @@ fn a_pause_of_the_agent_delays_new_connections_and_does_not_reset_them() {
         waiting.into_iter().for_each(|ended| ended.join().unwrap().unwrap());
     });
     assert_delivered(&inbox, &SERVERS);
+}
+
+#[test]
+fn a_closed_port_is_refused_after_a_reload_beside_a_connection_that_is_still_opening() {
+    require!(PRODUCT);
+    let mut world = World::new("nflog", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let (client, server) = (&world.sites.client, &world.sites.server);
+    // The agent always holds back the SYN-ACK of an unknown IPv6 destination.
+    let connect = |port: u16, limit: Duration| {
+        client.run(|| TcpStream::connect_timeout(&at(SERVER_V6, port), limit)).map(drop).map_err(|e| e.kind())
+    };
+    drop_input(server, &format!("tcp dport {INBOX_PORT} counter"));
+    // The agent goes on waiting after the client has given up, and keeps its nflog socket open meanwhile.
+    wait("the agent waits for the silent destination", DEADLINE, || {
+        assert_eq!(connect(INBOX_PORT, ATTEMPT), Err(ErrorKind::TimedOut));
+        ensure!(!server.sh("nft list table inet outage")?.contains("packets 0 "), "no SYN has reached the server");
+        Ok(())
+    });
+    let _old = world.cluster.london.reload().unwrap();
+    world.wait_until_carried(DEADLINE);
+    assert_eq!(connect(ORDERS_PORT, DEADLINE), Err(ErrorKind::ConnectionRefused));
 }
