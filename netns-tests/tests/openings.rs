@@ -15,7 +15,7 @@ use netns_tests::cluster::form;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
-use netns_tests::world::{ATTEMPT, DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -200,7 +200,7 @@ fn a_closed_port_is_refused_after_a_reload_beside_a_connection_that_is_still_ope
     drop_input(server, &format!("tcp dport {INBOX_PORT} counter"));
     // The agent goes on waiting after the client has given up, and keeps its nflog socket open meanwhile.
     wait("the agent waits for the silent destination", DEADLINE, || {
-        assert_eq!(connect(INBOX_PORT, ATTEMPT), Err(ErrorKind::TimedOut));
+        assert_eq!(connect(INBOX_PORT, TWO_SYNS), Err(ErrorKind::TimedOut));
         ensure!(!server.sh("nft list table inet outage")?.contains("packets 0 "), "no SYN has reached the server");
         Ok(())
     });
