@@ -18,6 +18,8 @@ pub(super) const MIGRATIONS: &[&str] = &[
     include_str!("../../../../../migrations/0002_taken.sql"),
 ];
 pub(super) const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The number of prepared statements that a connection keeps. The store has more than the default of 16.
+const CACHED_STATEMENTS: usize = 64;
 
 /// Opens the database, migrates it to the newest schema and checks its integrity. A damaged database is moved aside.
 pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
@@ -58,6 +60,7 @@ fn open_verified(path: &Path) -> Result<Connection, StoreError> {
 fn configure(connection: &Connection) -> rusqlite::Result<()> {
     // Without the query planner stability guarantee, SQLite replans a cached statement whenever its parameters change.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)?;
+    connection.set_prepared_statement_cache_capacity(CACHED_STATEMENTS);
     connection.busy_timeout(BUSY_TIMEOUT)
 }
 

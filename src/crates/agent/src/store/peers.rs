@@ -2,10 +2,28 @@
 
 use super::{StoreError, Tx, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{Finding, PeerId, UnixTime, lock};
-use rusqlite::{Params, Row, params};
+use arctic_core::{
+    model::{Finding, PeerId, UnixTime, lock},
+    wire::record::kind,
+};
+use rusqlite::{
+    Params, Row, params,
+    types::{Value, ValueRef},
+};
 
 const COLUMNS: &str = "peer_id, public_key, trusted, endpoints, license_id, local_name, qos_enabled, created_at";
+
+/// A peer, and the columns from which it was parsed. They include the version and hash of its record.
+pub(super) struct Parsed {
+    columns: Vec<Value>,
+    peer: PeerRow,
+}
+
+impl Parsed {
+    fn is_of(&self, row: &Row<'_>) -> bool {
+        self.columns.iter().enumerate().all(|(at, old)| row.get_ref(at).is_ok_and(|new| new == ValueRef::from(old)))
+    }
+}
 
 /// Returns whether a peer's signed record announces the session, which every version from 0.3.0 on has.
 pub(crate) fn has_session(peer: &PeerRow) -> bool {
@@ -30,20 +48,28 @@ pub(crate) fn with_names(mut findings: Vec<Finding>, peers: &[PeerRow]) -> Vec<F
 
 impl View<'_> {
     pub(super) fn select_peers(&self, which: &str, parameters: impl Params) -> Result<Vec<PeerRow>, StoreError> {
-        let mut statement = self.connection.prepare_cached(&format!("SELECT {COLUMNS} FROM peers {which}"))?;
-        let rows: Vec<_> = statement.query_map(parameters, |row| Ok(read_peer(row)))?.collect::<Result<_, _>>()?;
-        let with_body = |row: Result<PeerRow, StoreError>| {
-            let row = row?;
-            let head = self.record_head(&row.record_key())?;
-            if let Some((_, body)) = lock(&self.parsed.peers).get(&row.peer_id).filter(|(of, _)| Some(*of) == head) {
-                return Ok(PeerRow { body: body.clone(), ..row });
+        let mut statement = self.connection.prepare_cached(&format!(
+            "SELECT {COLUMNS}, version, hash FROM peers \
+             LEFT JOIN records ON kind = '{}' AND id = peer_id AND owner = peer_id {which}",
+            kind::PEER
+        ))?;
+        let width = statement.column_count();
+        let mut rows = statement.query(parameters)?;
+        let mut peers = Vec::new();
+        while let Some(row) = rows.next()? {
+            let id = row.get_ref(0)?.as_str().map_err(rusqlite::Error::from)?;
+            if let Some(known) = lock(&self.parsed.peers).get(id).filter(|known| known.is_of(row)) {
+                peers.push(known.peer.clone());
+                continue;
             }
-            let record = self.record(&row.record_key())?;
-            let row = row.with_record(record.as_ref());
-            lock(&self.parsed.peers).extend(head.map(|head| (row.peer_id, (head, row.body.clone()))));
-            Ok(row)
-        };
-        rows.into_iter().map(with_body).collect()
+            let peer = read_peer(row)?;
+            let record = self.record(&peer.record_key())?;
+            let peer = peer.with_record(record.as_ref());
+            let columns = (0..width).map(|at| row.get::<_, Value>(at)).collect::<Result<Vec<_>, _>>()?;
+            lock(&self.parsed.peers).insert(id.to_owned(), Parsed { columns, peer: peer.clone() });
+            peers.push(peer);
+        }
+        Ok(peers)
     }
 
     /// Reads all peers, and forgets the parsed records of those that are gone.
@@ -51,7 +77,7 @@ impl View<'_> {
         let peers = self.select_peers("ORDER BY peer_id", [])?;
         let mut parsed = lock(&self.parsed.peers);
         if parsed.len() > peers.len() {
-            parsed.retain(|id, _| peers.iter().any(|peer| peer.peer_id == *id));
+            parsed.retain(|_, known| peers.iter().any(|peer| peer.peer_id == known.peer.peer_id));
         }
         Ok(peers)
     }

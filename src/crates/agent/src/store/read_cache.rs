@@ -3,10 +3,7 @@
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::{
-    model::{PeerId, Service, ServiceId, ServiceOptions},
-    wire::record::{PeerBody, RecordHead},
-};
+use arctic_core::model::{Service, ServiceId, ServiceOptions};
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -19,7 +16,7 @@ use std::{
 pub(super) struct ParsedRecords {
     /// They are ordered by id and owner.
     pub services: Mutex<Vec<super::services::Parsed>>,
-    pub peers: Mutex<BTreeMap<PeerId, (RecordHead, Option<PeerBody>)>>,
+    pub peers: Mutex<BTreeMap<String, super::peers::Parsed>>,
 }
 
 #[derive(Default)]

@@ -253,7 +253,10 @@ impl Gossip {
         }
         if contacts.read_at[1].replace(digests.services) != Some(digests.services) {
             let (mut partners, mut standbys) = (BTreeSet::new(), BTreeSet::new());
-            for service in live(kind::SERVICE) {
+            let entries = self.index.of_registry(Registry::of(kind::SERVICE));
+            // The automatic services of other hosts tie nobody to this one.
+            let records = entries.filter(|e| !e.is_automatic || e.record.key.owner == own).map(|e| &e.record);
+            for service in records.filter(|record| record.key.kind == kind::SERVICE && !record.deleted) {
                 match (service.key.owner == own, service.body["automatic"] == true) {
                     (true, false) => partners.extend(targets_of(service)),
                     (true, true) if targets_of(service).count() > 1 => {

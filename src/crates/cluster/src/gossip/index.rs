@@ -26,6 +26,8 @@ pub(super) struct Entry {
     /// An upper bound on the record's size as JSON, in bytes.
     pub wire_bytes: usize,
     pub path: TriePath,
+    /// Whether the body is that of an automatic service, as most are in a fleet.
+    pub is_automatic: bool,
 }
 
 impl Entry {
@@ -35,7 +37,8 @@ impl Entry {
         let canonical = arctic_core::wire::canonical::to_canonical(&record.body).ok()?;
         let head = RecordHead { version: record.version, hash: Sha256::digest(&canonical).into() };
         let path = TriePath::of(&record.key);
-        Some(Self { record, head, wire_bytes: canonical.len() + ENVELOPE_MAX_BYTES, path })
+        let is_automatic = record.body["automatic"] == true;
+        Some(Self { record, head, wire_bytes: canonical.len() + ENVELOPE_MAX_BYTES, path, is_automatic })
     }
 
     pub fn load(&self) -> Load {

@@ -27,6 +27,15 @@ pub struct Sighting {
     pub is_dialable: bool,
 }
 
+impl Sighting {
+    /// Returns whether a heartbeat differs from this sighting's only in its time.
+    fn has_facts(&self, heard: &Facts) -> bool {
+        let Facts { instance, starts, time: _, version, endpoints, license_state } = &self.facts;
+        (instance, starts, version, endpoints, license_state)
+            == (&heard.instance, &heard.starts, &heard.version, &heard.endpoints, &heard.license_state)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
     pub version: u64,
@@ -128,19 +137,27 @@ impl Gossip {
         }
         let (roster, digests, mut lagging) = (&mut self.roster, self.index.digests(), BTreeMap::new());
         let next = roster.version + 1;
-        let mut sightings = BTreeMap::from_iter(roster.peers.keys().map(|peer| (*peer, None)));
+        let unheard = roster.peers.keys().filter(|peer| self.links.get(peer).and_then(|link| link.heard()).is_none());
+        let mut sightings = Vec::from_iter(unheard.map(|peer| (*peer, None)));
         for link in self.links.values() {
             let (peer, Some(heard)) = (link.peer(), link.heard()) else { continue };
-            let sighting = (self.now - heard.at < LATE_AFTER).then(|| Sighting {
-                facts: Facts { time: UnixTime::default(), ..heard.facts.clone() },
-                has_stopped: link.has_stopped(),
-                has_two_copies: self.copies.are_two(peer, self.now),
-                is_dialable: self.anchors.can_dial.get(&peer) == Some(&true),
-            });
+            if self.now - heard.at >= LATE_AFTER {
+                sightings.push((peer, None));
+                continue;
+            }
             let theirs = link.digests().map(|theirs| **theirs);
-            lagging
-                .extend(theirs.filter(|theirs| sighting.is_some() && *theirs != digests).map(|theirs| (peer, theirs)));
-            sightings.insert(peer, sighting);
+            lagging.extend(theirs.filter(|theirs| *theirs != digests).map(|theirs| (peer, theirs)));
+            let (has_stopped, has_two_copies) = (link.has_stopped(), self.copies.are_two(peer, self.now));
+            let is_dialable = self.anchors.can_dial.get(&peer) == Some(&true);
+            // This runs after every input, so it copies only the heartbeats that have changed.
+            let is_listed = roster.peers.get(&peer).and_then(|(_, listed)| listed.as_ref()).is_some_and(|old| {
+                (old.has_stopped, old.has_two_copies, old.is_dialable) == (has_stopped, has_two_copies, is_dialable)
+                    && old.has_facts(&heard.facts)
+            });
+            if !is_listed {
+                let facts = Facts { time: UnixTime::default(), ..heard.facts.clone() };
+                sightings.push((peer, Some(Sighting { facts, has_stopped, has_two_copies, is_dialable })));
+            }
         }
         for (peer, sighting) in sightings {
             if roster.peers.get(&peer).is_none_or(|(_, listed)| *listed != sighting) {

@@ -112,18 +112,29 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
     for (peer, key) in ledger.revoked_identities()? {
         held.revoke(peer, key);
     }
-    ledger.vouched()?.into_iter().for_each(|peer| held.count_in(peer));
+    let vouched = ledger.vouched()?;
+    vouched.iter().for_each(|peer| held.count_in(*peer));
     approved_keys(ledger, own)?.into_iter().for_each(|(key, ground)| held.approve(key, ground));
+    // A restricted member implies the mode `approval`, which saves reading all peers again.
+    let has_restricted = peers.iter().any(|p| p.peer_id.is_restricted());
     // A restored database may predate a change of the admission mode.
-    if admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
+    if has_restricted || admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
         held.require_approval();
         // A voucher is withdrawn when trust ends, so an expired voucher still shows that a peer admitted the host. It
         // may look expired only because its issuer's clock was wrong.
         let is_of_stranger = |record: &&Record| record.key.id.parse().is_ok_and(|id| held.key_of(&id).is_none());
-        let vouchers = ledger.records_of(kind::VOUCHER)?;
         // A host that has lost its database may so far know only restricted members, which vouch for nobody. They do
         // return its own vouchers, which they cannot forge.
         let knows_administrator = peers.iter().any(|p| held.trusts(&p.peer_id) && !p.peer_id.is_restricted());
+        let vouchers = if knows_administrator {
+            let mut of_strangers = Vec::new();
+            for stranger in vouched.iter().filter(|peer| held.key_of(peer).is_none()) {
+                of_strangers.extend(ledger.records_about(kind::VOUCHER, &stranger.to_string())?);
+            }
+            of_strangers
+        } else {
+            ledger.records_of(kind::VOUCHER)?
+        };
         let counts = |issuer: PeerId| held.trusts(&issuer) || (issuer == own && !knows_administrator);
         let live = vouchers.iter().filter(|record| !record.deleted && counts(record.key.owner));
         let expired: Vec<Voucher> = live.filter(is_of_stranger).filter_map(|record| record.body_as().ok()).collect();

@@ -73,16 +73,18 @@ pub(super) fn plan(
     host: &Host,
     now: UnixTime,
 ) -> Result<Planned, StoreError> {
-    let (all, license, own) = (view.services()?, &participant.entitlement, participant.identity.peer_id);
+    let (all, license, own) = (view.shared_services()?, &participant.entitlement, participant.identity.peer_id);
     let allowed = license.document.max_services() as usize;
     let spare = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| allowed.saturating_sub(all.len()));
-    let surplus = membership::surplus_services(own, &all, allowed, now);
+    let surplus =
+        if all.len() > allowed { membership::surplus_services(own, &view.services()?, allowed, now) } else { vec![] };
     // Of other hosts' services, only the routes of administrators to restricted members matter.
     let counts = |body: &ServiceBody| {
         body.source_peer_id == own
             || body.targets().any(|peer| peer.is_restricted()) && !body.source_peer_id.is_restricted()
     };
-    let services = Vec::from_iter(all.iter().filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
+    let services =
+        Vec::from_iter(all.iter().map(|s| &**s).filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
     let (mut records, mut silent) = (BTreeMap::new(), BTreeSet::new());
     for member in view.trusted_peers()? {
         records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);

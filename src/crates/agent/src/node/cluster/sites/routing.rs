@@ -45,10 +45,11 @@ impl RoutingWatch {
         let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
         let new_routes = routes.iter().filter(|route| !first.contains(route)).cloned().collect();
         let proven = self.proven.borrow().clone();
+        // A member that calls through an administrator's relay or service arrives from that host's address.
+        let borrowed: BTreeSet<IpAddr> =
+            proven.iter().filter(|(peer, _)| !peer.is_restricted()).filter_map(|(_, at)| *at).collect();
         for (member, address) in proven.iter().filter(|(peer, _)| members.contains(peer)) {
-            // A member that calls through an administrator's relay or service arrives from that host's address.
-            let is_borrowed = proven.iter().any(|(other, at)| !other.is_restricted() && at == address);
-            let Some(address) = address.filter(|_| !is_borrowed) else { continue };
+            let Some(address) = address.filter(|at| !borrowed.contains(at)) else { continue };
             let hops = self.next_hops(address).await?;
             if hops.is_empty() {
                 continue;
