@@ -137,6 +137,9 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Capture {
     }
 
     fn on_new_span(&self, attrs: &tracing::span::Attributes<'_>, id: &tracing::Id, ctx: Context<'_, S>) {
+        if !is_recording() {
+            return;
+        }
         let mut text = Text(String::new());
         attrs.record(&mut text);
         if let Some(span) = ctx.span(id) {

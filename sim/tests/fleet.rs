@@ -182,6 +182,17 @@ mod slow {
         });
     }
 
+    /// Waits up to five minutes for the records that hosts store without forwarding by them. Their transfer is no idle cost.
+    async fn await_records(op: Operator) {
+        for _ in 0..30 {
+            if op.get("n1", "/v1/cluster/status").await.body["converged"] == true {
+                return;
+            }
+            println!("The hosts still have different records.");
+            tokio::time::sleep(10 * SECOND).await;
+        }
+    }
+
     /// Returns the bytes that the average branch of a fleet exchanges in an idle day.
     fn cost_among(seed: u64, sites: usize) -> u64 {
         let options = Options { tick: SECOND / 20, max_latency: SECOND / 100, ..Options::new(seed, sites) };
@@ -201,12 +212,20 @@ mod slow {
             let tables = cluster.names().into_iter().map(|host| cluster.host(&host).forwarding());
             tables.fold((0, 0), |(peers, services), table| (peers + table.peers.len(), services + table.services.len()))
         };
-        while counts(&cluster) != (sites * (sites - 1), 2 * OFFERING * (sites - 1)) {
-            println!("After {:?}, the hosts have {:?} peers and services.", cluster.elapsed(), counts(&cluster));
+        let formed = (sites * (sites - 1), 2 * OFFERING * (sites - 1));
+        while counts(&cluster) != formed {
+            println!(
+                "After {:?}, the hosts have {:?} of {formed:?} peers and services.",
+                cluster.elapsed(),
+                counts(&cluster)
+            );
             assert!(cluster.elapsed() < 10 * SECOND * sites as u32, "the fleet does not form");
             cluster.run_for(10 * SECOND);
         }
+        println!("After {:?}, the fleet has formed.", cluster.elapsed());
+        cluster.act(await_records);
         let [_, cost] = [SETTLING, 60 * SECOND].map(|time| {
+            println!("After {:?}, the fleet begins to idle for {time:?}.", cluster.elapsed());
             cluster.run_for(time);
             let pairs = (2..=sites).flat_map(|n| (1..n).map(move |other| (n, other)));
             let paid = pairs.map(|(n, other)| {
@@ -227,6 +246,7 @@ mod slow {
             assert!(cost_among(seed, 10) < 10_000_000);
         });
         let [few, many] = [10, 250].map(|sites| cost_among(1, sites));
+        println!("A branch pays {:.2} times as much among 250 sites as among 10.", many as f64 / few as f64);
         assert!(2 * many <= 3 * few, "{many} bytes a day against {few}");
     }
 }
