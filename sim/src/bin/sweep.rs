@@ -510,6 +510,7 @@ fn canaries(args: &Args, names: &[String]) -> bool {
         let found = match (args.tier, bug) {
             (Tier::A, _) => found_by_machines(args, bug),
             (Tier::B, Bug::SwappedClients) => found_by_clients(args, bug),
+            (Tier::B, Bug::AckBeforeCommit) => found_by_power_loss(args, bug),
             (Tier::B, _) => found_by_nodes(args, bug),
         };
         let took = started.elapsed().as_secs_f64();
@@ -602,6 +603,14 @@ fn found_by_clients(args: &Args, bug: Bug) -> Found {
         let violated = chaos::run_delivery(seed);
         planted::plant(&[]);
         Some((seed, CHAOS, violated.filter(|v| v.starts_with("P1") && chaos::run_delivery(seed).is_none())?))
+    })
+}
+
+/// Searches for a seed of harness B in which the planted bug loses the last write before a power loss (invariant D1).
+fn found_by_power_loss(args: &Args, bug: Bug) -> Found {
+    (args.from..args.from + CANARY_SEEDS).find_map(|seed| {
+        let lost = chaos::durability::lost_write(seed, &[bug])?;
+        chaos::durability::lost_write(seed, &[]).is_none().then_some((seed, "durability", lost))
     })
 }
 

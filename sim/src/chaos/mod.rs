@@ -3,6 +3,7 @@
 
 pub mod containment;
 pub mod delivery;
+pub mod durability;
 mod errands;
 mod faults;
 mod injector;
