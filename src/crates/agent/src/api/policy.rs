@@ -21,9 +21,12 @@ use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
 use edit::Edit;
 use hyper::header::{ETAG, HeaderValue};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 /// The most lines of a policy, including comments and blank lines.
 pub(super) const LINES_MAX: usize = 20_000;
+/// How long a change without `?wait=applied` waits for this host's reconcilers.
+const ENFORCE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn get(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
@@ -55,6 +58,7 @@ pub(super) async fn put(r: Request) -> ApiResult {
         let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
         r.node().events().record([NewEvent::new("policy.changed", data)], r.now());
     }
+    enforce(&r).await;
     wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice), Some(intent)).await
 }
 
@@ -72,6 +76,7 @@ pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
     });
     let (policy, edit, mut absent, too_old) = written.await?;
     r.node().sites().save_guards();
+    enforce(&r).await;
     absent.retain(|peer| {
         matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
     });
@@ -87,6 +92,13 @@ pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
         .filter(|(peers, _)| !peers.is_empty())
         .map(|(peers, what)| format!("these peers {what}: {}", names_of(&peers)));
     wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notices), edit).await
+}
+
+/// Waits until this host enforces the change, so that a connection after the response meets the new rules.
+async fn enforce(r: &Request) {
+    if !r.dry_run && r.wait.is_none() {
+        r.node().applied_all_here(ENFORCE_TIMEOUT).await;
+    }
 }
 
 fn actor(r: &Request) -> String {
