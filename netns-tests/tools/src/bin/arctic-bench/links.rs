@@ -90,6 +90,18 @@ impl Link {
         Link::sustained(arctic_links::Link::generated(seed))
     }
 
+    /// Returns a generated link of 5 to 100 Mbit/s and 40 to 600 ms, with up to 3 % loss.
+    pub fn generated_for_programs(seed: u64) -> Link {
+        let fits = |link: &arctic_links::Link| {
+            let mbps = link.capacity_bytes(Duration::from_secs(8)) / 1e6;
+            (5.0..=100.0).contains(&mbps)
+                && (40..=600).contains(&link.rtt().as_millis())
+                && link.down.mean_loss() <= 0.03
+        };
+        let mut links = (seed << 8..).map(arctic_links::Link::generated);
+        Link::sustained(links.find(fits).expect("the series is endless"))
+    }
+
     pub fn recorded(file: &Path, queue_packets: Option<u32>) -> Result<Link> {
         let mut emulated = arctic_links::Link::recorded(file)?;
         if let Some(packets) = queue_packets {

@@ -101,6 +101,9 @@ pub struct Plan {
     #[arg(conflicts_with_all = ["trace", "with", "transports", "only", "quick", "load"])]
     #[arg(conflicts_with_all = ["office", "senders", "uplinks", "soak"])]
     pub programs: Option<Vec<Program>>,
+    /// Score a voice call beside each program's download instead. With a VPN, the call runs inside it.
+    #[arg(long, requires = "programs")]
+    pub call: bool,
     /// Measure idle fleets of this many sites instead; 10, 25 and 50 by default
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(10..=100), exclusive = true)]
     pub fleet: Option<Vec<u8>>,
@@ -232,7 +235,11 @@ impl Plan {
         for file in &self.trace {
             links.push(Link::recorded(file, self.queue_packets).with_context(|| format!("{}", file.display()))?);
         }
-        links.extend(self.seeds().map(Link::generated));
+        links.extend(self.seeds().map(if self.programs.is_some() {
+            Link::generated_for_programs
+        } else {
+            Link::generated
+        }));
         Ok(match links[..] {
             [] if self.programs.is_some() => vec![Link::for_programs()],
             [] if self.quick => named(QUICK_PROFILE),

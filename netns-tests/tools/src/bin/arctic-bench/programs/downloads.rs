@@ -4,6 +4,8 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use anyhow::{Result, ensure};
+use arctic_links::Call;
+use netns_tests::call::Phones;
 use netns_tests::lab::Process;
 use netns_tests::topology::{SERVER, TOKYO_LAN, TwoSites};
 
@@ -13,6 +15,9 @@ use crate::laboratory::until_ready;
 use crate::rivals::certificate;
 
 pub const FILE_BYTES: u64 = 30_000_000;
+/// A call begins this long before the download, and is then scored for the second time.
+const CALL_LEAD: Duration = Duration::from_secs(2);
+const CALL_WINDOW: Duration = Duration::from_secs(15);
 const PORT: u16 = 443;
 const VPN_PORT: u16 = 1194;
 const VPN_SERVER: &str = "10.90.0.1";
@@ -30,6 +35,30 @@ const CADDYFILE: &str = "{
 
 /// Returns the time of the download. After `limit`, it is projected from what has arrived.
 pub fn seconds(program: Program, sites: &TwoSites, limit: Duration) -> Result<f64> {
+    served(program, sites, |shell, client| {
+        let (mut client, begun) = (shell.spawn(&sites.client, client)?, Instant::now());
+        let least = if client.wait(limit)?.is_some() { FILE_BYTES } else { 1 };
+        let arrived = fs::metadata(shell.directory.join("file")).map_or(0, |file| file.len());
+        ensure!(arrived >= least, "only {arrived} bytes arrived: {}", shell.last_message());
+        Ok(begun.elapsed().as_secs_f64() * FILE_BYTES as f64 / arrived as f64)
+    })
+}
+
+/// Returns the score of a voice call at the start of the download, in its worse direction.
+pub fn call_score(program: Program, sites: &TwoSites) -> Result<f64> {
+    let callee = if matches!(program, Program::Wireguard | Program::Openvpn) { VPN_SERVER.parse()? } else { SERVER };
+    served(program, sites, |shell, client| {
+        let phones = Phones::connect(&sites.client, &sites.server, callee)?;
+        let _client = shell.spawn(&sites.client, &format!("sleep {}; {client}", CALL_LEAD.as_secs()))?;
+        let recordings = phones.talk(Call::VOICE, Instant::now() + CALL_LEAD, CALL_WINDOW)?;
+        ensure!(shell.directory.join("file").exists(), "the download did not begin: {}", shell.last_message());
+        let [up, down] = recordings.map(|way| Call::VOICE.judge(&way.delays_ms()).score);
+        Ok(up.min(down))
+    })
+}
+
+/// Starts the server and the VPN, and passes the client's command to `measure`.
+fn served(program: Program, sites: &TwoSites, measure: impl FnOnce(&Shell, &str) -> Result<f64>) -> Result<f64> {
     let shell = Shell::new(&sites.lab)?;
     certificate(&shell.directory)?;
     fs::write(shell.directory.join("Caddyfile"), CADDYFILE)?;
@@ -53,11 +82,7 @@ pub fn seconds(program: Program, sites: &TwoSites, limit: Duration) -> Result<f6
         Program::Http2 => format!("curl -fksSO --http2 https://{SERVER}/file"),
         _ => format!("curl -fksSO --http1.1 https://{SERVER}/file"),
     };
-    let (mut client, begun) = (shell.spawn(&sites.client, &format!("exec {client}"))?, Instant::now());
-    let least = if client.wait(limit)?.is_some() { FILE_BYTES } else { 1 };
-    let arrived = fs::metadata(shell.directory.join("file")).map_or(0, |file| file.len());
-    ensure!(arrived >= least, "only {arrived} bytes arrived: {}", shell.last_message());
-    Ok(begun.elapsed().as_secs_f64() * FILE_BYTES as f64 / arrived as f64)
+    measure(&shell, &format!("exec {client}"))
 }
 
 fn wireguard(shell: &Shell, sites: &TwoSites) -> Result<[Process; 2]> {

@@ -5,7 +5,6 @@ mod shell;
 mod video;
 
 use std::thread;
-use std::time::Duration;
 
 use anyhow::{Context, Result};
 use clap::ValueEnum;
@@ -21,6 +20,7 @@ use crate::verdicts::Verdicts;
 
 const LEGEND: &str = "\
 A download shows the seconds for 30 MB. A time above the limit of --seconds is projected from what had arrived by then.
+With --call, it shows the score of a voice call beside it, from 1 to 4.4.
 A video of 4 Mbit/s runs beside one upload, and shows the percentage of its frames that are damaged or missing.
 A cell shows the median of the runs, then the minimum and maximum.";
 const COLUMNS: [&str; 3] = ["plain routing", "arctic auto", "plain routing without loss"];
@@ -75,24 +75,34 @@ pub fn run(chosen: &[Program], plan: &Plan) -> Result<usize> {
 
 fn compare(program: Program, link: &Link, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let (name, mut runs) = (program.name(), COLUMNS.map(|_| Runs::default()));
+    let mut sent = Runs::default();
     for link in plan.seeded(link) {
         let emulated = link.emulated.clone().with(|way| (way.loss, way.burst) = (0.0, None));
         let lossless = Link { emulated, ..link.clone() };
         // All three run at once, so that other load on the machine affects them equally.
         let found = thread::scope(|scope| {
             [(&link, PLAIN), (&link, Method::Arctic("auto")), (&lossless, PLAIN)]
-                .map(|(link, method)| scope.spawn(move || measure(program, link, method, plan.sustained_window(link))))
+                .map(|(link, method)| scope.spawn(move || measure(program, link, method, plan)))
                 .map(|running| running.join().expect("a measurement does not panic"))
         });
         for ((runs, found), column) in runs.iter_mut().zip(found).zip(COLUMNS) {
-            runs.add(found.context(column)?);
+            let (figure, wan_bytes) = found.context(column)?;
+            runs.add(figure);
+            if column == COLUMNS[1] {
+                sent.add(wan_bytes as f64 / downloads::FILE_BYTES as f64);
+            }
         }
     }
     table::print_row(&name, runs.iter().map(table::with_spread));
     let [plain, arctic, lossless] = runs.map(|runs| runs.median());
     if program.is_video() {
         verdicts.at_most(format!("damaged frames of {name}, against plain routing, %"), Some(arctic), plain.max(1.0));
+    } else if plan.call {
+        verdicts.at_least(format!("score of a call beside {name}, against plain routing"), Some(arctic), plain - 0.1);
     } else {
+        if plan.generated.is_none() && arctic < plan.sustained_window(link).as_secs_f64() {
+            verdicts.at_most(format!("bytes on the link for each byte of {name}"), Some(sent.median()), 1.3);
+        }
         verdicts.at_most(format!("time of {name}, arctic / plain routing"), Some(arctic / plain), 1.15);
         let bound = if plan.generated.is_some() { 2.0 } else { 1.5 };
         verdicts.at_most(format!("time of {name}, arctic / without loss"), Some(arctic / lossless), bound);
@@ -100,14 +110,18 @@ fn compare(program: Program, link: &Link, plan: &Plan, verdicts: &mut Verdicts) 
     Ok(())
 }
 
-fn measure(program: Program, link: &Link, method: Method, limit: Duration) -> Result<f64> {
+/// Returns the program's figure, and the bytes that the server's gateway has sent.
+fn measure(program: Program, link: &Link, method: Method, plan: &Plan) -> Result<(f64, u64)> {
     let laboratory = Laboratory::build(link, method)?;
     if method != PLAIN {
         wait_until_tunnelled(&laboratory.sites)?;
     }
-    if program.is_video() {
+    let figure = if program.is_video() {
         video::damaged_percent(program, &laboratory.sites)
+    } else if plan.call {
+        downloads::call_score(program, &laboratory.sites)
     } else {
-        downloads::seconds(program, &laboratory.sites, limit)
-    }
+        downloads::seconds(program, &laboratory.sites, plan.sustained_window(link))
+    };
+    Ok((figure?, laboratory.sent_on_wan()?))
 }
