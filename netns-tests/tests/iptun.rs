@@ -93,9 +93,12 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
         assert_eq!(world.seen_from(server, DEADLINE).unwrap(), masqueraded);
         // This datagram is fragmented inside the tunnel, in both directions.
         let large: Vec<u8> = SECRET.iter().copied().cycle().take(9000).collect();
-        // IPv6 routers do not fragment, so each end loses one datagram before it learns the path MTU.
-        let asked = || ask_udp(&sites.client, at(server, DNS), &large, SHORT).is_ok_and(|ip| ip == masqueraded);
-        eventually("a large datagram crosses", DEADLINE, asked);
+        // A packet that fills an Ethernet frame and forbids fragmentation, as a VPN's does, crosses at its first attempt.
+        for datagram in [&large[..1452], &large] {
+            assert_eq!(ask_udp(&sites.client, at(server, DNS), datagram, DEADLINE).unwrap(), masqueraded);
+        }
+        let route = sites.client.sh(&format!("ip route get {server}")).unwrap();
+        assert!(!route.contains("mtu"), "{route}");
         // The client sends one GSO batch. The engine splits it, and the far end coalesces it again.
         let batch: Vec<u8> = (0..20 * 900 + 77u32).map(|i| (i.wrapping_mul(2_654_435_761) >> 11) as u8).collect();
         echo_batch(&sites.client, at(server, DNS), &batch, 900, DEADLINE).unwrap();
@@ -125,7 +128,10 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
     assert_eq!(world.seen_from(SERVER_DIRECT_V6, DEADLINE).unwrap(), CLIENT_V6);
     ping(&sites.client, SERVER_DIRECT);
 
-    // A packet that exceeds the tunnel's MTU and has the DF bit is not forwarded.
+    // A ping that exceeds the tunnel's MTU is fragmented, unless it has the DF bit.
+    for bytes in [1393, 1472, 5000] {
+        sites.client.sh(&format!("ping -c 1 -W 60 -M dont -s {bytes} {SERVER}")).unwrap();
+    }
     let too_big = sites.client.sh(&format!("ping -c 2 -i 0.2 -W 1 -M do -s 1450 {SERVER}; true")).unwrap();
     assert!(too_big.contains("mtu = 1420") || too_big.contains("mtu=1420"), "{too_big}");
     let whole = format!("ping -c 1 -M do -s 1392 {SERVER}");

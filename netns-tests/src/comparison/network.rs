@@ -24,7 +24,7 @@ use crate::lab::{Host, Lab};
 use crate::vendor::{Grant, Vendor};
 
 const TUNNEL: &str = "arctic-tun0";
-const TUNNEL_MTU: u16 = 1420;
+const TUNNEL_MTU: u16 = 1500;
 
 pub struct Network {
     pub gateway: Host,

@@ -17,7 +17,7 @@ use arctic_linux::{
     sockets,
     tun::{NAME_START, Tun},
 };
-use arctic_transport::iptun::INNER_MTU;
+use arctic_transport::iptun::DEVICE_MTU;
 use std::{
     collections::BTreeSet,
     io,
@@ -105,7 +105,7 @@ impl Platform {
 
     pub fn create_device(&self) -> io::Result<Device> {
         match self {
-            Self::Linux => Tun::create(INNER_MTU).map(Device::Linux),
+            Self::Linux => Tun::create(DEVICE_MTU).map(Device::Linux),
             Self::Simulated(host) => Ok(Device::Simulated(host.clone())),
         }
     }

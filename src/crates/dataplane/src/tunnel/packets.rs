@@ -13,13 +13,14 @@ use crate::{
 use arctic_core::{
     model::{Account, Destination, Mono, PeerId, ServiceId},
     routing::Forwarding,
+    wire::ip::{ICMP, ICMP_V6},
 };
 use arctic_linux::conntrack;
 use arctic_transport::iptun::{
-    TunnelRefusal,
+    DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
     gate::{Gate, Passed, Stop, tables::Tables},
-    packet::{End, Header, too_big},
+    packet::{End, Header, fragment, too_big},
     train::Trains,
 };
 use std::{
@@ -62,8 +63,8 @@ pub(super) struct Output<'a> {
     /// Whether the device takes several datagrams in one frame.
     pub joins: bool,
     pub unflushed: Unflushed,
-    /// A packet size that has just been found to fit the path to a peer.
-    pub fitting: Option<(PeerId, usize)>,
+    /// A packet size that has just been found to fit the path to a peer, for one IP protocol.
+    pub fitting: Option<((PeerId, u8), usize)>,
 }
 
 /// A packet that was queued by a bandwidth limit (dataplane.md §9).
@@ -166,11 +167,25 @@ impl Packets {
     }
 
     fn hand_to_peer(&mut self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) {
-        if let Some(error) = self.error_about(out, packet, passed) {
-            // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
-            out.trains.push(&error, out.joins);
+        let Some((header, mtu)) = self.exceeded_mtu(out, packet, passed) else {
+            return self.queue(out, packet, passed);
+        };
+        if !header.may_be_fragmented {
+            // Restore the destination from before translation, which is the address that the kernel knows.
+            header.set_address(packet, End::Dest, passed.was_for);
+            if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..header }, mtu) {
+                // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
+                out.trains.push(&error, out.joins);
+            }
             return self.drop_passed(TunnelRefusal::TooBig, passed);
         }
+        match fragment(packet, &header, INNER_MTU) {
+            Some(parts) => parts.iter().for_each(|part| self.queue(out, part, &Passed { len: part.len(), ..*passed })),
+            None => self.queue(out, packet, passed),
+        }
+    }
+
+    fn queue(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {
         let treatment = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, packet);
         match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, treatment) {
             Ok(()) => {
@@ -182,19 +197,26 @@ impl Packets {
         }
     }
 
-    /// Returns the ICMP error for a packet that exceeds the MTU of the path to the peer and must not be fragmented.
-    fn error_about(&self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) -> Option<Vec<u8>> {
-        if passed.len <= ADVERTISED_MTU_MIN.into()
-            || out.fitting.is_some_and(|(peer, bytes)| peer == passed.peer && passed.len <= bytes)
-        {
+    /// Returns the header of a packet that is too large for its peer, and the MTU that it exceeds.
+    fn exceeded_mtu(
+        &self,
+        out: &mut Output<'_>,
+        packet: &[u8],
+        &Passed { peer, len, .. }: &Passed,
+    ) -> Option<(Header, u16)> {
+        if len <= ADVERTISED_MTU_MIN.into() {
             return None;
         }
-        let exceeded = self.protocols.exceeded_mtu(passed.peer, passed.len).map(|mtu| mtu.max(ADVERTISED_MTU_MIN));
-        out.fitting = Some((passed.peer, exceeded.map_or(passed.len, usize::from)));
-        let (mtu, header) = (exceeded?, Header::parse(packet).ok().filter(|h| !h.may_be_fragmented)?);
-        // Restore the destination from before translation, which is the address that the kernel knows.
-        header.set_address(packet, End::Dest, passed.was_for);
-        too_big(packet, &Header { dest: passed.was_for, ..header }, mtu)
+        let header = Header::parse(packet).ok()?;
+        let kind = (peer, header.protocol);
+        if out.fitting.is_some_and(|(known, bytes)| known == kind && len <= bytes) {
+            return None;
+        }
+        // A ping finds the size up to which packets are not split.
+        let is_carried = ![ICMP, ICMP_V6].contains(&header.protocol) && self.protocols.takes_large_packets(peer);
+        let mtu = if is_carried { DEVICE_MTU } else { self.protocols.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
+        out.fitting = Some((kind, len.min(mtu.into())));
+        (len > mtu.into()).then_some((header, mtu.max(ADVERTISED_MTU_MIN)))
     }
 
     fn hand_to_device(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {

@@ -5,7 +5,7 @@ use arctic_core::{
     model::{Destination, ServiceId, TrafficClass},
     routing::Forwarding,
 };
-use arctic_transport::iptun::packet::{Header, Role};
+use arctic_transport::iptun::packet::{Header, Role, tos_of};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The packet must have the client's real address. Non-first fragments have no ports, so they form a separate flow.
@@ -23,7 +23,7 @@ pub(super) fn treatment_of(forwarding: &Forwarding, service: ServiceId, to_targe
     (source, dest, protocol, from.zip(to).unwrap_or_default()).hash(&mut hasher);
     let (client, ip, port) = if to_target { (source, dest, to) } else { (dest, source, from) };
     let given = forwarding.classes.of_flow(service, client, Destination { ip, protocol, port });
-    let dscp = if source.is_ipv4() { packet[1] >> 2 } else { ((packet[0] & 0x0f) << 2) | (packet[1] >> 6) };
+    let dscp = tos_of(packet) >> 2;
     Treatment { flow: hasher.finish() >> 32, avoids_metered, class: given.unwrap_or(TrafficClass::of_dscp(dscp)) }
 }
 

@@ -17,7 +17,7 @@ mod kept;
 pub mod tables;
 
 use super::{
-    INNER_MTU,
+    DEVICE_MTU,
     aliases::{Aliases, Owner, is_alias, with_onward},
     flows::{Flow, FlowKey, Flows},
     fragments::{Fragments, Kind},
@@ -327,7 +327,7 @@ impl Gate {
             } else if kind != Kind::Translated
                 && self.forwarding.tunnel_service_for(peer, self.local, header.source, to).is_ok()
             {
-                if header.len > usize::from(INNER_MTU) {
+                if header.len > usize::from(DEVICE_MTU) {
                     return Err(TunnelRefusal::TooBig.into());
                 }
                 kind = fragments.on_later(now, id, &packet[..header.len]).ok_or(Stop::Ignored)?;

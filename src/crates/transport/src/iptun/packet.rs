@@ -27,6 +27,15 @@ pub enum Part {
     Later,
 }
 
+/// Returns the byte with the DSCP and the ECN field.
+pub fn tos_of(packet: &[u8]) -> u8 {
+    match *packet {
+        [0x40..=0x4f, tos, ..] => tos,
+        [high @ 0x60..=0x6f, low, ..] => (high << 4) | (low >> 4),
+        _ => 0,
+    }
+}
+
 /// The ECN field of an IP header (RFC 3168 §5).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Ecn {
@@ -43,11 +52,7 @@ impl Ecn {
     }
 
     pub fn of(packet: &[u8]) -> Self {
-        match *packet {
-            [0x40..=0x4f, second, ..] => Self::from_bits(second),
-            [0x60..=0x6f, second, ..] => Self::from_bits(second >> 4),
-            _ => Self::NotCapable,
-        }
+        Self::from_bits(tos_of(packet))
     }
 
     /// Passes the mark of an outer header on to the packet inside (RFC 6040 §4.2). A packet that is not ECN-capable is
@@ -372,4 +377,25 @@ pub fn too_big(packet: &[u8], header: &Header, mtu: u16) -> Option<Vec<u8>> {
     error[head + ICMP_HEADER_BYTES..].copy_from_slice(quote);
     Header::parse(&error).ok()?.seal_icmp(&mut error);
     Some(error)
+}
+
+/// Cuts an IPv4 packet or fragment in two, of which the first has at most `mtu` bytes (RFC 791 §3.2). Returns `None` if
+/// the packet fits or forbids fragmentation.
+pub fn fragment(packet: &[u8], header: &Header, mtu: u16) -> Option<[Vec<u8>; 2]> {
+    const MORE_FRAGMENTS: u16 = 0x2000;
+    if !header.may_be_fragmented || header.len <= mtu.into() {
+        return None;
+    }
+    let (head, data) = packet[..header.len].split_at(header.transport);
+    let (units, flags) = ((mtu - head.len() as u16) / 8, u16::from_be_bytes([head[6], head[7]]));
+    let (first, second) = data.split_at(8 * usize::from(units));
+    Some([(first, flags | MORE_FRAGMENTS), (second, flags + units)].map(|(data, flags)| {
+        let mut part = [head, data].concat();
+        part[2..4].copy_from_slice(&((head.len() + data.len()) as u16).to_be_bytes());
+        part[6..8].copy_from_slice(&flags.to_be_bytes());
+        part[10..12].fill(0);
+        let sum = checksum(&part[..head.len()]);
+        part[10..12].copy_from_slice(&sum.to_be_bytes());
+        part
+    }))
 }

@@ -31,7 +31,10 @@ pub(super) use lane::Lane;
 use super::{Multiplexer, PathId, uplink_load::Direction};
 use crate::{
     budget::{Pool, Share},
-    iptun::{INNER_MTU, packet::Ecn},
+    iptun::{
+        INNER_MTU,
+        packet::{Ecn, tos_of},
+    },
     kcp::{
         BASE_MTU_BYTES,
         frame::{self, Frame},
@@ -138,6 +141,10 @@ impl Multiplexer {
         (self.datagrams.has_extensions, self.datagrams.shows_dscp) = (true, shows_dscp);
     }
 
+    pub fn has_extensions(&self) -> bool {
+        self.datagrams.has_extensions
+    }
+
     pub(super) fn expire_datagrams(&mut self, now: Mono) {
         let Datagrams { flows, sequences, inbox, memory, .. } = &mut self.datagrams;
         flows.sweep(now);
@@ -161,7 +168,7 @@ impl Multiplexer {
         let (flow, class, seen) = self.datagrams.classify(now, packet, flow, class);
         let Datagrams { sequences, inbox, has_extensions, .. } = &self.datagrams;
         // A marked packet of IPsec would push the download that it overtakes out of their common replay window.
-        let is_urgent = class == TrafficClass::Realtime && !(headers::tos_of(packet) >> 2 != 0 && sequences.has(flow));
+        let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(flow));
         let may_order = *has_extensions && !is_urgent && !inbox.resequencer.is_short;
         let ordered_in = (may_order && seen.wants_order && sequences.admits(flow)).then_some(flow);
         let (spaces, flows, key) = (&mut self.spaces, &mut self.datagrams.flows, flows::key(flow, avoids_metered));
@@ -279,7 +286,7 @@ impl Multiplexer {
         for packet in
             inbox.after(known).filter(|packet| headers::fragment_of(packet).is_none_or(|(_, is_first)| is_first))
         {
-            let (seen, dscp) = (self.datagrams.calls.count(now, Direction::In, packet), headers::tos_of(packet) >> 2);
+            let (seen, dscp) = (self.datagrams.calls.count(now, Direction::In, packet), tos_of(packet) >> 2);
             space.presence.has_call |= seen.kind == Kind::Call
                 && (seen.is_interactive || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
             if dscp != 0 && self.datagrams.has_extensions {

@@ -6,15 +6,6 @@ const IPSEC_PORT: [u8; 2] = 4500u16.to_be_bytes();
 /// The sizes of WireGuard's messages that can hold speech. Shorter ones hold TCP's acknowledgements.
 const SPEECH_BYTES: std::ops::RangeInclusive<usize> = 128..=432;
 
-/// Returns the byte with the DSCP and the ECN field.
-pub(super) fn tos_of(packet: &[u8]) -> u8 {
-    match *packet {
-        [0x40..=0x4f, tos, ..] => tos,
-        [high @ 0x60..=0x6f, low, ..] => (high << 4) | (low >> 4),
-        _ => 0,
-    }
-}
-
 /// Returns the addresses, the UDP ports and the UDP payload. The last two are empty for other protocols.
 fn split(packet: &[u8]) -> [&[u8]; 3] {
     let (addresses, protocol_at, udp_at) = match packet {

@@ -1,6 +1,7 @@
 //! Fills one packet with datagrams.
 
 use super::{HEAVY, LIGHT, LIVE, Lane, TARGET_MAX, TARGET_MIN};
+use crate::iptun::packet::tos_of;
 use crate::kcp::{
     MTU_BYTES,
     frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
@@ -11,7 +12,7 @@ use crate::kcp::{
             Datagrams,
             calls::Kind,
             flows::{Flows, Patience},
-            headers::{is_media, tos_of},
+            headers::is_media,
             repair::{self, Content},
             sequences::{Origin, Sequences, persistence},
         },
@@ -180,7 +181,6 @@ impl Multiplexer {
             out,
             start,
             room,
-
             piece_room,
             pieces_expire,
             tos: 0,
