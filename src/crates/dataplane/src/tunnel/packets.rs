@@ -170,19 +170,19 @@ impl Packets {
         let Some((header, mtu)) = self.exceeded_mtu(out, packet, passed) else {
             return self.queue(out, packet, passed);
         };
-        if !header.may_be_fragmented {
-            // Restore the destination from before translation, which is the address that the kernel knows.
-            header.set_address(packet, End::Dest, passed.was_for);
-            if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..header }, mtu) {
-                // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
-                out.trains.push(&error, out.joins);
-            }
-            return self.drop_passed(TunnelRefusal::TooBig, passed);
+        if let Some(parts) = fragment(packet, &header, INNER_MTU) {
+            return parts.iter().for_each(|part| self.queue(out, part, &Passed { len: part.len(), ..*passed }));
         }
-        match fragment(packet, &header, INNER_MTU) {
-            Some(parts) => parts.iter().for_each(|part| self.queue(out, part, &Passed { len: part.len(), ..*passed })),
-            None => self.queue(out, packet, passed),
+        if header.may_be_fragmented {
+            return self.queue(out, packet, passed);
         }
+        // Restore the destination from before translation, which is the address that the kernel knows.
+        header.set_address(packet, End::Dest, passed.was_for);
+        if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..header }, mtu) {
+            // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
+            out.trains.push(&error, out.joins);
+        }
+        self.drop_passed(TunnelRefusal::TooBig, passed);
     }
 
     fn queue(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {

@@ -379,23 +379,30 @@ pub fn too_big(packet: &[u8], header: &Header, mtu: u16) -> Option<Vec<u8>> {
     Some(error)
 }
 
-/// Cuts an IPv4 packet or fragment in two, of which the first has at most `mtu` bytes (RFC 791 §3.2). Returns `None` if
-/// the packet fits or forbids fragmentation.
+/// Cuts a packet into two fragments, of which the first has at most `mtu` bytes (RFC 791 §3.2). Returns `None` if the packet
+/// fits or forbids that. An IPv6 packet can be cut only if it is a fragment already.
 pub fn fragment(packet: &[u8], header: &Header, mtu: u16) -> Option<[Vec<u8>; 2]> {
-    const MORE_FRAGMENTS: u16 = 0x2000;
-    if !header.may_be_fragmented || header.len <= mtu.into() {
-        return None;
-    }
-    let (head, data) = packet[..header.len].split_at(header.transport);
-    let (units, flags) = ((mtu - head.len() as u16) / 8, u16::from_be_bytes([head[6], head[7]]));
+    // The families differ in where the offset is, how far it is shifted, and which bit announces more fragments.
+    let (head_bytes, at, shift, more) = match header.source {
+        _ if header.len <= mtu.into() => return None,
+        IpAddr::V4(_) if header.may_be_fragmented => (header.transport, 6, 0, 0x2000),
+        IpAddr::V6(_) if packet[6] == FRAGMENT => (V6_HEADER_BYTES + 8, V6_HEADER_BYTES + 2, 3, 1),
+        _ => return None,
+    };
+    let (head, data) = packet[..header.len].split_at(head_bytes);
+    let (units, offset) = ((mtu - head_bytes as u16) / 8, u16::from_be_bytes([head[at], head[at + 1]]));
     let (first, second) = data.split_at(8 * usize::from(units));
-    Some([(first, flags | MORE_FRAGMENTS), (second, flags + units)].map(|(data, flags)| {
-        let mut part = [head, data].concat();
-        part[2..4].copy_from_slice(&((head.len() + data.len()) as u16).to_be_bytes());
-        part[6..8].copy_from_slice(&flags.to_be_bytes());
-        part[10..12].fill(0);
-        let sum = checksum(&part[..head.len()]);
-        part[10..12].copy_from_slice(&sum.to_be_bytes());
+    Some([(first, offset | more), (second, offset.checked_add(units << shift)?)].map(|(data, offset)| {
+        let (mut part, len) = ([head, data].concat(), head_bytes + data.len());
+        part[at..at + 2].copy_from_slice(&offset.to_be_bytes());
+        if header.source.is_ipv4() {
+            part[2..4].copy_from_slice(&(len as u16).to_be_bytes());
+            part[10..12].fill(0);
+            let sum = checksum(&part[..head_bytes]);
+            part[10..12].copy_from_slice(&sum.to_be_bytes());
+        } else {
+            part[4..6].copy_from_slice(&((len - V6_HEADER_BYTES) as u16).to_be_bytes());
+        }
         part
     }))
 }
