@@ -11,6 +11,7 @@ const FLOW_AT: usize = 19;
 const NUMBER_AT: usize = 32;
 const REPLY_BYTES: usize = 33;
 const RTP: [u8; 4] = [0x80, 96, 0, 0];
+const PACING_GAIN: f64 = 1.25;
 /// A packet is overdue once it has taken this much longer than the slowest one that has arrived.
 const OVERDUE_NS: u64 = 100_000_000;
 
@@ -51,6 +52,8 @@ pub struct DatagramFlow {
     next_ns: Option<u64>,
     /// A sender with congestion control, and the time that its acknowledgements take.
     cubic: Option<(Cubic, u64)>,
+    /// The smoothed RTT of a sender that paces its packets.
+    paced_rtt_ns: Option<u64>,
     /// When each acknowledgement arrives, its packet's number, and whether that was marked.
     acks: VecDeque<(u64, usize, bool)>,
     acked_to: usize,
@@ -89,6 +92,11 @@ impl DatagramFlow {
         Self { sender: HUB, bytes, cubic: Some((Cubic::new(rtt), rtt.as_nanos() as u64 / 2)), ..Self::default() }
     }
 
+    /// Returns a download that paces its packets and has left slow start early, as quic-go's Reno does.
+    pub fn paced_reno(bytes: usize, rtt: Duration) -> Self {
+        Self { paced_rtt_ns: Some(rtt.as_nanos() as u64), ..Self::cubic(bytes, rtt) }
+    }
+
     /// Returns a flow that is not RTP, and whose receiver sends a request and a reply to every fourth packet.
     pub fn answered(self) -> Self {
         Self { header: [0; 4], replies: Some(4), is_unasked: true, ..self }
@@ -107,7 +115,7 @@ impl DatagramFlow {
         if side != self.sender && self.replies > Some(0) {
             return Some(0);
         }
-        self.acks.front().map(|(at, ..)| *at).or(self.next_ns).filter(|_| side == self.sender)
+        self.acks.front().map(|(at, ..)| *at).into_iter().chain(self.next_ns).min().filter(|_| side == self.sender)
     }
 
     fn packets_due(&mut self, now: u64) -> u64 {
@@ -121,10 +129,21 @@ impl DatagramFlow {
             if number > self.acked_to || is_marked {
                 cubic.on_loss(now, self.sent[number - 1].0);
             }
-            cubic.on_ack(now, self.sent[number].0);
+            match &mut self.paced_rtt_ns {
+                Some(rtt) => {
+                    (*rtt, cubic.window) =
+                        ((7 * *rtt + now - self.sent[number].0) / 8, cubic.window + 1.0 / cubic.window)
+                }
+                None => cubic.on_ack(now, self.sent[number].0),
+            }
             self.acked_to = self.acked_to.max(number + 1);
         }
-        (cubic.window as usize).saturating_sub(self.sent.len() - self.acked_to) as u64
+        let room = (cubic.window as usize).saturating_sub(self.sent.len() - self.acked_to) as u64;
+        let Some(rtt) = self.paced_rtt_ns else { return room };
+        let (next, gap) = (self.next_ns.unwrap_or(now), (rtt as f64 / (PACING_GAIN * cubic.window)) as u64);
+        let due = (now + 1).saturating_sub(next).div_ceil(gap);
+        self.next_ns = (due <= room).then_some(next + due * gap);
+        due.min(room)
     }
 
     fn on_packet(&mut self, now: u64, packet: &[u8], is_repaired: bool) {

@@ -54,6 +54,18 @@ fn a_download_uses_two_uplinks_and_survives_the_loss_of_one() {
 }
 
 #[test]
+fn a_paced_download_fills_lines_whose_queues_it_overflows_only_now_and_then() {
+    for queue_ms in [10, 30, 100] {
+        let lines = [(12, 30), (6, 70)]
+            .map(|line| link(line).with(|both| both.queue_bytes = Some(u64::from(line.0) * 125 * queue_ms)));
+        for (count, sum, least) in [(1, 12.0, 0.9), (2, 18.0, 0.8)] {
+            let outcome = after(2, 10, carrying(&lines[..count], [DatagramFlow::paced_reno(1400, ms(30)).answered()]));
+            assert!(outcome.flows[0].mbps >= least * sum, "{queue_ms} {count}: {outcome:?}");
+        }
+    }
+}
+
+#[test]
 fn an_ordered_flow_goes_on_after_an_outage_and_a_falling_mtu() {
     for fault in [link((10, 40)).with(|both| both.cut = true), link((10, 40)).with(|both| both.mtu_bytes = Some(1300))]
     {

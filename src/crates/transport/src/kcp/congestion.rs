@@ -255,6 +255,11 @@ impl CongestionController {
         }
     }
 
+    /// Records that the next packet belongs to a download inside UDP.
+    pub fn on_download(&mut self) {
+        self.bbr.on_download();
+    }
+
     pub fn on_lost(&mut self, packet: &SentPacket) {
         self.leave_flight(packet);
         if !packet.is_mtu_probe {

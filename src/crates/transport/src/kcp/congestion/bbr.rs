@@ -244,6 +244,10 @@ impl Bbr {
         true
     }
 
+    pub fn on_download(&mut self) {
+        self.round.has_download = true;
+    }
+
     /// Adds to the packets that were acknowledged or lost in this round. They were sent in the same way as `packet`.
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
         self.round.count(packet, tally);
@@ -306,10 +310,12 @@ impl Bbr {
         }
         self.max_bw.on_round(is_app_limited);
         let lossy_rounds = self.excess_loss.on_round(&round, &self.random_loss);
+        let is_overloaded = has_queue || lossy_rounds > 0;
         // A single lossy round may be a burst of random loss or a probe. In Startup, it counts once the rate is flat.
         let is_congested = match self.state {
-            State::Startup { .. } if !is_app_limited => {
-                self.check_full_bw(now, has_queue || lossy_rounds > 0) && lossy_rounds > 0
+            // A download inside UDP has its own window, so it looks application-limited even while it fills the path.
+            State::Startup { .. } if !is_app_limited || (round.has_download && is_overloaded) => {
+                self.check_full_bw(now, is_overloaded) && lossy_rounds > 0
             }
             _ => lossy_rounds > 1,
         };

@@ -18,12 +18,21 @@ pub(super) struct Round {
     pub below_rate: Tally,
     pub at_rate: Tally,
     pub max_in_flight: u64,
+    pub has_download: bool,
 }
 
 impl Round {
     pub fn new(start: Mono) -> Self {
         let (below_rate, at_rate) = Default::default();
-        Self { start, delivered: 0, rtt: MeanRtt::default(), below_rate, at_rate, max_in_flight: 0 }
+        Self {
+            start,
+            delivered: 0,
+            rtt: MeanRtt::default(),
+            below_rate,
+            at_rate,
+            max_in_flight: 0,
+            has_download: false,
+        }
     }
 
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {

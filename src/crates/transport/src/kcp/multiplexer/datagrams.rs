@@ -112,10 +112,10 @@ impl Datagrams {
             return first;
         }
         let mut seen = self.calls.count(now, Direction::Out, packet);
-        if seen.is_tunnelled && self.sequences.has(flow) && self.sequences.span() > OVERTAKEN_MAX {
-            seen = Seen { kind: Kind::Download, wants_order: true, is_tunnelled: false, ..seen };
+        if seen.overtakes && self.sequences.has(flow) && self.sequences.span() > OVERTAKEN_MAX {
+            seen = Seen { kind: Kind::Download, wants_order: true, overtakes: false, ..seen };
         }
-        let classified = (if seen.is_tunnelled { !flow } else { flow }, class, seen);
+        let classified = (if seen.overtakes { !flow } else { flow }, class, seen);
         if let Some((id, true)) = fragment {
             self.fragmented = Some((id, classified));
         }
@@ -183,6 +183,9 @@ impl Multiplexer {
         let flow = flows.all.entry(key).or_default();
         let wait = if spaces.all.iter().any(|space| space.is_measured) { WAIT_MAX } else { FIRST_WAIT_MAX };
         flow.push(now, now + wait, packet, ordered_in, &mut flows.buffers);
+        if seen.is_tunnelled && !seen.overtakes {
+            flow.on_speech(now);
+        }
         flow.allowance.spend(now, packet.len());
         (flow.class, flow.looks_elastic) = (class, seen.wants_order || Ecn::of(packet) != Ecn::NotCapable);
         flow.kind = match (class, seen.kind) {
@@ -206,12 +209,13 @@ impl Multiplexer {
             let space = &mut spaces[path];
             let capacity = space.congestion.saved_rate().map(|saved| saved.bytes_per_second);
             flow.review_rate(now, packet.len(), capacity, &mut space.lane.live_rate);
-            // The slow start of a download would overflow the queue that it shares with live media.
-            if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && space.lane.live_rate.is_heavy()
-            {
+            // The slow start of a download would overflow the queue that it shares with live media or a call.
+            let has_company = space.lane.live_rate.is_heavy() || space.congestion.company().has_call;
+            if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && has_company {
                 space.lane.load.limit(now);
             }
             space.lane.list(path, key, flow);
+            space.presence.has_call |= seen.is_tunnelled && class != TrafficClass::Background;
             // A marked packet now and then, as from NTP, is no reason to slow transfers down.
             space.presence.has_call |= seen.kind != Kind::Other
                 && ((flow.kind == Kind::Call && seen.is_interactive) || class == TrafficClass::Realtime);

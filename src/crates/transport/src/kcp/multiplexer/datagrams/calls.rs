@@ -1,7 +1,7 @@
 //! Recognizes calls, which need no marking. A call is a steady exchange of datagrams at a moderate rate, so games and remote
 //! desktops count too. Both directions are judged together, because the acknowledgements of a download are steady as well.
 
-use super::headers::{hash_of, is_media, may_be_tunnelled_speech};
+use super::headers::{hash_of, is_media, is_wireguard, may_be_tunnelled_speech};
 use crate::kcp::multiplexer::uplink_load::{Direction, period_of};
 use arctic_core::model::Mono;
 
@@ -40,8 +40,9 @@ pub(super) struct Seen {
     pub is_interactive: bool,
     /// Whether the sender would probably take loss or reordering for congestion.
     pub wants_order: bool,
-    /// Whether the packet belongs to a call inside a VPN.
+    /// Whether the packet belongs to a call inside a VPN, and whether it may pass the VPN's other packets.
     pub is_tunnelled: bool,
+    pub overtakes: bool,
 }
 
 #[derive(Clone, Copy, Default)]
@@ -95,6 +96,7 @@ impl Exchange {
             is_interactive: is_media || answered.is_some_and(|last| period < last + ANSWERED_PERIODS),
             wants_order: period < self.ordered_until[way] && answered.is_some() && kind != Kind::Call && !is_media,
             is_tunnelled: false,
+            overtakes: false,
         }
     }
 
@@ -142,14 +144,17 @@ impl Calls {
 
     pub fn count(&mut self, now: Mono, direction: Direction, packet: &[u8]) -> Seen {
         let (hash, period, way) = (hash_of(packet), period_of(now), direction as usize);
+        let mut is_tunnelled = false;
         if may_be_tunnelled_speech(packet) {
             let inside = self.find(!hash, period);
             let seen = inside.count(period, way, packet);
-            if seen.kind == Kind::Call && seen.is_interactive && inside.is_regular[way] {
-                return Seen { is_tunnelled: true, ..seen };
+            is_tunnelled = seen.kind == Kind::Call && seen.is_interactive && inside.is_regular[way];
+            // The replay windows of the other VPNs are too short for a call to overtake their download.
+            if is_tunnelled && is_wireguard(packet) {
+                return Seen { is_tunnelled, overtakes: true, ..seen };
             }
         }
-        self.find(hash, period).count(period, way, packet)
+        Seen { is_tunnelled, ..self.find(hash, period).count(period, way, packet) }
     }
 }
 
@@ -184,16 +189,19 @@ mod tests {
     }
 
     #[test]
-    fn a_call_inside_wireguard_is_told_from_the_download_beside_it() {
-        let mut calls = Calls::default();
-        for ms in (0..2000).step_by(20) {
-            let mut count = |direction, bytes| calls.count(Mono::from_ms(ms), direction, &udp(&[4], bytes));
-            let [ack, _] = [124, 268].map(|bytes| count(Direction::In, bytes));
-            let [speech, .., full] = [268, 1400, 1400, 1400, 1400].map(|bytes| count(Direction::Out, bytes));
-            assert!(
-                ms < 1500 || (speech.is_tunnelled && !speech.wants_order && full.wants_order && !ack.is_tunnelled),
-                "{ms}"
-            );
+    fn a_call_inside_a_vpn_is_told_from_the_download_and_overtakes_it_only_in_wireguard() {
+        for (first, is_wireguard) in [(4, true), (0x48, false)] {
+            let mut calls = Calls::default();
+            for ms in (0..2000).step_by(20) {
+                let mut count = |direction, bytes| calls.count(Mono::from_ms(ms), direction, &udp(&[first], bytes));
+                let [ack, _] = [124, 268].map(|bytes| count(Direction::In, bytes));
+                let speech = count(Direction::Out, 268);
+                let [.., full] = [1400; 10].map(|bytes| count(Direction::Out, bytes));
+                if ms >= 1500 {
+                    assert!(speech.is_tunnelled && full.wants_order && !ack.is_tunnelled, "{first} {ms}");
+                    assert_eq!((speech.overtakes, speech.wants_order), (is_wireguard, !is_wireguard), "{ms}");
+                }
+            }
         }
     }
 }

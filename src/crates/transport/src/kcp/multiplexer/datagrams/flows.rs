@@ -1,6 +1,6 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
-use super::{calls::Kind, live::Rate};
+use super::{calls::Kind, headers::may_be_tunnelled_speech, live::Rate};
 use crate::{iptun::packet::Ecn, kcp::PathId};
 use arctic_core::model::{Mono, TrafficClass};
 use std::{
@@ -19,6 +19,8 @@ pub(super) const LIGHT_RATE: u64 = 32_000;
 /// Light traffic may be this far ahead of that rate, and heavy traffic is light again after at most the second time.
 const LIGHT_BURST: Duration = Duration::from_millis(250);
 const HEAVY_MEMORY: Duration = Duration::from_secs(1);
+/// CoDel's target for a queue in which a call waits with a download.
+const CALL_TARGET: Duration = Duration::from_millis(20);
 
 pub(super) type FlowKey = (u16, /* avoids metered paths */ bool);
 
@@ -81,6 +83,8 @@ pub(super) struct Flow {
     pub class: TrafficClass,
     /// The bytes that the flow has sent in its current turn.
     pub turn_bytes: usize,
+    /// Until when the flow is a VPN in which a call waits with a download.
+    holds_call_until: Mono,
     /// When CoDel gives its next signal, unless the wait falls below the target before, and how many it has given.
     next_signal: Option<Mono>,
     pub signals: u32,
@@ -89,6 +93,14 @@ pub(super) struct Flow {
 impl Flow {
     pub fn is_ordered(&self) -> bool {
         self.packets.back().is_some_and(|packet| packet.ordered_in.is_some())
+    }
+
+    pub fn on_speech(&mut self, now: Mono) {
+        self.holds_call_until = now + HEAVY_MEMORY;
+    }
+
+    pub fn holds_call(&self, now: Mono) -> bool {
+        now < self.holds_call_until && self.is_ordered()
     }
 
     pub fn is_congested(&self) -> bool {
@@ -108,14 +120,16 @@ impl Flow {
     }
 
     fn must_drop(&mut self, now: Mono, patience: Option<Patience>) -> bool {
-        let is_last = self.packets.len() == 1;
+        let (is_last, holds_call) = (self.packets.len() == 1, self.holds_call(now));
         let Some(packet) = self.packets.front_mut() else { return false };
         if now >= packet.expires {
             return true;
         }
-        if packet.sent_bytes > 0 {
+        if packet.sent_bytes > 0 || (holds_call && may_be_tunnelled_speech(&packet.bytes)) {
             return false;
         }
+        let patience = patience
+            .map(|usual| if holds_call { Patience { target: usual.target.min(CALL_TARGET), ..usual } } else { usual });
         let waited = now - packet.queued_at;
         let Some(Patience { target, interval }) = patience.filter(|patience| waited > patience.target) else {
             self.forget_congestion();
@@ -123,9 +137,10 @@ impl Flow {
         };
         // This queue is all that stops a download's slow start, which doubles it in each RTT.
         let first = if packet.ordered_in.is_some() && !self.is_live { interval / 3 } else { interval };
+        let first = if holds_call { target } else { first };
         if now < *self.next_signal.get_or_insert(now + first) || is_last {
             // CoDel alone would take minutes to catch up with a sender that ignores its signals.
-            return self.signals > 1 && waited > 2 * target && !is_last;
+            return (self.signals > 1 || holds_call) && waited > 2 * target && !is_last;
         }
         self.signals = self.signals.saturating_add(1);
         self.next_signal = Some(now + interval.div_f64(f64::from(self.signals).sqrt()));

@@ -3,7 +3,7 @@
 const UDP: u8 = 17;
 const IPV6_FRAGMENT: u8 = 44;
 const IPSEC_PORT: [u8; 2] = 4500u16.to_be_bytes();
-/// The sizes of WireGuard's messages that can hold speech. Shorter ones hold TCP's acknowledgements.
+/// The sizes of a VPN's messages that can hold speech. Shorter ones hold TCP's acknowledgements.
 const SPEECH_BYTES: std::ops::RangeInclusive<usize> = 128..=432;
 
 /// Returns the addresses, the UDP ports and the UDP payload. The last two are empty for other protocols.
@@ -55,8 +55,14 @@ pub(super) fn is_media(packet: &[u8]) -> bool {
     }
 }
 
-/// Returns whether a packet may belong to a call inside WireGuard, and may overtake the VPN's other packets. The replay
-/// windows of OpenVPN and IPsec are too short for that.
+/// Returns whether a packet may belong to a call inside WireGuard, OpenVPN or IPsec over UDP.
 pub(super) fn may_be_tunnelled_speech(packet: &[u8]) -> bool {
-    matches!(split(packet)[2], message @ [4, 0, 0, 0, ..] if SPEECH_BYTES.contains(&message.len()))
+    let [_, ports, message] = split(packet);
+    let is_openvpn = matches!(message, [0x30..=0x37 | 0x48..=0x4f, ..]);
+    SPEECH_BYTES.contains(&message.len())
+        && (is_wireguard(packet) || is_openvpn || ports.as_chunks().0.contains(&IPSEC_PORT))
+}
+
+pub(super) fn is_wireguard(packet: &[u8]) -> bool {
+    split(packet)[2].starts_with(&[4, 0, 0, 0])
 }

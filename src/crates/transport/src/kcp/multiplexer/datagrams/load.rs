@@ -102,7 +102,11 @@ impl Load {
             self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
-        if std::mem::take(&mut self.has_ordered) && (self.usual_loss > HIDDEN_LOSS || self.held_since.is_some()) {
+        // After an overflow, a download's sender stalls until the retransmission, so its queue never stands for long.
+        let has_overflowed = lost > 0.0 && most > SHORT_QUEUE.max(min_rtt / 4);
+        if std::mem::take(&mut self.has_ordered)
+            && (has_overflowed || self.usual_loss > HIDDEN_LOSS || self.held_since.is_some())
+        {
             self.limit(totals.at);
         }
         self.is_beside_call = is_beside_call;

@@ -27,6 +27,10 @@ impl Spaces {
             .for_datagrams(key.1)
             .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
         let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
+        // Otherwise the queue would form in the network, from where no other path can take it.
+        if !others.is_empty() && !flow.is_live {
+            self[own].lane.load.limit(now);
+        }
         let is_held = flow.packets.front().is_some_and(|packet| now - packet.queued_at > GAIN_TIME);
         for &path in others.iter().filter(|_| is_held) {
             self[path].lane.load.limit(now);

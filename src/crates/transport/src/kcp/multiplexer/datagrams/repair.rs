@@ -48,6 +48,8 @@ pub(super) enum Content {
         random_loss: Option<f64>,
         is_held: bool,
     },
+    /// A call inside a VPN waits for each retransmission of the download beside it.
+    OrderedWithCall,
 }
 
 #[derive(Default)]
@@ -122,6 +124,7 @@ impl Protector {
             Content::Light { .. } | Content::Heavy => self.loss,
             Content::Ordered { random_loss: Some(random), is_held } if is_held || !is_new => random.min(self.loss),
             Content::Ordered { .. } => feared,
+            Content::OrderedWithCall => 3.0 * feared,
         };
         (2.0 * loss + MARGIN * loss.sqrt()).min(RATIO_MAX)
     }

@@ -38,6 +38,8 @@ struct Packing<'a> {
     pieces: SentFrames,
     /// Whether the packet holds a datagram of an exchange that is neither a call nor a download.
     has_message: bool,
+    /// Whether a call waits for the pieces.
+    delays_call: bool,
 }
 
 impl Packing<'_> {
@@ -87,6 +89,7 @@ impl Lane {
             // The queue behind a video's key frame drains by itself.
             let relaxed = |usual| if rank == LIVE { Patience { target: TARGET_MAX, ..usual } } else { usual };
             flow.prune(now, patience.map(relaxed), buffers);
+            packing.delays_call |= flow.holds_call(now);
             if let Some(packet) = flow.packets.front_mut() {
                 let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
                 let tos = tos_of(&packet.bytes) & if *shows_dscp { u8::MAX } else { 0b11 };
@@ -186,16 +189,22 @@ impl Multiplexer {
             tos: 0,
             pieces: SentFrames::new(),
             has_message: false,
+            delays_call: false,
         };
         let Space { lane, mtu, congestion, .. } = &mut self.spaces[path];
         lane.put_frames(now, &mut self.datagrams, patience, &mut packing);
-        let Packing { tos, pieces, has_message, .. } = packing;
+        let Packing { tos, pieces, has_message, delays_call, .. } = packing;
         self.datagrams.sent_tos = tos;
         if !lane.fragments.is_empty() {
             mtu.want_exact();
         }
-        let content = if !pieces.is_empty() {
-            lane.load.has_ordered |= !is_light;
+        if !pieces.is_empty() && !is_light {
+            lane.load.has_ordered = true;
+            congestion.on_download();
+        }
+        let content = if delays_call {
+            Content::OrderedWithCall
+        } else if !pieces.is_empty() {
             Content::Ordered { random_loss: congestion.loss_for_parity(), is_held: lane.load.held_since.is_some() }
         } else if is_light {
             Content::Light { has_message }
