@@ -2,6 +2,7 @@
 
 use super::{datagrams::*, *};
 use crate::path::Burst;
+use arctic_core::model::TrafficClass;
 
 fn download(bytes: usize, rtt_ms: u64) -> DatagramFlow {
     DatagramFlow::cubic(bytes, ms(rtt_ms)).answered()
@@ -136,6 +137,19 @@ fn live_video_keeps_three_quarters_of_the_link_beside_transfers() {
         let outcome = bond.run(seconds(15));
         let rest = outcome.flows.get(1).map_or(outcome.mbps, |flow| flow.mbps);
         assert!(loss(&outcome.flows[0]) <= 0.01 && rest >= 0.12 * f64::from(mbps), "{mbps} {bytes}: {outcome:?}");
+    }
+}
+
+#[test]
+fn a_transfer_makes_room_for_one_way_video_that_is_not_rtp() {
+    for (bytes, class) in [(1100, TrafficClass::Normal), (1380, TrafficClass::Realtime)] {
+        let video = DatagramFlow::constant(bytes, 375_000 / bytes as u64).in_bursts(12);
+        let mut bond = carrying(&[link((5, 20)).with(|both| both.queue_bytes = Some(125_000))], [video]);
+        (bond.flows[0].header, bond.flows[0].class) = ([0; 4], class);
+        bond.run(seconds(3));
+        bond.size = usize::MAX;
+        let outcome = after(2, 15, bond);
+        assert!(outcome.flows[0].lost == 0 && outcome.flows[0].delay < ms(45) && outcome.mbps > 1.4, "{outcome:?}");
     }
 }
 

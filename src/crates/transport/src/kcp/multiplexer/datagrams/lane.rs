@@ -195,8 +195,10 @@ impl Multiplexer {
                 lane.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
             }
             if !out.is_empty() {
-                if is_spared {
-                    self.spaces[path].congestion.spare_next();
+                // BBR's rate includes a one-way stream, so the transfers beside it get only the rest.
+                let congestion = &mut self.spaces[path].congestion;
+                if is_spared && (congestion.company().has_call || !may_overdraw) {
+                    congestion.spare_next();
                 }
                 return Some(self.send_datagrams(now, path, frames, out));
             }
