@@ -124,7 +124,7 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
 
 fn large_payloads(pair: &mut Pair) -> Result<()> {
     let of = |kind, bytes| padded(bytes, probes(&[kind], &[LAPTOP, CAMERA, GATEWAY_WAN], SERVER, port::OPEN));
-    // The first unfragmented datagram fits every link, and the second fits Ethernet but not the tunnel.
+    // The first unfragmented datagram fits every link, and the second needs two of the tunnel's datagrams.
     let all = [
         of(Tcp, LARGE_STREAM_BYTES),
         of(Udp, LARGE_DATAGRAM_BYTES),

@@ -58,8 +58,9 @@ pub(super) async fn put(r: Request) -> ApiResult {
         let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
         r.node().events().record([NewEvent::new("policy.changed", data)], r.now());
     }
-    enforce(&r).await;
-    wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice), Some(intent)).await
+    let late = enforce(&r).await;
+    wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice.into_iter().chain(late)), Some(intent))
+        .await
 }
 
 pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
@@ -76,7 +77,7 @@ pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
     });
     let (policy, edit, mut absent, too_old) = written.await?;
     r.node().sites().save_guards();
-    enforce(&r).await;
+    let late = enforce(&r).await;
     absent.retain(|peer| {
         matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
     });
@@ -91,14 +92,15 @@ pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
         .into_iter()
         .filter(|(peers, _)| !peers.is_empty())
         .map(|(peers, what)| format!("these peers {what}: {}", names_of(&peers)));
-    wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notices), edit).await
+    wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notices.chain(late)), edit).await
 }
 
 /// Waits until this host enforces the change, so that a connection after the response meets the new rules.
-async fn enforce(r: &Request) {
-    if !r.dry_run && r.wait.is_none() {
-        r.node().applied_all_here(ENFORCE_TIMEOUT).await;
-    }
+/// Returns a notice if that takes too long.
+async fn enforce(r: &Request) -> Option<String> {
+    let is_late =
+        !r.dry_run && r.wait.is_none() && !r.node().applied_all_here(ENFORCE_TIMEOUT).await.waiting_for.is_empty();
+    is_late.then(|| "the policy is saved, but this host has not applied it yet; check `arctic status`".to_owned())
 }
 
 fn actor(r: &Request) -> String {

@@ -170,7 +170,8 @@ impl Packets {
         let Some((header, mtu)) = self.exceeded_mtu(out, packet, passed) else {
             return self.queue(out, packet, passed);
         };
-        if let Some(parts) = fragment(packet, &header, INNER_MTU) {
+        // The session splits an IPv4 packet with less overhead than fragments have.
+        if let Some(parts) = fragment(packet, &header, if header.may_be_fragmented { INNER_MTU } else { mtu }) {
             return parts.iter().for_each(|part| self.queue(out, part, &Passed { len: part.len(), ..*passed }));
         }
         if header.may_be_fragmented {

@@ -85,6 +85,9 @@ fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)
     })
 }
 
+/// A table with more `throw` routes than this exempts nothing, because each of them takes dozens of nftables rules.
+const THROWN_MAX: usize = 256;
+
 /// Returns the destinations for which a policy rule decides.
 fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
     if rule.table == Some(TABLE_MAIN) || rule.selector.interface.as_deref() == Some(LOOPBACK) {
@@ -100,6 +103,9 @@ fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
         routes.iter().filter(move |route| route.table == table && route.is_throw == is_throw).map(|route| route.network)
     };
     let thrown = Vec::from_iter(in_table(true));
+    if thrown.len() > THROWN_MAX {
+        return vec![];
+    }
     // The longest prefix wins, so a `throw` route takes nothing from a narrower route.
     let networks = in_table(false)
         .filter(|net| takes_default || !is_default_route(*net))

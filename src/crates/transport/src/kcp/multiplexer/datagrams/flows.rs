@@ -125,12 +125,12 @@ impl Flow {
         if now >= packet.expires {
             return true;
         }
-        if packet.sent_bytes > 0 || (holds_call && may_be_tunnelled_speech(&packet.bytes)) {
+        let waited = now - packet.queued_at;
+        if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && may_be_tunnelled_speech(&packet.bytes)) {
             return false;
         }
         let patience = patience
             .map(|usual| if holds_call { Patience { target: usual.target.min(CALL_TARGET), ..usual } } else { usual });
-        let waited = now - packet.queued_at;
         let Some(Patience { target, interval }) = patience.filter(|patience| waited > patience.target) else {
             self.forget_congestion();
             return false;

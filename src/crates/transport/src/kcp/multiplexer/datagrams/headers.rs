@@ -58,7 +58,8 @@ pub(super) fn is_media(packet: &[u8]) -> bool {
 /// Returns whether a packet may belong to a call inside WireGuard, OpenVPN or IPsec over UDP.
 pub(super) fn may_be_tunnelled_speech(packet: &[u8]) -> bool {
     let [_, ports, message] = split(packet);
-    let is_openvpn = matches!(message, [0x30..=0x37 | 0x48..=0x4f, ..]);
+    // QUIC can begin with the same byte, but OpenVPN goes on with a small peer ID or a small packet number.
+    let is_openvpn = matches!(message, [0x48..=0x4f, 0, 0, ..] | [0x48..=0x4f, _, _, _, 0, ..] | [0x30..=0x37, 0, ..]);
     SPEECH_BYTES.contains(&message.len())
         && (is_wireguard(packet) || is_openvpn || ports.as_chunks().0.contains(&IPSEC_PORT))
 }

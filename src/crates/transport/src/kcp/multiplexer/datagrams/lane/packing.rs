@@ -89,7 +89,7 @@ impl Lane {
             // The queue behind a video's key frame drains by itself.
             let relaxed = |usual| if rank == LIVE { Patience { target: TARGET_MAX, ..usual } } else { usual };
             flow.prune(now, patience.map(relaxed), buffers);
-            packing.delays_call |= flow.holds_call(now);
+            let holds_call = flow.holds_call(now);
             if let Some(packet) = flow.packets.front_mut() {
                 let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
                 let tos = tos_of(&packet.bytes) & if *shows_dscp { u8::MAX } else { 0b11 };
@@ -105,6 +105,7 @@ impl Lane {
                     let put = sequences.put(origin, &packet.bytes, packet.sent_bytes, packing.piece_room, packing.out);
                     let Some((index, length)) = put else { return };
                     packing.pieces.push(SentFrame::Piece(index));
+                    packing.delays_call |= holds_call;
                     (packing.tos, packet.sent_bytes) = (tos, packet.sent_bytes + length);
                     self.holds.1 |= key.1;
                     if packet.sent_bytes < packet.bytes.len() {
