@@ -197,7 +197,7 @@ impl Multiplexer {
             if !out.is_empty() {
                 // BBR's rate includes a one-way stream, so the transfers beside it get only the rest.
                 let congestion = &mut self.spaces[path].congestion;
-                if is_spared && (congestion.company().has_call || !may_overdraw) {
+                if is_spared && (is_light || congestion.company().has_call || !may_overdraw) {
                     congestion.spare_next();
                 }
                 return Some(self.send_datagrams(now, path, frames, out));
