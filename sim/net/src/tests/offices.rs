@@ -37,6 +37,16 @@ fn a_video_call_stays_clear_beside_the_transfers_of_other_peers() {
 }
 
 #[test]
+fn twenty_calls_that_take_most_of_an_uplink_keep_its_queue_short() {
+    let call = Call { interval: ms(1), ..Call::VOICE };
+    let office = Office { call, ..Office::named().remove(0) };
+    for seed in [7, 10] {
+        let outcome = office.run(seed, 12);
+        assert!(outcome.call[0].median_ms <= 30.0 && outcome.shares[0] >= 0.45, "{seed}: {outcome:?}");
+    }
+}
+
+#[test]
 fn random_loss_and_a_longer_path_are_not_taken_for_a_queue() {
     let (length, rate_bps) = (Duration::from_secs(7), 8e6);
     let steps = [20, 70, 40].map(|ms| Step { length, rate_bps, delay: Duration::from_millis(ms), loss: 0.0 });

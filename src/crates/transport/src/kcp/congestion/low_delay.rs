@@ -310,7 +310,10 @@ impl LowDelay {
         // The queue has gone on growing while the acknowledgement was under way, until the window was full.
         let queue =
             (reading.queue - reading.tolerance / 2.0).max(0.0) + (reading.stretch - 1.0).clamp(0.0, 0.2) * reading.rtt;
-        let drain = (DRAINED * queue / (1.0 - DRAIN_GAIN)).min(DRAIN_MAX + reading.rtt);
+        // Calls do not slow down, so the queue drains slowly if they have most of the link. It would look like a longer path.
+        let slowness =
+            if !is_for_loss && reading.exempt_rate > self.rate { 1.0 + reading.exempt_rate / self.rate } else { 1.0 };
+        let drain = (slowness * DRAINED * queue / (1.0 - DRAIN_GAIN)).min(DRAIN_MAX + reading.rtt);
         (self.settled_at, self.is_draining) = (now + Duration::from_secs_f64(drain), true);
         (self.capacity, self.grown, self.starting_among) = (capacity, 0.0, None);
     }
