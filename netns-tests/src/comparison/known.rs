@@ -130,4 +130,12 @@ pub const KNOWN: &[Known] = &[
                 && matches!(d.arctic, Dropped | Failed(_))
         },
     },
+    Known {
+        row: "The gateway's own datagrams must fit its uplink's MTU, unless they may be fragmented.",
+        explains: |d| {
+            (d.probe.kind, d.probe.from) == (Kind::UnfragmentedUdp, GATEWAY_WAN)
+                && d.probe.padding_bytes > d.settings.wan_mtu.into()
+                && matches!(d.arctic, Failed(why) if why.contains("too long"))
+        },
+    },
 ];
