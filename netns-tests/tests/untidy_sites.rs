@@ -171,6 +171,21 @@ fn a_member_inside_a_site_stays_local_and_its_gateway_stands_in_for_it() {
 }
 
 #[test]
+fn a_joining_host_is_told_that_a_peer_which_it_has_not_met_offers_its_network() {
+    require!(PRODUCT);
+    let mut company = Company::new("twins").unwrap();
+    let [office, first] = [1, 2].map(|n| company.site(n, false).unwrap());
+    company.found(&office).unwrap();
+    first.join(&office, &[]).unwrap();
+    reaches(&office.host, 2, address(2, 1));
+    first.agent.stop().unwrap();
+
+    let second = company.site_with(3, 2, true).unwrap();
+    let said = run(&second, &format!("up --join {} --advertise 10.71.2.0/24", office.invite(&[]).unwrap()));
+    assert!(said.contains("site2 offers 10.71.2.0/24 too"), "{said}");
+}
+
+#[test]
 fn compose_sets_and_undoes_offers_their_options_and_the_policy_of_the_cluster() {
     require!(PRODUCT);
     let mut company = Company::new("undo").unwrap();

@@ -10,7 +10,7 @@ use super::{
 };
 use arctic_agent::api::responses::{FromJson, Offer, OfferView, Site, SiteLimits, SiteList, key};
 use arctic_core::{
-    model::{SiteSettings, shell_word},
+    model::{PeerId, SiteSettings, shell_word},
     routing::is_default_route,
 };
 use ipnet::IpNet;
@@ -83,7 +83,7 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
     };
     let site = update(&session, &settings, &options).await?;
     if let SitesCommand::Advertise(more) = command {
-        review_offers(&session, &site, &more.networks).await?;
+        review_offers(&session, &site, &more.networks, None).await?;
     }
     print(&session, site)
 }
@@ -145,8 +145,24 @@ pub(super) async fn update(session: &CliSession, settings: &SiteSettings, option
 }
 
 /// Warns about new offers of the peer `own` that no host takes, or that another peer makes too.
-pub(super) async fn review_offers(session: &CliSession, own: &Site, networks: &[IpNet]) -> Result<(), CliError> {
-    let sites = if networks.is_empty() { vec![] } else { list(session).await?.sites };
+pub(super) async fn review_offers(
+    session: &CliSession,
+    own: &Site,
+    networks: &[IpNet],
+    inviter: Option<PeerId>,
+) -> Result<(), CliError> {
+    let mut sites = if networks.is_empty() { vec![] } else { list(session).await?.sites };
+    // A new member learns each peer's offers only after their handshake. A restricted one may not ask the inviter, whose
+    // grant limits its offers.
+    if let Some(inviter) = inviter.filter(|_| !own.restricted) {
+        match session.call::<SiteList>(ApiCall::get("/v1/sites").at(inviter)).await {
+            Ok(known) => sites.extend(known.sites),
+            Err(e) => session.log.warn(&format!(
+                "cannot check whether another peer offers the same networks: {}; to see the offers, run: arctic sites list",
+                e.text
+            )),
+        }
+    }
     for network in networks {
         let twin =
             sites.iter().find(|site| site.peer_id != own.peer_id && site.advertise.contains(&network.to_string()));

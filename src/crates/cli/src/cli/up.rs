@@ -16,7 +16,7 @@ use super::{
 };
 use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
 use arctic_cluster::license::TrustRoots;
-use arctic_core::model::{Endpoint, Invitation, SiteSettings, check_peer_name, shell_word};
+use arctic_core::model::{Endpoint, Invitation, PeerId, SiteSettings, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
 use std::{path::Path, time::Duration};
 
@@ -70,8 +70,9 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         false => Some(sites::update(&session, &site, &options).await?),
     };
     let is_changed = site.is_some() || !args.uplinks.is_empty();
+    let mut inviter = None;
     match &invitation {
-        Some(invitation) => join(&session, invitation, site.as_ref(), is_changed).await?,
+        Some(invitation) => inviter = join(&session, invitation, site.as_ref(), is_changed).await?,
         None => report_membership(&session, is_new, site.as_ref(), is_changed).await?,
     }
     super::uplinks::add_all(&session, &args.uplinks).await.map_err(with_retry_hint)?;
@@ -80,7 +81,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     if is_new && invitation.is_some() {
         access::sync_cluster(&session, None).await;
     }
-    sites::review_offers(&session, &site, &args.advertise).await
+    sites::review_offers(&session, &site, &args.advertise, inviter.filter(|_| is_new)).await
 }
 
 /// Keeps a host that was invited as a restricted member from being pinned as an administrator.
@@ -208,12 +209,13 @@ async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> 
     Ok(session)
 }
 
+/// Joins the cluster of an invitation, and returns the inviter if it is a member.
 async fn join(
     session: &CliSession,
     invitation: &Invitation,
     site: Option<&Site>,
     is_changed: bool,
-) -> Result<(), CliError> {
+) -> Result<Option<PeerId>, CliError> {
     let identity = session.identity().await?;
     let membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     let is_member = !matches!(membership, Membership::Alone);
@@ -243,7 +245,7 @@ async fn join(
     if own.restricted.is_none() {
         session.log.hint("To add another host, run: arctic peers invite");
     }
-    Ok(())
+    Ok(inviter.and_then(|peer| peer.id.parse().ok()))
 }
 
 /// How the connected agent relates to the cluster that issued an invitation.
