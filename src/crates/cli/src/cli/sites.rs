@@ -157,10 +157,11 @@ pub(super) async fn review_offers(
     if let Some(inviter) = inviter.filter(|_| !own.restricted) {
         match session.call::<SiteList>(ApiCall::get("/v1/sites").at(inviter)).await {
             Ok(known) => sites.extend(known.sites),
-            Err(e) => session.log.warn(&format!(
-                "cannot check whether another peer offers the same networks: {}; to see the offers, run: arctic sites list",
-                e.text
-            )),
+            // This is normal with a recovery token, and with an inviter that is internal or of version 0.1.0.
+            Err(e) => {
+                session.log.debug(&format!("the inviter did not list its sites: {}", e.text));
+                session.log.hint("To check that no other site offers the same networks, run: arctic sites list");
+            }
         }
     }
     for network in networks {
