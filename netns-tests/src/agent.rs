@@ -143,7 +143,9 @@ impl Agent {
         // All processes of an agent append to one log, which may show an earlier reload.
         let reloads = || self.log().map(|log| log.matches("draining: ").count());
         let before = reloads()?;
-        let new = Agent::start(&self.host, settings)?;
+        let mut new = Agent::start(&self.host, settings)?;
+        // A later start with these settings has nothing to take over.
+        new.settings.replaces = None;
         wait("the old process is draining", DEADLINE, || {
             ensure!(reloads()? > before, "the log does not say so");
             Ok(())

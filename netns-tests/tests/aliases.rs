@@ -29,9 +29,7 @@ fn replace(site: &mut Site, change: Change) {
         Change::Restart => assert!(site.agent.process().stop(DEADLINE).unwrap().success()),
         Change::Kill => _ = site.agent.process().kill().unwrap(),
     }
-    let mut settings = site.agent.settings().clone();
-    settings.replaces = None;
-    site.agent = Agent::start(&site.gateway, settings).unwrap();
+    site.agent = Agent::start(&site.gateway, site.agent.settings().clone()).unwrap();
 }
 
 #[track_caller]
