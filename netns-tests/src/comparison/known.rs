@@ -3,7 +3,7 @@
 use super::flow::Outcome::{self, Answered, Dropped, Failed, OpenedThenReset};
 use super::flow::{Kind, Probe};
 use super::generator::Settings;
-use super::plan::{DEAD_HOST, FAR_LAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
+use super::plan::{DEAD_HOST, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
 
 /// What has happened before a probe, as far as a known difference depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -27,6 +27,12 @@ pub struct Difference<'a> {
 impl Difference<'_> {
     fn is_tcp(&self) -> bool {
         self.probe.kind == Kind::Tcp
+    }
+
+    /// Returns whether the answer by plain routing has come through the far end.
+    fn takes_the_tunnel(&self) -> bool {
+        is_answered_by(self.plain, "servers")
+            || matches!(self.plain, Answered { source, .. } if *source == FAR_WAN.ip(self.probe.family))
     }
 
     fn only_arctic_delivers(&self) -> bool {
@@ -56,7 +62,7 @@ pub const KNOWN: &[Known] = &[
         row: "A first connection to a closed port or a dead host can open, and is then reset.",
         explains: |d| {
             d.situation == Situation::FirstAttempt
-                && (d.probe.port == port::CLOSED || d.probe.to == DEAD_HOST)
+                && ([port::CLOSED, port::FORWARDED].contains(&d.probe.port) || d.probe.to == DEAD_HOST)
                 && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset))
         },
     },
@@ -78,7 +84,7 @@ pub const KNOWN: &[Known] = &[
             d.settings.spoofing_rule_covers_lo
                 && d.probe.from == GUEST
                 && d.is_tcp()
-                && is_answered_by(d.plain, "servers")
+                && d.takes_the_tunnel()
                 && *d.arctic == Dropped
         },
     },

@@ -110,7 +110,9 @@ impl Network {
     /// Connects the two sites with a veth pair that has the name and the MTU of Arctic's tunnel.
     pub fn connect_plainly(&self, settings: &Settings) -> Result<()> {
         let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
-        let mut script = script.up(TUNNEL, &[GATEWAY_TUNNEL]);
+        // mwan3 copies this route too. Without it, a strict reverse-path filter drops the far end's ICMP errors.
+        let connected = |f| format!("route add {} dev {TUNNEL} table {MWAN3_TABLE}", GATEWAY_TUNNEL.subnet(f));
+        let mut script = script.up(TUNNEL, &[GATEWAY_TUNNEL]).both(connected);
         for table in ["main", MWAN3_TABLE] {
             script =
                 script.both(|f| format!("route replace {} via {} table {table}", settings.routed(f), FAR_TUNNEL.ip(f)));

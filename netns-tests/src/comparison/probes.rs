@@ -114,7 +114,12 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
     let is_bridged = pair.settings.bridges && pair.settings.br_netfilter;
     let clients: &[Address] = if is_bridged { &[LAPTOP, STRANGER] } else { &[LAPTOP, STRANGER, CAMERA] };
     pair.compare("a port forward", &probes(&[Tcp, Udp], clients, GATEWAY_WAN, port::FORWARDED))?;
-    pair.compare("DNAT into the route", &laptop(PUBLIC_SERVER, port::FORWARDED))?;
+    let forwarded = laptop(PUBLIC_SERVER, port::FORWARDED);
+    if pair.settings.routes_everything {
+        // On a gateway without the DNAT rule, this is a closed port behind the tunnel.
+        pair.ask("a first attempt", FirstAttempt, &mut pair.flows(&forwarded)?)?;
+    }
+    pair.compare("DNAT into the route", &forwarded)?;
     pair.compare("DNAT out of the route", &laptop(SERVER, port::LOCAL))?;
     pair.compare("the host's routes", &laptop(REROUTED, port::OPEN))?;
     pair.compare("a rule for a mark", &laptop(SERVER, port::BLOCKED_BY_MARK))?;
