@@ -31,6 +31,23 @@ fn routes_for_everything_and_the_rules_of_mwan3_add_no_difference() {
 }
 
 #[test]
+fn replies_to_a_flow_from_the_tunnel_are_carried_although_postrouting_overwrites_its_mark() {
+    require!(PRODUCT);
+    let comparison = Comparison::run(3_884_033_116);
+    assert!(comparison.passed(), "{comparison}");
+}
+
+#[test]
+fn the_seeds_that_the_comparison_once_misjudged_pass() {
+    require!(PRODUCT);
+    // Two have a route for everything, with a closed port and a rule against spoofing. The last has mwan3 and a strict rp_filter.
+    for seed in [3_884_033_118, 3_884_033_136, 3_884_033_141] {
+        let comparison = Comparison::run(seed);
+        assert!(comparison.passed(), "{comparison}");
+    }
+}
+
+#[test]
 fn the_guide_lists_exactly_the_known_differences() {
     let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/limits.md")).unwrap();
     let rows = guide.lines().skip_while(|line| !line.starts_with("| Difference |")).skip(2);

@@ -76,7 +76,12 @@ impl Ruleset {
         let carried = Action::MarkConnection { value: self.mask.carried(), mask };
         let saved = |value| Match::ConnectionMark { value, mask };
         let comment = "replace an fwmark that another program has saved in the connection";
-        let rules = vec![
+        // A packet from the tunnel has no fwmark, so saving it erases the mark that takes the replies back there.
+        let mut rules = Vec::from(self.carry_from(tunnel).map(|mut rule| {
+            rule.matches.push(saved(0));
+            rule
+        }));
+        rules.extend([
             Rule::new(
                 [Match::ConnectionMark { value: 0, mask: top }],
                 Action::Accept,
@@ -85,7 +90,7 @@ impl Ruleset {
             Rule::new([Match::LeavesBy(tunnel.device.clone())], carried.clone(), comment),
             Rule::new([saved(self.mask.established())], carried.clone(), comment),
             Rule::new([saved(self.mask.own()), Match::SourceNotLocal], carried, comment),
-        ];
+        ]);
         Chain::base("saved_marks", ChainKind::Filter, Hook::Postrouting, PRIORITY_SRCNAT - 2, rules)
     }
 }

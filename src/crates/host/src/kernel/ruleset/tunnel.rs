@@ -122,7 +122,7 @@ impl Ruleset {
 
     /// Returns the rules that mark a flow as carried if its packets leave the tunnel with their real source, so that the
     /// routes apply to both of its directions. A NAT chain would miss a flow that began by plain routing.
-    fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
+    pub(super) fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
         Family::BOTH.map(|family| {
             Rule::new(
                 [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(alias_network(family))],
