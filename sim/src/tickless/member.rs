@@ -499,9 +499,9 @@ impl World {
             None => member.gossip.poll_timeout(),
         });
         let joins = process.handshakes.values().filter(|h| matches!(h.why, Why::Join(_))).count();
-        let retry =
-            process.member.as_ref().filter(|_| joins < JOINS_AT_ONCE_MAX).and_then(|m| m.attempts.poll_timeout());
-        let retry = retry.map(|at| (at, "handshake"));
+        // Like a real agent, a node starts no handshake while it waits to retry a commit.
+        let ready = process.member.as_ref().filter(|m| m.retry_at.is_none() && joins < JOINS_AT_ONCE_MAX);
+        let retry = ready.and_then(|m| m.attempts.poll_timeout()).map(|at| (at, "handshake"));
         let Some((due, _)) = handshakes.chain(machine).chain(retry).min() else { return };
         let at = clock.world(due).max(now + Duration::from_micros(1));
         if process.wake_at.is_none_or(|planned| at < planned || planned <= now) {

@@ -130,8 +130,9 @@ impl World {
         let record =
             |kind: &str, id: String, owner| disk.record(&RecordKey { kind: kind.into(), id, owner }).ok().flatten();
         let id = merge.peer.to_string();
-        let held = record(kind::PEER, id.clone(), merge.peer).and_then(|record| record.head().ok());
-        if held < merge.head {
+        // The stored hash counts, because a fault may have damaged the body since. D3 covers that damage.
+        let key = RecordKey { kind: kind::PEER.into(), id: id.clone(), owner: merge.peer };
+        if disk.read(|s| s.records.get(&key).map(|held| held.head)) < merge.head {
             return Some("its record");
         }
         let voucher = record(kind::VOUCHER, id.clone(), own).filter(|record| !record.deleted);
