@@ -518,7 +518,8 @@ def check_flows(visitor):
     assert names.evaluate_all("names => names.every(name => name.getClientRects().length === 1)"), "a service name wraps"
 
     search = page.get_by_label("Search")
-    search.press_sequentially("tcp :444")
+    # The port alone would also match the beginning of a client's port.
+    search.press_sequentially(f"tcp {SERVER}:444")
     expect(rows).to_have_count(1)
     expect(rows).to_contain_text("refused")
     expect(rows.locator("[data-name=Protocol]")).to_have_text("TCP")
