@@ -157,6 +157,10 @@ impl FaultInjector {
             }
             Fault::Streams { host, fault, count } => {
                 (0..*count).for_each(|_| cluster.host(host).streams.push(*fault));
+                // A running agent keeps its connections, so only a new process meets these faults.
+                if self.crash(cluster, host) {
+                    self.restart(cluster, host);
+                }
             }
             Fault::Kernel { host, fault } => cluster.kernel(host).push_fault(*fault),
             Fault::ForeignEdit(host) => active.is_settled = !changes(cluster.kernel(host), FakeKernel::foreign_edit),
