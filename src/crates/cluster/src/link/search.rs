@@ -1,6 +1,6 @@
 //! Decides when a link dials which path.
 
-use super::{Action, Channel, ChannelPath, ChannelState, Deadline, Link, Need};
+use super::{Action, Channel, ChannelPath, ChannelState, Deadline, IDLE_LIMIT, Link, Need};
 use crate::gossip::{Contact, HEARTBEAT_INTERVAL};
 use arctic_core::model::{Endpoint, Mono};
 use std::time::Duration;
@@ -133,6 +133,8 @@ impl Link {
         let is_awaited = |asked: Option<Mono>| asked > candidate.dialled_at;
         let called_at =
             if matches!(candidate.path, ChannelPath::Relay(_)) { self.called_at } else { self.called_direct_at };
+        // An old call has ended. Dialling for it would reopen a channel that was just closed as idle.
+        let called_at = called_at.filter(|at| now - *at < IDLE_LIMIT);
         if has_path {
             // In a large cluster most channels serve one heartbeat, and need no twin in the other direction.
             let is_wanted = self.can_dial != Some(true) || self.is_kept() || is_awaited(called_at);

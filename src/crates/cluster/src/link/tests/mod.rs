@@ -195,6 +195,20 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
 }
 
 #[test]
+fn a_call_that_an_open_channel_has_served_dials_nothing_after_that_channel_has_idled() {
+    let (start, called_at) = (Mono::from_ms(1000), Mono::from_ms(2000));
+    let mut link = Link::new(start);
+    link.set_candidates(vec!["192.0.2.1:8080".parse().unwrap()], vec![relay(0)], start);
+    link.handle_call(Need::Heartbeat, start);
+    let Some(Action::Dial(id, _)) = link.poll_action() else { panic!("a call makes the link dial") };
+    link.handle_opened(id, start);
+    link.handle_echo(id, 0, start);
+    link.handle_call(Need::Heartbeat, called_at);
+    link.handle_timeout(called_at + IDLE_LIMIT);
+    assert_eq!(std::iter::from_fn(|| link.poll_action()).last(), Some(Action::Retire(id)));
+}
+
+#[test]
 fn a_channel_through_a_restricted_member_serves_only_until_an_administrator_relays() {
     let (now, restricted, administrator) = (Mono::from_ms(1000), relay(0).restricted(), relay(1));
     let mut link = Link::new(now);
