@@ -39,6 +39,8 @@ pub struct Settings {
     pub spoofing_rule_covers_lo: bool,
     /// True if the gateway saves the whole fwmark in the connection.
     pub saves_marks: bool,
+    /// True if DNAT leads the forwarded port to the server.
+    pub forwards_port: bool,
     pub lan_mtu: u16,
     pub wan_mtu: u16,
     pub far_lan_mtu: u16,
@@ -72,6 +74,7 @@ impl Configuration {
             far_end_reloads_first: dice.one_in(2),
             spoofing_rule_covers_lo: seed.is_multiple_of(2),
             saves_marks: false,
+            forwards_port: false,
             routes_everything: seed.is_multiple_of(3),
             has_mwan3: matches!(seed % 5, 1 | 2),
         };
@@ -80,7 +83,7 @@ impl Configuration {
         input(dice, &mut firewall);
         output(dice, &mut firewall);
         prerouting(dice, &mut firewall, &settings);
-        nat(dice, &mut firewall);
+        settings.forwards_port = nat(dice, &mut firewall);
         settings.saves_marks = marks(dice, &mut firewall);
         far_forward(dice, &mut far_firewall);
         input(dice, &mut far_firewall);
@@ -196,13 +199,15 @@ fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     }
 }
 
-fn nat(dice: &mut Dice, table: &mut Table) {
+/// Returns whether the rules include the port forward.
+fn nat(dice: &mut Dice, table: &mut Table) -> bool {
     let dnat = |family: Family, from: u16, to: Address, port: u16| {
         let to = std::net::SocketAddr::new(to.ip(family), port);
         format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
     };
     table.chain("destination_nat", "nat hook prerouting priority dstnat");
-    if !dice.one_in(4) {
+    let forwards_port = !dice.one_in(4);
+    if forwards_port {
         table.rules(|family| dnat(family, port::FORWARDED, SERVER, port::OPEN));
     }
     if dice.one_in(2) {
@@ -211,6 +216,7 @@ fn nat(dice: &mut Dice, table: &mut Table) {
     table.chain("source_nat", "nat hook postrouting priority srcnat");
     let which = dice.pick(&["oifname wan", "oifname wan meta nfproto ipv4", "oifname != { lo, lan, guests }"]);
     table.rule_if(!dice.one_in(4), format!("{which} masquerade"));
+    forwards_port
 }
 
 /// Marks packets as software for several uplinks or for QoS does, which often ignores the bits of other programs.

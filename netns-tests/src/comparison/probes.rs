@@ -115,8 +115,8 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
     let clients: &[Address] = if is_bridged { &[LAPTOP, STRANGER] } else { &[LAPTOP, STRANGER, CAMERA] };
     pair.compare("a port forward", &probes(&[Tcp, Udp], clients, GATEWAY_WAN, port::FORWARDED))?;
     let forwarded = laptop(PUBLIC_SERVER, port::FORWARDED);
-    if pair.settings.routes_everything {
-        // On a gateway without the DNAT rule, this is a closed port behind the tunnel.
+    if pair.settings.routes_everything && !pair.settings.forwards_port {
+        // This is then a closed port behind the tunnel.
         pair.ask("a first attempt", FirstAttempt, &mut pair.flows(&forwarded)?)?;
     }
     pair.compare("DNAT into the route", &forwarded)?;
