@@ -69,6 +69,7 @@ mod reach;
 mod reconcile;
 mod reload_signals;
 mod reports;
+mod routing_lock;
 mod rtnetlink;
 mod settings;
 mod sites;

@@ -1,18 +1,39 @@
 //! Reads and deletes entries of the connection tracking table. The constants come from
 //! `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute};
+use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
-use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, TrackedFlow};
+use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
+/// Changes an entry, or creates it.
+const CHANGE: u16 = 1 << 8;
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
 const HEADER_BYTES: usize = 4;
 const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
+const STATUS: u16 = 3;
+const PROTOCOL_INFO: u16 = 4;
+const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
+const MARK_MASK: u16 = 21;
+const INFO_TCP: u16 = 1;
+const TCP_STATE: u16 = 1;
+const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
+const BE_LIBERAL: u8 = 0x08;
+const TCP_ESTABLISHED: u8 = 3;
+/// The states `TIME_WAIT` and `CLOSE`.
+const TCP_CLOSED: [u8; 2] = [7, 8];
+/// The bits of an entry's status: seen a reply, assured and confirmed; source or destination NAT; offloaded.
+const STATUS_KEPT: u32 = 0x0e;
+const STATUS_NAT: u32 = 0x30;
+const STATUS_OFFLOADED: u32 = 1 << 14;
+/// The lifetime of an entry that replaces an offloaded one, until its next packet renews it.
+const REPLACED_FOR_SECONDS: u32 = 300;
+/// How often an entry is replaced if a packet recreates it between its deletion and its replacement.
+const REPLACEMENTS_MAX: usize = 3;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
@@ -87,6 +108,74 @@ fn delete_where(netlink: &Netlink, is_selected: impl Fn(&Message) -> bool) -> Re
     Ok(selected.len())
 }
 
+/// Returns the selected entries, except those of closed TCP connections.
+pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<Vec<TrackedFlow>, KernelError> {
+    let is_closed = |message: &Message| {
+        let info = attribute(attribute(message.payload.get(HEADER_BYTES..)?, PROTOCOL_INFO)?, INFO_TCP)?;
+        Some(TCP_CLOSED.contains(attribute(info, TCP_STATE)?.first()?))
+    };
+    let keep =
+        |message: &Message| is_closed(message) != Some(true) && parse(message).is_some_and(|flow| is_selected(&flow));
+    Ok(list(netlink, keep)?.iter().filter_map(parse).collect())
+}
+
+/// Deletes the selected entries or gives them a new mark. This implements `kernel::LeakControl::reclaim_flows`.
+pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
+    for message in list(netlink, |message| parse(message).is_some_and(|flow| new_mark(&flow).is_some()))? {
+        let Some((flow, mark)) = parse(&message).and_then(|flow| Some((flow, new_mark(&flow)?))) else { continue };
+        let (header, entry) = message.payload.split_at(HEADER_BYTES);
+        let status = attribute(entry, STATUS).and_then(|status| status.try_into().ok()).map_or(0, u32::from_be_bytes);
+        let name = |w: &mut Writer, kinds: &[u16]| {
+            w.raw(header);
+            kinds.iter().for_each(|kind| attribute(entry, *kind).into_iter().for_each(|value| w.bytes(*kind, value)));
+        };
+        let attempted = || "taking a tracked connection from plain routing".to_owned();
+        let done = if status & STATUS_NAT != 0 {
+            netlink.change(DELETE, 0, attempted(), |w| name(w, &[TUPLE_ORIGINAL, ZONE, ID]))
+        } else if status & STATUS_OFFLOADED == 0 {
+            netlink.change(CHANGE, 0, attempted(), |w| {
+                name(w, &[TUPLE_ORIGINAL, ZONE]);
+                w.be32(MARK, mark);
+                w.be32(MARK_MASK, mask.bits());
+            })
+        } else {
+            // Only the deletion of its entry ends a flow's offloading. One request does both steps, so that hardly any
+            // packet comes between them.
+            let mut w = Writer::default();
+            w.message(DELETE, NLM_F_REQUEST, 0, |w| name(w, &[TUPLE_ORIGINAL, ZONE]));
+            w.message(CHANGE, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | libc::NLM_F_EXCL as u16, 1, |w| {
+                name(w, &[TUPLE_ORIGINAL, TUPLE_REPLY, ZONE]);
+                w.be32(STATUS, status & STATUS_KEPT);
+                w.be32(TIMEOUT, REPLACED_FOR_SECONDS);
+                w.be32(MARK, flow.mark & !mask.bits() | mark);
+                if flow.protocol == ip::TCP {
+                    w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));
+                }
+            });
+            replace(netlink, &w.bytes, &attempted())
+        };
+        // The entry may have expired since it was listed.
+        done.or_else(|e| if e.is_missing() { Ok(()) } else { Err(e) })?;
+    }
+    Ok(())
+}
+
+fn replace(netlink: &Netlink, request: &[u8], attempted: &str) -> Result<(), KernelError> {
+    for _ in 0..REPLACEMENTS_MAX {
+        match netlink.request(request).map_err(|e| super::failed(attempted, &e))? {
+            Err(refusal) if refusal.errno == libc::EEXIST => {}
+            done => return done.map_err(|refusal| refusal.of(attempted.to_owned())),
+        }
+    }
+    Err(KernelError::from_errno(attempted, libc::EEXIST))
+}
+
+/// Describes an established TCP connection whose sequence numbers are unknown.
+fn describe_established(w: &mut Writer) {
+    w.bytes(TCP_STATE, &[TCP_ESTABLISHED]);
+    FLAGS_OF_EACH_DIRECTION.into_iter().for_each(|kind| w.bytes(kind, &[BE_LIBERAL; 2]));
+}
+
 /// Returns where this host's TCP connection from `source` to `dest` really leads, after any destination NAT.
 pub fn translated_destination(source: SocketAddr, dest: SocketAddr) -> Result<SocketAddr, KernelError> {
     let attempted = "reading a tracked connection";
@@ -115,11 +204,6 @@ impl MarkReader {
 
 /// Stops conntrack from checking the sequence numbers of the TCP connection whose replies go from `server` to `client`.
 pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: SocketAddr) -> Result<(), KernelError> {
-    const CHANGE: u16 = 1 << 8;
-    const PROTOCOL_INFO: u16 = 4;
-    const INFO_TCP: u16 = 1;
-    const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
-    const BE_LIBERAL: u8 = 0x08;
     netlink.change(CHANGE, 0, "changing a tracked connection".to_owned(), |w| {
         select_tcp(w, TUPLE_REPLY, server, client);
         // Each attribute holds the flags and their mask.

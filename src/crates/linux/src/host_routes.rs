@@ -62,24 +62,25 @@ fn listed_network(header: &RouteHeader, dest: Option<&[u8]>) -> Option<IpNet> {
         .then_some(network)
 }
 
-/// Returns the next hop towards another host, or `None` if there is no route to it.
-pub(crate) fn next_hop(rtnl: &Rtnl, ip: IpAddr) -> Result<Option<NextHop>, KernelError> {
-    Ok(look_up(rtnl, ip)?.filter(|route| route.header.kind == RouteType::Unicast).as_ref().and_then(only_hop))
+/// Returns the next hop towards another host for packets with this fwmark, or `None` if there is no route to it.
+pub(crate) fn next_hop(rtnl: &Rtnl, ip: IpAddr, mark: u32) -> Result<Option<NextHop>, KernelError> {
+    Ok(look_up(rtnl, ip, mark)?.filter(|route| route.header.kind == RouteType::Unicast).as_ref().and_then(only_hop))
 }
 
 /// Returns whether the kernel delivers packets for `ip` to this host. Besides the addresses of its interfaces, that holds
 /// for broadcast and anycast addresses, and for the networks of `local` routes.
 pub fn is_delivered_locally(ip: IpAddr) -> Result<bool, KernelError> {
     let rtnl = Rtnl::open().map_err(|e| failed("opening a netlink socket", &e))?;
-    let kind = look_up(&rtnl, ip)?.map(|route| route.header.kind);
+    let kind = look_up(&rtnl, ip, 0)?.map(|route| route.header.kind);
     Ok(matches!(kind, Some(RouteType::Local | RouteType::Broadcast | RouteType::Anycast)))
 }
 
-fn look_up(rtnl: &Rtnl, ip: IpAddr) -> Result<Option<RouteMessage>, KernelError> {
+pub(crate) fn look_up(rtnl: &Rtnl, ip: IpAddr, mark: u32) -> Result<Option<RouteMessage>, KernelError> {
     let ip = ip.to_canonical();
     let mut request = query(Family::of(ip)).build();
     request.header.destination_prefix_length = IpNet::from(ip).prefix_len();
     request.attributes.push(RouteAttribute::Destination(ip.into()));
+    request.attributes.extend((mark != 0).then_some(RouteAttribute::Mark(mark)));
     match rtnl.list("looking up a route", |handle| handle.route().get(request.clone()).execute()) {
         // These stand for a missing route, and for routes of the types unreachable, prohibit and blackhole.
         Err(KernelError {

@@ -12,7 +12,9 @@ pub mod egress;
 pub mod heap;
 mod host_routes;
 mod host_routing;
+mod host_sockets;
 mod interface;
+mod leak_control;
 mod link;
 pub mod listener;
 mod main_table;
@@ -29,6 +31,7 @@ mod policy;
 pub mod ports;
 pub mod reinject;
 mod route;
+mod routing_lock;
 mod rtnl;
 mod rule;
 pub mod sockets;
@@ -51,8 +54,9 @@ use arctic_core::{
 };
 use arctic_host::kernel::{
     Adaptation, Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts,
-    HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, Mac, Neighbours, Obstacle,
-    Owned, PolicyChange, PolicyRouting, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
+    HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, LeakControl, Mac,
+    Neighbours, Obstacle, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken,
+    TcpEntry, UplinkFacts,
 };
 use main_table::MainTableReader;
 use monitor::Monitor;
@@ -68,7 +72,10 @@ use std::{
     io,
     net::IpAddr,
     path::PathBuf,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU32, Ordering},
+    },
     time::Duration,
 };
 use sysctl::NeededBy;
@@ -83,6 +90,8 @@ pub struct LinuxKernel {
     host_routes: Arc<Mutex<Rtnl>>,
     main_table: Arc<Mutex<MainTableReader>>,
     host_routing: Arc<Mutex<host_routing::Reader>>,
+    /// The fwmark with which a route lookup sees plain routing instead of the routing lock.
+    exempt_mark: AtomicU32,
     monitor: Monitor,
 }
 
@@ -90,6 +99,7 @@ pub struct LinuxKernel {
 struct Sockets {
     netfilter: Netlink,
     route: Rtnl,
+    diagnostics: Option<Netlink>,
     tables: nft::Written,
     /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
     has_all_expressions: bool,
@@ -107,6 +117,7 @@ impl LinuxKernel {
         let sockets = Sockets {
             netfilter,
             route,
+            diagnostics: host_sockets::open(),
             tables: nft::Written::default(),
             has_all_expressions: false,
             has_tftp_helper: None,
@@ -115,7 +126,15 @@ impl LinuxKernel {
         let monitor = Monitor::start(&sockets)?;
         let host_routes = Arc::new(Mutex::new(Rtnl::open_strict()?));
         let main_table = Arc::new(Mutex::new(MainTableReader::new(Rtnl::open_strict()?, monitor.route_changes())));
-        Ok(Self { sockets, sysctls: Arc::default(), host_routes, main_table, host_routing: Arc::default(), monitor })
+        Ok(Self {
+            sockets,
+            sysctls: Arc::default(),
+            host_routes,
+            main_table,
+            host_routing: Arc::default(),
+            exempt_mark: AtomicU32::new(0),
+            monitor,
+        })
     }
 
     /// Sets `file` as the place where the original values of changed sysctls are saved, so that they can be restored
@@ -170,10 +189,19 @@ impl Kernel for LinuxKernel {
     }
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("removing the nftables tables", |s| {
-            tun::remove_parked(&s.route);
-            s.tables.remove(&s.netfilter)
+        Box::pin(async {
+            // The lock goes first, because without the tables it would stop exempt traffic too.
+            let unlocked = self.set_routing_lock(&RoutingLock::default()).await;
+            let removed = self.run("removing the nftables tables", |s| {
+                tun::remove_parked(&s.route);
+                s.tables.remove(&s.netfilter)
+            });
+            removed.await.and(unlocked.map(drop))
         })
+    }
+
+    fn leak_control(&self) -> Option<&dyn LeakControl> {
+        Some(self)
     }
 
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
@@ -318,7 +346,8 @@ impl Kernel for LinuxKernel {
     }
 
     fn route_aliases(&self, on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("routing the IPv6 aliases", move |s| spare_routes::route_aliases(&s.route, on))
+        let mark = self.exempt_mark.load(Ordering::Relaxed);
+        self.run("routing the IPv6 aliases", move |s| spare_routes::route_aliases(&s.route, on, mark))
     }
 
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
@@ -344,7 +373,8 @@ impl Kernel for LinuxKernel {
     }
 
     fn next_hop(&self, ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>> {
-        run_with(self.host_routes.clone(), "looking up a route", move |rtnl| host_routes::next_hop(rtnl, ip))
+        let mark = self.exempt_mark.load(Ordering::Relaxed);
+        run_with(self.host_routes.clone(), "looking up a route", move |rtnl| host_routes::next_hop(rtnl, ip, mark))
     }
 
     fn route_changes(&self) -> watch::Receiver<()> {

@@ -1,7 +1,7 @@
 //! Reads and writes the routes in Arctic's routing tables.
 
 use super::rtnl::{Rtnl, address_family, attribute};
-use arctic_host::kernel::{Family, KernelError, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
+use arctic_host::kernel::{Family, KernelError, LOCK_TABLES, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
 use rtnetlink::{
     RouteMessageBuilder,
     packet_route::route::{
@@ -14,12 +14,12 @@ pub const TABLE_MAIN: u32 = 254;
 /// The index of the loopback interface, which is the same in every network namespace.
 const LOOPBACK_INDEX: u32 = 1;
 
-/// Returns the kernel routes of one address family from all of Arctic's routing tables, each with the netlink message
+/// Returns the kernel routes of one address family that captured packets may take, each with the netlink message
 /// that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RouteMessage)>, KernelError> {
     let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
     let mut found = vec![];
-    for table in POLICY_TABLES.filter(|table| *table != super::spare_routes::TABLE) {
+    for table in POLICY_TABLES.filter(|table| *table != super::spare_routes::TABLE && !LOCK_TABLES.contains(table)) {
         let routes = list(rtnl, family, table, is_ours, "reading routes")?;
         found.extend(routes.into_iter().map(|route| (policy_item(family, table, &route), route)));
     }

@@ -2,8 +2,8 @@
 
 use super::rtnl::{Rtnl, address_family, attribute, opaque};
 use arctic_host::kernel::{
-    Family, ForeignRule, HostRule, KernelError, POLICY_LAST_RESORT, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem,
-    PolicyRule, Selector,
+    Family, ForeignRule, HostRule, KernelError, LOCK_TABLES, LockAction, LockRule, LockSelector, POLICY_LAST_RESORT,
+    POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule, Selector,
 };
 use ipnet::IpNet;
 use rtnetlink::{
@@ -12,7 +12,7 @@ use rtnetlink::{
     packet_route::{
         IpProtocol,
         route::RouteHeader,
-        rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage},
+        rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
     },
 };
 use std::ops::RangeInclusive;
@@ -38,7 +38,11 @@ pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)
 pub fn read_foreign(rtnl: &Rtnl, family: Family) -> Result<Vec<ForeignRule>, KernelError> {
     let is_relevant = |rule: &Listed| {
         let is_for_vrfs = attribute!(rule.0.attributes, RuleAttribute::L3MDev) == Some(&true);
-        !rule.is_ours() && !rule.is_spare() && !is_for_vrfs && rule.0.header.action != RuleAction::Nop
+        !rule.is_ours()
+            && !rule.is_spare()
+            && !rule.is_of_lock()
+            && !is_for_vrfs
+            && rule.0.header.action != RuleAction::Nop
     };
     let describe = |rule: Listed| ForeignRule {
         family,
@@ -111,6 +115,62 @@ pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Resu
 /// Deletes a policy rule from the kernel, identifying it by the netlink message in which the kernel listed it.
 pub fn delete(rtnl: &Rtnl, item: &PolicyItem, rule: &RuleMessage) -> Result<(), KernelError> {
     rtnl.change(format!("deleting policy rule {item:?}"), |handle| handle.rule().del(rule.clone()).execute())
+}
+
+/// A policy rule of the routing lock that the kernel has.
+pub struct FoundLockRule {
+    /// `None` if the rule has a form that Arctic does not write.
+    pub rule: Option<LockRule>,
+    message: RuleMessage,
+}
+
+impl FoundLockRule {
+    pub fn delete(&self, rtnl: &Rtnl) -> Result<(), KernelError> {
+        let attempted = "deleting a policy rule of the routing lock".to_owned();
+        rtnl.change(attempted, |handle| handle.rule().del(self.message.clone()).execute())
+    }
+}
+
+pub fn read_lock(rtnl: &Rtnl) -> Result<Vec<FoundLockRule>, KernelError> {
+    let mut found = vec![];
+    for family in Family::BOTH {
+        let ours = list(rtnl, family)?.into_iter().filter(Listed::is_of_lock);
+        found.extend(ours.map(|listed| FoundLockRule { rule: listed.lock_rule(family), message: listed.0 }));
+    }
+    Ok(found)
+}
+
+pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
+    let LockRule { family, priority, selector, action } = rule.clone();
+    rtnl.change(format!("adding {family:?} policy rule {priority} of the routing lock"), |handle| {
+        // Without `replace`, the kernel refuses a rule if another one has all of its conditions and further ones.
+        let mut request = handle.rule().add().priority(priority).replace();
+        let RuleMessage { header, attributes, .. } = request.message_mut();
+        header.family = address_family(family);
+        header.table = RouteHeader::RT_TABLE_UNSPEC;
+        header.src_len = selector.source.map_or(0, |net| net.prefix_len());
+        header.dst_len = selector.dest.map_or(0, |net| net.prefix_len());
+        let (kind, target) = match action {
+            LockAction::Goto(priority) => (RuleAction::Goto, RuleAttribute::Goto(priority)),
+            LockAction::Lookup(table) => (RuleAction::ToTable, RuleAttribute::Table(table)),
+        };
+        header.action = kind;
+        let range = |(start, end)| RulePortRange { start, end };
+        let conditions = [
+            selector.source.map(|net| RuleAttribute::Source(net.network())),
+            selector.dest.map(|net| RuleAttribute::Destination(net.network())),
+            selector.enters_by.map(RuleAttribute::Iifname),
+            selector.leaves_by.map(RuleAttribute::Oifname),
+            selector.mark.map(|(value, _)| RuleAttribute::FwMark(value)),
+            selector.mark.map(|(_, mask)| RuleAttribute::FwMask(mask)),
+            selector.protocol.map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
+            selector.source_ports.map(range).map(RuleAttribute::SourcePortRange),
+            selector.dest_ports.map(range).map(RuleAttribute::DestinationPortRange),
+        ];
+        attributes.extend([target, RuleAttribute::Protocol(POLICY_PROTOCOL.into())]);
+        attributes.extend(conditions.into_iter().flatten());
+        request.execute()
+    })
 }
 
 /// A policy rule as the kernel listed it.
@@ -192,10 +252,38 @@ impl Listed {
         self.protocol() == POLICY_PROTOCOL && super::spare_routes::PRIORITIES.contains(&self.priority())
     }
 
+    fn is_of_lock(&self) -> bool {
+        let is_in_lock = self.table().is_some_and(|table| LOCK_TABLES.contains(&table));
+        self.protocol() == POLICY_PROTOCOL && (is_in_lock || self.0.header.action == RuleAction::Goto)
+    }
+
+    fn lock_rule(&self, family: Family) -> Option<LockRule> {
+        let RuleMessage { header, attributes, .. } = &self.0;
+        let has_user = attribute!(attributes, RuleAttribute::UidRange).is_some();
+        if self.is_inverted() || header.tos != 0 || has_user || self.suppressed_prefix_length().is_some() {
+            return None;
+        }
+        let ports = |range: &RulePortRange| (range.start, range.end);
+        let selector = LockSelector {
+            source: self.source(),
+            dest: self.dest(),
+            enters_by: self.interface(FRA_IIFNAME),
+            leaves_by: self.interface(FRA_OIFNAME),
+            mark: self.mark(),
+            protocol: attribute!(attributes, RuleAttribute::IpProtocol).map(|protocol| (*protocol).into()),
+            source_ports: attribute!(attributes, RuleAttribute::SourcePortRange).map(ports),
+            dest_ports: attribute!(attributes, RuleAttribute::DestinationPortRange).map(ports),
+        };
+        let goto = attribute!(attributes, RuleAttribute::Goto).copied().map(LockAction::Goto);
+        let action = self.table().map(LockAction::Lookup).or(goto)?;
+        Some(LockRule { family, priority: self.priority(), selector, action })
+    }
+
     fn is_ours(&self) -> bool {
         let leads_to_us = self.table().is_some_and(|table| POLICY_TABLES.contains(&table));
         self.protocol() == POLICY_PROTOCOL
             && !self.is_spare()
+            && !self.is_of_lock()
             && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
     }
 

@@ -27,11 +27,11 @@ pub fn set_direct_line(rtnl: &Rtnl, link: Option<u32>) -> Result<(), KernelError
     set(rtnl, Family::V4, hops.into_iter().find(|hop| Some(hop.link) == link))
 }
 
-pub fn route_aliases(rtnl: &Rtnl, on: bool) -> Result<(), KernelError> {
+pub fn route_aliases(rtnl: &Rtnl, on: bool, exempt_mark: u32) -> Result<(), KernelError> {
     // Unlike a plain lookup, a socket tries again with a source address. Nothing is sent.
     let [_, far] = FAR_AWAY;
     let connects = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).and_then(|socket| socket.connect((far, 9))).is_ok();
-    let is_needed = on && connects() && next_hop(rtnl, far)?.is_none();
+    let is_needed = on && connects() && next_hop(rtnl, far, exempt_mark)?.is_none();
     set(rtnl, Family::V6, if is_needed { default_hops(rtnl, Family::V6)?.first().copied() } else { None })
 }
 

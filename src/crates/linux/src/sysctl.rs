@@ -135,11 +135,12 @@ pub fn is_v6_off() -> bool {
 }
 
 /// The part of the agent that requires a set of sysctl settings. The requirements are tracked separately, so that a
-/// sysctl is restored only when neither part needs it.
+/// sysctl is restored only when no part needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum NeededBy {
     Network,
     Tunnel,
+    RoutingLock,
 }
 
 /// The original value of a sysctl that the agent changed, and the value that the agent set.

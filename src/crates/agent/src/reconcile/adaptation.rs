@@ -92,11 +92,15 @@ pub(super) struct Surroundings {
     balancer_mask: u32,
     uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+    has_flowtable: bool,
 }
 
 impl Surroundings {
     pub async fn read(kernel: &dyn Kernel, wishes: &Wishes) -> Result<Self, KernelError> {
         let mut found = Self::default();
+        if let Some(control) = kernel.leak_control() {
+            found.has_flowtable = control.has_flowtable().await?;
+        }
         if !wishes.defaults.is_empty() {
             found.routing = kernel.read_host_routing().await?;
         }
@@ -135,7 +139,7 @@ pub(super) struct Adapter<'a> {
 impl Adapter<'_> {
     /// Returns the adaptation, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
     pub async fn adapt(&self) -> (Adaptation, Vec<Finding>) {
-        let Surroundings { routing, balancer_mask, uplinks, public_addresses } = self.surroundings.clone();
+        let Surroundings { routing, balancer_mask, uplinks, public_addresses, .. } = self.surroundings.clone();
         let mut findings = vec![];
         let mut exceptions = Exceptions {
             list: self.wishes.direct.clone(),
@@ -175,10 +179,17 @@ impl Adapter<'_> {
         }
         let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;
         let balancer_mask = balancer_mask & !self.ruleset.mask.bits();
-        (
-            Adaptation { entry: self.entry, exceptions, balancer_mask, uplinks, public_addresses, has_tftp_helper },
-            findings,
-        )
+        let adaptation = Adaptation {
+            entry: self.entry,
+            exceptions,
+            balancer_mask,
+            uplinks,
+            public_addresses,
+            has_tftp_helper,
+            has_flowtable: self.surroundings.has_flowtable,
+            lost_device: None,
+        };
+        (adaptation, findings)
     }
 
     /// Returns a finding if the host has Internet access in an address family for which it has no route for everything.

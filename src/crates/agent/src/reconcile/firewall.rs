@@ -1,10 +1,10 @@
-//! The `firewall` reconciler, which owns the two nftables tables and the policy routing.
+//! The `firewall` reconciler, which owns the two nftables tables, the policy routing and the routing lock.
 
 use super::neighbours;
 use arctic_host::kernel::{
-    Adaptation, Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, Ruleset,
+    Adaptation, Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
 /// only the rules that are in both.
@@ -30,7 +30,6 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
 /// Returns the old firewall ruleset with only those capture rules that the new ruleset also has. A route that blocks its
 /// traffic in either ruleset does so here too, so that a less preferred route never gets that traffic.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
-    let key = |c: &Capture| (c.service, c.route, c.source, c.dest, c.ports.clone(), c.interface.clone());
     let wanted: BTreeMap<_, _> = new.captures.iter().map(|c| (key(c), c)).collect();
     let kept = |old: &Capture| match *wanted.get(&key(old))? {
         new if new.blocks() => Some(new.clone()),
@@ -40,6 +39,36 @@ fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
     Ruleset { captures, ..old.clone() }
 }
 
+/// Identifies a route together with what it matches.
+fn key(capture: &Capture) -> impl Ord + use<> {
+    let Capture { service, route, source, dest, ports, interface, .. } = capture.clone();
+    (service, route, source, dest, ports, interface)
+}
+
+/// Returns the routes that the step `Shrink` removes, if the new ruleset adds any. Their traffic may be moving to one of those,
+/// so it is dropped until the new rules are in place.
+fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture> {
+    let kept: BTreeSet<_> = kept.captures.iter().map(key).collect();
+    let is_kept = |capture: &Capture| kept.contains(&key(capture));
+    let has_additions =
+        !new.captures.iter().chain(&new.guards).all(|route| is_kept(route) || old.guards.contains(route));
+    old.captures.iter().filter(|capture| has_additions && !is_kept(capture)).cloned().collect()
+}
+
+/// Installs both locks of the fail-closed routes, for a ruleset from [`Ruleset::guards_alone`]. If one fails, the other is
+/// still installed.
+pub(crate) async fn install_guards(kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<(), KernelError> {
+    let tables = kernel.replace_tables(ruleset).await;
+    let place = kernel.read_neighbours().await.map_or(ruleset.place, |found| neighbours::place_for(ruleset, &found));
+    tables.and(Firewall::default().lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
+}
+
+#[allow(dead_code)]
+pub(crate) async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
+    Firewall::default().lock_routing(kernel, &Ruleset::default()).await.map(drop)
+}
+
+pub const LOCK_CHANGED: &str = "the routing lock of the fail-closed routes was changed";
 pub const TABLES_CHANGED: &str = "the nftables tables were changed";
 pub const POLICY_CHANGED: &str = "the policy routing rules or their kernel routes were changed";
 
@@ -66,6 +95,8 @@ pub struct Firewall {
     adaptation: Adaptation,
     /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
+    /// The routing lock, if the last attempt to write it succeeded.
+    lock: Option<RoutingLock>,
 }
 
 impl Firewall {
@@ -77,15 +108,31 @@ impl Firewall {
         &self.adaptation
     }
 
-    /// Applies one step of a firewall update. After an error, the kernel keeps the result of the earlier steps.
+    /// Writes the routing lock that `ruleset` needs, and returns whether that repaired another program's change.
+    pub async fn lock_routing(&mut self, kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<bool, KernelError> {
+        let Some(control) = kernel.leak_control() else { return Ok(false) };
+        let before = self.lock.take();
+        let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
+        let lock = RoutingLock::needed_by(ruleset, &ports.clone().unwrap_or_default());
+        let has_changed = control.set_routing_lock(&lock).await?;
+        // The route to the tunnel's device goes with that device, whose loss is reported by itself.
+        let is_repair = has_changed && before.as_ref() == Some(&lock) && !lock.destinations.is_empty();
+        self.lock = Some(lock);
+        ports.map(|_| is_repair)
+    }
+
+    /// Applies one step of the update to the ruleset `new`. After an error, the kernel keeps the result of the earlier steps.
     pub async fn apply(
         &mut self,
         kernel: &dyn Kernel,
         step: FirewallStep,
-        adaptation: &Adaptation,
+        (new, adaptation): (&Ruleset, &Adaptation),
         done: &mut Applied,
     ) -> Result<(), KernelError> {
-        let adaptation = if matches!(step, FirewallStep::Shrink(_)) { &self.adaptation } else { adaptation }.clone();
+        let (adaptation, held_back) = match (&step, &self.applied) {
+            (FirewallStep::Shrink(kept), Some(old)) => (self.adaptation.clone(), replaced_routes(old, kept, new)),
+            _ => (adaptation.clone(), vec![]),
+        };
         match step {
             FirewallStep::Policy(policy) => {
                 let change = kernel.set_policy(&policy).await?;
@@ -93,10 +140,11 @@ impl Firewall {
                 done.policy.deleted.extend(change.deleted);
             }
             FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
-                kernel.replace_tables_for(&ruleset, &adaptation).await?;
+                let guards = [ruleset.guards.clone(), held_back].concat();
+                kernel.replace_tables_for(&Ruleset { guards, ..ruleset.clone() }, &adaptation).await?;
                 done.transactions += 1;
                 if (self.applied.as_ref(), &self.adaptation) != (Some(&ruleset), &adaptation) {
-                    *self = Self { applied: Some(ruleset), adaptation, fingerprint: None };
+                    *self = Self { applied: Some(ruleset), adaptation, fingerprint: None, lock: self.lock.take() };
                 }
             }
         }
@@ -118,11 +166,11 @@ impl Firewall {
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes all firewall state except the rules that drop the traffic of fail-closed services (`ON_STOP=clear`).
+    /// Removes all firewall state except the two locks of fail-closed services (`ON_STOP=clear`).
     /// Capture rules are removed before the policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
         let tables = match std::mem::take(self).applied.and_then(|applied| applied.guards_alone()) {
-            Some(guards) => kernel.replace_tables(&guards).await,
+            Some(guards) => install_guards(kernel, &guards).await,
             None => kernel.remove_tables().await,
         };
         let policy = kernel.set_policy(&PolicyRouting::default()).await;

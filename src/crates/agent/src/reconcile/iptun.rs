@@ -61,6 +61,11 @@ pub(super) enum TunnelChange {
 }
 
 impl IpTunnel {
+    /// Returns the device that has disappeared and has no successor yet.
+    pub fn lost(&self) -> Option<&Tunnel> {
+        self.lost.as_ref()
+    }
+
     /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise stops enforcing
     /// the setting, but does not turn it off. Returns how the tunnel has changed since the last call.
     pub async fn apply(

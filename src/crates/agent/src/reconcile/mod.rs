@@ -8,7 +8,8 @@
 //!
 //! - `network` owns the service interfaces and the host settings that they need.
 //! - `tproxy` publishes the configuration that the engines read.
-//! - `firewall` owns the two nftables tables and the policy routing.
+//! - `firewall` owns the two nftables tables, the policy routing and the routing lock.
+//! - `plain_flows` ends the connections that have escaped those rules.
 //! - `neighbours` adapts the firewall rules to other software on the host.
 //! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
 //! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
@@ -30,6 +31,7 @@ mod lease;
 mod neighbours;
 mod network;
 mod pace;
+mod plain_flows;
 mod probe;
 mod report;
 mod run;
@@ -47,9 +49,12 @@ pub(crate) use capture::CaptureSetting;
 pub use desired::{Compiled, Desired, Marks, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};
+#[allow(unused_imports)]
+pub(crate) use firewall::{install_guards, remove_routing_lock};
 pub use neighbours::lacking;
 pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};
 pub use pace::Pace;
+pub(crate) use plain_flows::describe_escaped;
 pub use run::{Reconcile, Settings};
 pub use source::{Change, Source, StoreSource};
 pub use status::{Condition, ConditionStatus, InterfaceFacts, PEER_UNREACHABLE, Reconciler, ReconcilerStatus, Status};

@@ -7,7 +7,7 @@ use super::{
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
     Expression, Family, ForeignRule, HostFacts, Kernel, KernelError, Link, Neighbours, POLICY_PLACES, Ruleset,
-    TcpEntry, place_before,
+    TcpEntry, latest_place_of_lock, place_before,
 };
 use ipnet::IpNet;
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 /// returns the findings for the operator.
 pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Option<PeerId>) -> Vec<Finding> {
     let ruleset = &mut compiled.ruleset;
-    let (place, before) = place_before(&found.rules, ruleset.mask);
+    let (place, before) = (place_for(ruleset, found), place_before(&found.rules, ruleset.mask).1);
     (ruleset.place, ruleset.bridged, ruleset.lacks) = (place, found.bridged.clone(), found.lacks.clone());
     (ruleset.foreign_marks, ruleset.is_v6_off) = (found.marks(ruleset.mask), found.is_v6_off);
     if found.is_v6_off {
@@ -28,6 +28,12 @@ pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Optio
     let mut findings: Vec<Finding> = before.map(|rule| preempting_rule(compiled, rule)).into_iter().collect();
     findings.extend(found.lacks.iter().map(|expression| without(compiled, *expression, local)));
     findings
+}
+
+/// Returns the priority of Arctic's first policy rules. The routing lock needs room behind them.
+pub(super) fn place_for(ruleset: &Ruleset, found: &Neighbours) -> u32 {
+    let (place, _) = place_before(&found.rules, ruleset.mask);
+    if ruleset.guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }
 }
 
 /// Reports the traffic that br_netfilter hides from the rules.
@@ -45,7 +51,7 @@ pub(super) async fn check_bridges(
 /// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
 /// were found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
-    let (place, _) = place_before(&found.rules, ruleset.mask);
+    let place = place_for(ruleset, found);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
         && (&ruleset.foreign_marks, ruleset.is_v6_off) == (&found.marks(ruleset.mask), found.is_v6_off)
 }

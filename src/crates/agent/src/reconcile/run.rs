@@ -1,5 +1,6 @@
 //! The reconciler loop: the events that wake it, and its reaction to each.
 
+mod leaks;
 mod pass;
 
 use super::{
@@ -12,6 +13,7 @@ use super::{
     lease::{Leased, Leases},
     network::{self, Network},
     pace::{Changes, LinkChecks, Pace, Rewrite},
+    plain_flows::PlainFlows,
     probe::{ProbeResults, Probes},
     report::Report,
     source::{Change, Source, change_of},
@@ -30,7 +32,7 @@ use arctic_host::{
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::{
@@ -119,6 +121,9 @@ pub struct Reconcile<S> {
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
+    plain_flows: PlainFlows,
+    /// Counts the TCP connections that were ended because they had escaped the rules.
+    escaped: Arc<AtomicU64>,
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
@@ -193,6 +198,8 @@ impl<S: Source> Reconcile<S> {
             surroundings: Surroundings::default(),
             exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
+            plain_flows: PlainFlows::default(),
+            escaped: Arc::default(),
             tunnel: IpTunnel::default(),
             reports: Reports {
                 network: Report::new(Reconciler::Network),
@@ -215,6 +222,10 @@ impl<S: Source> Reconcile<S> {
 
     pub(crate) fn with_exceptions(self, exceptions: watch::Sender<Exceptions>) -> Self {
         Self { exceptions, ..self }
+    }
+
+    pub(crate) fn with_escaped(self, escaped: Arc<AtomicU64>) -> Self {
+        Self { escaped, ..self }
     }
 
     /// Returns the watch from which the engines read their configuration. The caller starts the engines with this
@@ -282,7 +293,7 @@ impl<S: Source> Reconcile<S> {
                     // Reading the desired state consumes its change notification, so a change must be applied here.
                     if !self.is_settled() {
                         next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
-                    } else if !self.check_links().await {
+                    } else if !(self.check_links().await & self.hold_routing_lock().await) {
                         next_pass = next_pass.min(Instant::now() + self.settings.pace.retry_first);
                     } else if !self.is_settled() {
                         next_pass = Instant::now();
@@ -306,8 +317,7 @@ impl<S: Source> Reconcile<S> {
                     sleep(self.settings.pace.coalesce).await;
                     let now = *hints.borrow_and_update();
                     if now.put_back != seen.put_back {
-                        self.reports.firewall.repaired("the nftables tables were deleted");
-                        self.publish(|_| {});
+                        self.close_gap("the nftables tables were deleted").await;
                     }
                     let ours = (now.tables, now.policy) != (seen.tables, seen.policy);
                     if now.links != seen.links {
@@ -316,13 +326,14 @@ impl<S: Source> Reconcile<S> {
                     // Lost notifications raise every count, and prove no change.
                     let is_loss = now.policy != seen.policy && now.links != seen.links;
                     let was_edited = now.tables != seen.tables && now.put_back == seen.put_back && !is_loss;
+                    let has_new_policy = now.policy != seen.policy;
                     seen = now;
                     let drift = if ours { self.firewall.drift(&*self.kernel).await } else { Ok(None) };
                     if was_edited && follows_write && matches!(drift, Ok(None)) {
-                        self.reports.firewall.repaired(TABLES_CHANGED);
-                        self.publish(|_| {});
+                        self.close_gap(TABLES_CHANGED).await;
                     }
-                    if !matches!(drift, Ok(None)) || ours && !self.fits().await {
+                    let is_intact = matches!(drift, Ok(None)) && (!has_new_policy || self.hold_routing_lock().await);
+                    if !is_intact || ours && !self.fits().await {
                         next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
                     }
                 }

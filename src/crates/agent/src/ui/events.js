@@ -59,7 +59,7 @@ export function describeEvent(event, cluster) {
         "service.switched": `switched to the target peer ${event.current_target_peer_name ?? cluster.peerName(event.current_target_peer_id)}`,
         "uplink.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
         "uplink.switched": `changed from ${event.from ?? "none"} to ${event.to ?? "none"}`,
-        "drift.repaired": `had changed and was restored (${event.reconciler})`,
+        "drift.repaired": `had changed and was restored (${event.reconciler})${event.message ? `; ${event.message}` : ""}`,
         "forwarding.enabled": `was turned on (${event.settings})`,
         "cluster.merged": `merged with ${event.alias}`,
         "cluster.locked": `was locked${event.lock ? ` for ${event.lock.purpose}` : ""}`,

@@ -183,7 +183,9 @@ fn condition(condition: program::Match) -> Match {
         Own::TransparentSocket => Match::TransparentSocket,
         Own::Alive => Match::Alive,
         Own::NotAlive => Match::NotAlive,
-        Own::SourceNotLocal => unreachable!("`TcpEntry::Input` has no such rule"),
+        Own::SourceNotLocal | Own::LeavesByBridge | Own::Original | Own::DestForwarded => {
+            unreachable!("`TcpEntry::Input` has no such rule")
+        }
     }
 }
 

@@ -165,13 +165,24 @@ impl Exceptions {
     pub fn cause_for(&self, captures: &[Capture], packet: &Arriving<'_>) -> Option<Cause> {
         let exception =
             self.list.iter().filter(|(selector, _)| selector.selects(packet)).max_by_key(|found| Scope::of(found))?;
+        self.all_yield(captures, packet, Scope::of(exception)).then_some(exception.1)
+    }
+
+    /// Returns whether a tracked flow may be exempt. Conntrack has neither the interface nor the fwmark of its packets, so
+    /// every exception that names one is assumed to apply.
+    pub fn may_exempt(&self, captures: &[Capture], source: IpAddr, to: Destination) -> bool {
+        let packet = Arriving { source, to, interface: None, is_own: false };
+        let widened = |selector: &Selector| Selector { interface: None, mark: None, ..selector.clone() };
+        let selecting = self.list.iter().filter(|(selector, _)| widened(selector).selects(&packet));
+        selecting.map(Scope::of).max().is_some_and(|scope| self.all_yield(captures, &packet, scope))
+    }
+
+    fn all_yield(&self, captures: &[Capture], packet: &Arriving<'_>, scope: Scope) -> bool {
         let mut matching = captures.iter().filter(|capture| {
             let Capture { source, dest, ports, interface, .. } = (*capture).clone();
             Selector { source, dest, ports, interface, ..Selector::default() }.selects(packet)
         });
-        matching
-            .all(|capture| capture.interface.is_none() && self.yields(capture, Scope::of(exception)))
-            .then_some(exception.1)
+        matching.all(|capture| capture.interface.is_none() && self.yields(capture, scope))
     }
 
     /// Returns the routes that also apply to a socket which is bound to an interface, unless all of them do.

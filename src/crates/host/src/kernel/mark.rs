@@ -13,6 +13,7 @@ const MIN_BITS: u32 = 8;
 /// |---|---|
 /// | 0 | not marked |
 /// | n, top bit clear | captured TCP of service n |
+/// | max/2 | exempt from the routing lock |
 /// | n, top bit set | captured non-TCP of service n without the top bit |
 /// | max − 1 | packet of an established transparent socket |
 /// | max (all ones) | sent by a socket of the agent |

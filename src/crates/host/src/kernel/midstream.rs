@@ -21,6 +21,12 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// for a server's replies.
 const NFS_PORT: u16 = 2049;
 
+/// Returns whether the ports of a segment suggest that it is a server's reply, as the rules of [`uncaptured`] judge them.
+pub fn looks_like_reply(source_port: u16, dest_port: u16) -> bool {
+    let from_below = |port| source_port < port && dest_port >= port;
+    from_below(FIRST_EPHEMERAL_PORT) || from_below(FIRST_USER_PORT) && dest_port != NFS_PORT
+}
+
 /// Returns the nftables rule that marks a connection as captured again if conntrack first sees it midstream, in either
 /// direction, and Arctic's TCP proxy has a socket for it.
 pub(super) fn adopt(mask: MarkMask) -> Rule {

@@ -12,12 +12,14 @@ mod exceptions;
 mod flows;
 mod host_routing;
 mod interface;
+mod leak_control;
 mod mark;
 mod midstream;
 mod neighbours;
 mod own;
 mod policy;
 mod program;
+mod routing_lock;
 mod ruleset;
 mod sample;
 mod setting;
@@ -29,6 +31,11 @@ mod uplinks;
 
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
+pub use leak_control::{LeakControl, NewMark};
+pub use midstream::looks_like_reply;
+pub use routing_lock::{
+    DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_OFFLOAD, latest_place_of_lock,
+};
 pub use ruleset::{Adaptation, DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
@@ -104,6 +111,12 @@ pub trait Kernel: Send + Sync + 'static {
         self.fingerprint(ruleset)
     }
 
+    /// Returns the routing lock and the operations that go with it, if this kernel routes real packets.
+    #[doc(hidden)]
+    fn leak_control(&self) -> Option<&dyn LeakControl> {
+        None
+    }
+
     /// Like `set_forwarding`, and also applies or restores the settings that `entry` needs.
     #[doc(hidden)]
     fn set_forwarding_for(&self, on: bool, _entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
@@ -120,7 +133,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies `KernelError::is_missing`.
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    /// Removes both of Arctic's nftables tables. This also succeeds if they do not exist.
+    /// Removes both of Arctic's nftables tables, and the routing lock. This also succeeds if they do not exist.
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Makes Arctic's policy rules and kernel routes match `policy`. It adds what is missing, routes first, and then

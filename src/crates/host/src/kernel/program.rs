@@ -174,6 +174,8 @@ pub enum Match {
     DestPortIn(&'static str),
     /// Matches a packet whose destination is an address of this host, a broadcast address or a multicast address.
     DestNotForwarded,
+    /// Matches every other destination.
+    DestForwarded,
     /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address
     /// family.
     PeerSocket(Family),
@@ -182,10 +184,13 @@ pub enum Match {
     /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
     LeavesBy(String),
+    LeavesByBridge,
     /// The packet is ICMPv6 neighbour or router discovery (RFC 4861).
     NeighbourDiscovery,
     /// The packet travels in the reply direction of its connection.
     Reply,
+    /// The packet travels in the direction of its connection's first packet.
+    Original,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.

@@ -4,6 +4,8 @@
 mod adaptation;
 mod exclusions;
 mod forward;
+mod leaks;
+mod lock_marks;
 mod saved_marks;
 mod tunnel;
 
@@ -237,9 +239,19 @@ impl Ruleset {
         self.compile(&entry.into(), shape)
     }
 
+    /// Compiles the tables that the kernel gets. Unlike [`Self::program`], they include the rules against leaks, which the
+    /// released form of the tables cannot express.
     #[doc(hidden)]
     pub fn adapted(&self, adaptation: &Adaptation) -> [Table; 2] {
-        self.compile(adaptation, Shape::default())
+        if let (None, Some(lost)) = (&self.tunnel, &adaptation.lost_device) {
+            return Self { tunnel: Some(lost.clone()), ..self.clone() }.adapted(adaptation);
+        }
+        let shape = Shape::default();
+        let [mut tcp, mut tunnel] = self.compile(adaptation, shape);
+        self.keep_connection_marks(&mut tcp);
+        self.drop_misrouted(&mut tunnel, adaptation, shape);
+        self.mark_exempt_from_lock(&mut tunnel, shape);
+        [tcp, tunnel]
     }
 
     fn compile(&self, adaptation: &Adaptation, shape: Shape) -> [Table; 2] {

@@ -25,6 +25,7 @@ const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const META_IIFKIND: u32 = 26;
+const META_OIFKIND: u32 = 27;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_MARK: u32 = 3;
@@ -360,9 +361,9 @@ impl Expressions {
                 self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
                 self.lookup(set, false);
             }
-            Match::DestNotForwarded => {
+            Match::DestNotForwarded | Match::DestForwarded => {
                 self.address_type(FIB_DEST);
-                self.lookup(sets::NOT_FORWARDED, false);
+                self.lookup(sets::NOT_FORWARDED, *m == Match::DestForwarded);
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
             Match::EnteredBy(name) => self.link(META_IIFNAME, name),
@@ -372,6 +373,7 @@ impl Expressions {
                 self.compare(CMP_NEQ, &padded_name(LOOPBACK));
             }
             Match::LeavesBy(name) => self.link(META_OIFNAME, name),
+            Match::LeavesByBridge => self.link(META_OIFKIND, "bridge"),
             Match::NeighbourDiscovery => {
                 self.family(Family::V6);
                 self.meta(META_L4PROTO, REG_1);
@@ -381,9 +383,9 @@ impl Expressions {
                 self.compare(CMP_GTE, &types[..1]);
                 self.compare(CMP_LTE, &types[1..]);
             }
-            Match::Reply => {
+            Match::Reply | Match::Original => {
                 self.connection(CT_DIRECTION, REG_1);
-                self.compare(CMP_EQ, &[1]);
+                self.compare(CMP_EQ, &[u8::from(*m == Match::Reply)]);
             }
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),

@@ -17,7 +17,7 @@ pub use barrier::{check_readable, find as find_barriers, find_obstacles, has_ufw
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
-pub use support::{has_tftp_helper, lacks};
+pub use support::{has_flowtable, has_tftp_helper, lacks};
 pub use written::Written;
 
 use super::failed;

@@ -48,6 +48,16 @@ pub fn has_tftp_helper(netlink: &Netlink) -> bool {
     is_there
 }
 
+/// Returns whether any table has a flowtable.
+pub fn has_flowtable(netlink: &Netlink) -> Result<bool, KernelError> {
+    /// The subsystem of nftables, and `NFT_MSG_GETFLOWTABLE`.
+    const GET_FLOWTABLE: u16 = (10 << 8) | 23;
+    let all_families = [0; 4];
+    let listed =
+        netlink.list(GET_FLOWTABLE, crate::netlink::NLM_F_DUMP, "listing flowtables", |w| w.raw(&all_families))?;
+    Ok(!listed.is_empty())
+}
+
 fn accepts(netlink: &Netlink, rules: Vec<Rule>) -> Result<bool, KernelError> {
     let (name, chain) = (TABLE, Chain { name: "probe".to_owned(), base: None, rules });
     let mut batch = Batch::new();

@@ -69,6 +69,7 @@ pub struct Applier {
     guards: Arc<GuardFile>,
     capture: Arc<CaptureSetting>,
     exceptions: watch::Sender<arctic_host::kernel::Exceptions>,
+    escaped: Arc<std::sync::atomic::AtomicU64>,
     findings: Findings,
     lifecycle: Arc<Lifecycle>,
     local: Arc<LocalPeer>,
@@ -95,6 +96,7 @@ impl Applier {
             guards: shared.guards.clone(),
             capture: shared.capture.clone(),
             exceptions: shared.exceptions.clone(),
+            escaped: shared.escaped.clone(),
             findings: shared.findings.clone(),
             lifecycle: shared.lifecycle.clone(),
             local: shared.local.clone(),
@@ -153,6 +155,7 @@ impl Applier {
         };
         let reconcile = Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings)
             .with_capture(self.capture.clone())
+            .with_escaped(self.escaped.clone())
             .with_exceptions(self.exceptions.clone());
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
         let mut running = None;

@@ -84,6 +84,8 @@ struct Snapshot {
     choices: BTreeMap<ServiceId, Choice>,
     /// How often each reconciler has repaired drift.
     drift_repairs: BTreeMap<Reconciler, u64>,
+    /// How many escaped connections those repairs have ended.
+    escaped: u64,
     ip_forwarding: IpForwarding,
 }
 
@@ -130,9 +132,15 @@ impl Snapshot {
                 news.push(NewEvent::new("service.transport", data));
             }
         }
+        let mut ended = Some(self.escaped.saturating_sub(before.escaped)).filter(|count| *count > 0);
         for (reconciler, repairs) in &self.drift_repairs {
             for _ in before.drift_repairs.get(reconciler).copied().unwrap_or(0)..*repairs {
-                news.push(NewEvent::new("drift.repaired", json!({"reconciler": reconciler})));
+                let mut data = json!({"reconciler": reconciler});
+                if let Some(count) = ended.take_if(|_| *reconciler == Reconciler::Firewall) {
+                    data["ended_connections"] = json!(count);
+                    data["message"] = json!(crate::reconcile::describe_escaped(count));
+                }
+                news.push(NewEvent::new("drift.repaired", data));
             }
         }
         news
@@ -360,6 +368,7 @@ pub struct Observer {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     status: Arc<watch::Sender<Status>>,
+    escaped: Arc<std::sync::atomic::AtomicU64>,
     events: Arc<Events>,
     health: Arc<HealthView>,
     cluster_lock: Arc<ClusterLock>,
@@ -373,6 +382,7 @@ impl Observer {
             local: shared.local.clone(),
             engines: shared.engines.clone(),
             status: shared.status.clone(),
+            escaped: shared.escaped.clone(),
             events: shared.events.clone(),
             health: health.clone(),
             cluster_lock: cluster_lock.clone(),
@@ -478,7 +488,10 @@ impl Observer {
     }
 
     fn snapshot(&self, held: Arc<StoreSnapshot>) -> Result<Snapshot, StoreError> {
-        let status = self.status.borrow().clone();
+        let (status, escaped) = {
+            let status = self.status.borrow();
+            (status.clone(), self.escaped.load(std::sync::atomic::Ordering::Relaxed))
+        };
         let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
         let left_open = status.targets.iter().filter(|(id, _)| {
             held.services.get(id).is_some_and(|service| service.body.transport_type == Transport::Auto)
@@ -493,6 +506,7 @@ impl Observer {
             conditions: status.conditions,
             targets: status.targets,
             drift_repairs: drift_repairs.into(),
+            escaped,
             ip_forwarding: status.ip_forwarding,
         })
     }

@@ -40,6 +40,8 @@ pub struct Shared {
     pub capture: Arc<CaptureSetting>,
     /// The exceptions to wide routes that the reconcilers have applied.
     pub exceptions: watch::Sender<Exceptions>,
+    /// Counts the TCP connections that the reconcilers have ended, because they opened while the rules were damaged.
+    pub escaped: Arc<std::sync::atomic::AtomicU64>,
     pub findings: Findings,
     pub lifecycle: Arc<Lifecycle>,
     pub local: Arc<LocalPeer>,
@@ -65,6 +67,7 @@ impl Shared {
             capture: Arc::new(CaptureSetting::new(store.clone())),
             guards: Arc::new(GuardFile::new(&config.data_dir, findings.clone())),
             exceptions: watch::Sender::default(),
+            escaped: Arc::default(),
             engines: Arc::default(),
             usage: Arc::default(),
             record: Arc::new(UsageRecord::open(&config.data_dir)),

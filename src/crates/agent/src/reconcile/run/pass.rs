@@ -7,7 +7,7 @@ use crate::reconcile::{
     capture::Situation,
     conditions::{set_conditions, set_interface_conditions},
     desired::{Compiled, Desired, Skipped, compile},
-    firewall::{Applied, FirewallStep, POLICY_CHANGED, plan},
+    firewall::{Applied, FirewallStep, LOCK_CHANGED, POLICY_CHANGED, plan},
     iptun::{self, TunnelChange},
     neighbours,
     pace::Rewrite,
@@ -37,9 +37,9 @@ impl<S: Source> Reconcile<S> {
         }
         let succeeded = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
         if let (true, Ok(Some(drift))) = (succeeded, drift) {
-            self.reports.firewall.repaired(drift);
-            self.publish(|_| {});
+            self.close_gap(drift).await;
         }
+        self.follow_plain_flows().await;
         let pace = self.settings.pace;
         self.failures_in_a_row = if succeeded { 0 } else { self.failures_in_a_row.saturating_add(1) };
         Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
@@ -110,11 +110,12 @@ impl<S: Source> Reconcile<S> {
             ruleset: &ruleset,
             entry,
         };
-        let (adaptation, bypasses) = adapter.adapt().await;
+        let (mut adaptation, bypasses) = adapter.adapt().await;
         self.settings.findings.set("exceptions", bypasses);
 
         let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
+        adaptation.lost_device = self.tunnel.lost().filter(|_| compiled.forwarding.ip_tunnel).cloned();
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
@@ -140,11 +141,17 @@ impl<S: Source> Reconcile<S> {
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
                 published = Some(update_engines(self));
             }
-            outcome = self.firewall.apply(&*self.kernel, step, &adaptation, &mut done).await;
+            outcome = self.firewall.apply(&*self.kernel, step, (&ruleset, &adaptation), &mut done).await;
             if outcome.is_err() {
                 break;
             }
         }
+        // The locks are independent, so this one is written even if the tables were not.
+        let locked = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
+        if locked == Ok(true) && intact {
+            self.reports.firewall.repaired(LOCK_CHANGED);
+        }
+        outcome = outcome.and(locked.map(drop));
         // Update the engines even if a firewall step failed, so that they stop trusting a revoked peer.
         let (published, tproxy_ms) = published.unwrap_or_else(|| update_engines(self));
         if self.awaits_tunnel_rules && tunnel_state != TunnelState::Off {
@@ -154,7 +161,7 @@ impl<S: Source> Reconcile<S> {
         // Drift that was known before the pass is reported by the caller.
         let trusted = before.as_ref().filter(|_| intact && self.failures_in_a_row == 0);
         if trusted.is_some_and(|before| done.repaired_policy_of(before)) {
-            self.reports.firewall.repaired(POLICY_CHANGED);
+            self.close_gap(POLICY_CHANGED).await;
         }
         if done.transactions > 0 {
             self.overwrote_at = trusted.map(|_| Instant::now());

@@ -1,6 +1,6 @@
 //! The rules that depend on the host's own routing and addresses.
 
-use super::{LOOPBACK, Ruleset, TcpEntry};
+use super::{LOOPBACK, Ruleset, TcpEntry, Tunnel};
 use crate::kernel::{
     Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
@@ -24,6 +24,9 @@ pub struct Adaptation {
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
+    pub has_flowtable: bool,
+    /// The tunnel's device, while it is gone and has no successor yet. Its traffic is still captured, and thus dropped.
+    pub lost_device: Option<Tunnel>,
 }
 
 impl From<TcpEntry> for Adaptation {

@@ -1,15 +1,58 @@
 //! Keeps traffic flowing beside a firewall that saves the whole fwmark in the connection and restores it, as `CONNMARK`
 //! does without a mask. Most of Arctic's marks choose a route, so they are wrong for the other direction of a connection.
 
-use super::{PRIORITY_SRCNAT, Ruleset, Tunnel, forward::REINJECTED};
-use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule};
+use super::{LOOPBACK, PRIORITY_SRCNAT, Ruleset, Tunnel, VOUCHING_PRIORITY, forward::REINJECTED};
+use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table};
 use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
 const WAS_CAPTURED: u32 = 0xa7c9_0000;
 const PRIORITY_AFTER_CONNTRACK: i32 = -199;
+const PRIORITY_LAST: i32 = 350;
 
 impl Ruleset {
+    /// Adds the rules that restore the mark of a captured connection after another program has erased it in `output` or
+    /// `postrouting`, as a shaper does that saves its own fwmark. Only that mark keeps the host's own segments from plain routing.
+    pub(super) fn keep_connection_marks(&self, table: &mut Table) {
+        if self.captures.is_empty() || self.tcp_lacks().is_some() {
+            return;
+        }
+        let mask = self.mask.bits();
+        let skip = |is| Rule::new([is], Action::Accept, "skip a packet whose connection needs no repair");
+        let note = |marked| {
+            let comment = "remember that the connection is captured, in case another program erases its mark";
+            Rule::new([marked, Match::NotOpening], Action::SetPriority(WAS_CAPTURED), comment)
+        };
+        let noting = vec![
+            skip(Match::ProtocolIsNot(TCP)),
+            skip(Match::Priority(VOUCHING_PRIORITY)),
+            note(Match::Captured { mask }),
+            note(Match::ConnectionMark { value: self.mask.carried(), mask }),
+        ];
+        // A reply is repaired only in postrouting. The output chain would deliver it to this host if its fwmark is gone too.
+        let mut request = self.restore_erased_mark();
+        request.matches.push(Match::Original);
+        if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
+            output.rules.insert(1, request);
+        }
+        // A shaper may also replace the priority. A connection that is routed to loopback for another host is captured too.
+        let looped = |foreign_end| Rule {
+            matches: vec![Match::LeavesBy(LOOPBACK.to_owned()), foreign_end],
+            ..self.restore_erased_mark()
+        };
+        let restoring = vec![
+            skip(Match::ProtocolIsNot(TCP)),
+            skip(Match::ConnectionMarkIsNot { value: 0, mask }),
+            self.restore_erased_mark(),
+            looped(Match::SourceNotLocal),
+            looped(Match::DestForwarded),
+        ];
+        table.chains.extend([
+            Chain::base("captured_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CONNTRACK, noting),
+            Chain::base("erased_marks", ChainKind::Filter, Hook::Postrouting, PRIORITY_LAST, restoring),
+        ]);
+    }
+
     /// Returns the chain that notes the connection mark in the packet, for [`Self::restore_erased_mark`].
     pub(super) fn note_captured(&self) -> Chain {
         let mask = self.mask.bits();

@@ -195,10 +195,12 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
             matches!(&packet.arrival, Arrival::Entered { interface } if interface != LOOPBACK)
         }
         // The output interface is known only after routing.
-        Match::LeavesBy(_) => false,
+        Match::LeavesBy(_) | Match::LeavesByBridge => false,
         // The ICMPv6 type is stored in place of the destination port.
         Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
         Match::Reply => packet.reply,
+        Match::Original => !packet.reply,
+        Match::DestForwarded => !holds(table, &Match::DestNotForwarded, packet, host),
         Match::NotOpening => !packet.opening,
         // These match only the listeners' SYN-ACKs, which come neither from a client nor from a local program.
         Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,

@@ -1,0 +1,196 @@
+//! Tests that each lock of a fail-closed route works alone, and that damaged rules leave nothing unencrypted (dataplane.md §7).
+
+use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
+use anyhow::ensure;
+use netns_tests::datagram::ask_udp;
+use netns_tests::lab::Host;
+use netns_tests::service::{TcpService, seen_from, seen_from_within};
+use netns_tests::topology::{CLIENT, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TwoSites, at};
+use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, wait};
+use std::net::{IpAddr, UdpSocket};
+
+/// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
+const DELETE_POLICY_RULES: &str = "for f in -4 -6; do while ip $f rule del protocol 97 2>/dev/null; do :; done; done";
+const SSH_PORT: u16 = 22;
+
+fn fail_closed(name: &str, london_rules: &str) -> World {
+    let world = carrying(name, london_rules);
+    world.cluster.operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
+    world
+}
+
+/// Runs `work` while london's agent cannot repair anything.
+fn while_paused(world: &mut World, work: impl FnOnce(&TwoSites)) {
+    let pid = world.cluster.london.process().pid();
+    world.sites.london.sh(&format!("kill -STOP {pid}")).unwrap();
+    work(&world.sites);
+    world.sites.london.sh(&format!("kill -CONT {pid}")).unwrap();
+}
+
+/// Sends TCP and UDP to the server in both families, from the client and from the gateway, and expects no response.
+fn assert_blocked(TwoSites { client, london, .. }: &TwoSites) {
+    std::thread::scope(|scope| {
+        for (from, to) in [client, london].into_iter().flat_map(|from| [(from, SERVER), (from, SERVER_V6)]) {
+            scope
+                .spawn(move || assert!(seen_from_within(from, at(to, MIRROR_PORT), SHORT).is_err(), "TCP from {from}"));
+            scope.spawn(move || {
+                assert!(ask_udp(from, at(to, DNS), b"secret", SHORT).is_err(), "UDP from {from} to {to}")
+            });
+        }
+    });
+}
+
+fn kernel_state(host: &Host) -> String {
+    host.sh("ip -4 rule; ip -6 rule; ip -4 route show table all; ip -6 route show table all; ip link").unwrap()
+}
+
+#[test]
+fn either_lock_alone_stops_a_fail_closed_route() {
+    require!(PRODUCT);
+    let mut world = fail_closed("either", "");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    let assert_no_leak = || assert_eq!(plaintext.packets(), 0);
+    for damage in ["nft flush ruleset", DELETE_POLICY_RULES, "nft flush ruleset; ip link del arctic-guard"] {
+        assert_carried(&world.sites.client);
+        assert_carried(&world.sites.london);
+        while_paused(&mut world, |sites| {
+            sites.london.sh(damage).unwrap();
+            assert_blocked(sites);
+        });
+        assert_no_leak();
+        world.wait_until_carried(DEADLINE);
+        wait("the lock is repaired", DEADLINE, || {
+            let route = world.sites.london.sh(&format!("ip route get {SERVER}"))?;
+            ensure!(route.contains("arctic-guard") && route.contains(&format!("src {LONDON_WAN}")), "{route}");
+            Ok(())
+        });
+    }
+    assert!(world.cluster.london.stop().unwrap().success());
+    world.sites.london.sh("nft flush ruleset").unwrap();
+    assert_blocked(&world.sites);
+    assert_no_leak();
+
+    world.cluster.operator.ok(&["agent", "clear"]).unwrap();
+    let state = kernel_state(&world.sites.london);
+    assert!(!state.contains("proto 97") && !state.contains("arctic"), "{state}");
+    assert_eq!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
+}
+
+#[test]
+fn replies_pass_both_locks_and_those_of_ssh_pass_routing_alone() {
+    require!(PRODUCT);
+    let check = "table inet rpf { chain in { type filter hook prerouting priority 10; \
+                 iifname to-tokyo meta nfproto ipv4 fib saddr . mark . iif oif missing drop; }; }";
+    let world = carrying("replies", check);
+    let TwoSites { client, london, server, .. } = &world.sites;
+    london.sysctl("net/ipv4/conf/to-tokyo/rp_filter", "1").unwrap();
+    world.cluster.operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
+    let servers =
+        [(client, at(CLIENT, MIRROR_PORT)), (london, at(LONDON_WAN, MIRROR_PORT)), (london, at(LONDON_WAN, SSH_PORT))];
+    let _servers = servers.map(|(host, address)| TcpService::mirror(host, address).unwrap());
+    let all_respond =
+        || servers.iter().for_each(|(_, address)| assert_eq!(seen_from(server, *address).unwrap(), SERVER));
+    all_respond();
+    assert!(world.cluster.london.stop().unwrap().success());
+    all_respond();
+    london.sh("nft flush ruleset").unwrap();
+    assert_eq!(seen_from(server, at(LONDON_WAN, SSH_PORT)).unwrap(), SERVER);
+
+    world.cluster.operator.ok(&["agent", "clear"]).unwrap();
+    assert_eq!(london.sh("cat /proc/sys/net/ipv4/conf/to-tokyo/rp_filter").unwrap().trim(), "1");
+}
+
+#[test]
+fn routing_alone_stops_the_fragments_and_unbound_sockets_of_a_route_with_a_source_and_ports() {
+    require!(PRODUCT);
+    let world = carrying("narrow", "");
+    let TwoSites { client, london, tokyo, .. } = &world.sites;
+    let operator = &world.cluster.operator;
+    let ports = format!("udp/{DNS}");
+    let add = ["routes", "add", "--service", &world.tcp, "--dest-cidr", SERVER_NET, "--ports", &ports, "--source-cidr"];
+    for source in [CLIENT, LONDON_WAN] {
+        operator.ok(&[&add[..], &[&format!("{source}/32")]].concat()).unwrap();
+    }
+    operator.ok(&["routes", "delete", "--service", &world.tcp, "--route", "1", "--yes"]).unwrap();
+    operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
+    assert!(world.cluster.london.stop().unwrap().success());
+    london.sh("nft flush ruleset").unwrap();
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
+    for from in [client, london] {
+        assert!(ask_udp(from, at(SERVER, DNS), b"secret", SHORT).is_err(), "from {from}");
+        let socket = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        socket.send_to(&[0; 4000], at(SERVER, DNS)).unwrap();
+    }
+    assert_eq!(plaintext.packets(), 0);
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT, "other ports take plain routing");
+}
+
+#[test]
+fn a_captured_packet_is_dropped_while_routing_does_not_lead_it_to_the_agent() {
+    require!(PRODUCT);
+    let mut world = carrying("misrouted", "");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    for damage in [DELETE_POLICY_RULES, "ip link set arctic-tun0 down", "ip link del arctic-tun0"] {
+        let sessions = [&world.sites.client, &world.sites.london].map(|from| connect(from, at(SERVER, ECHO_PORT)));
+        sessions.iter().for_each(|session| pass(session, session).unwrap());
+        while_paused(&mut world, |sites| {
+            sites.london.sh(damage).unwrap();
+            sessions.iter().for_each(|mut session| std::io::Write::write_all(&mut session, b"x").unwrap());
+            assert_blocked(sites);
+        });
+        world.wait_until_carried(DEADLINE);
+        sessions.iter().for_each(|session| pass(session, session).unwrap());
+        assert_eq!(plaintext.packets(), 0, "after {damage}");
+    }
+}
+
+#[test]
+fn connections_that_escape_a_flush_are_ended_and_older_ones_stay() {
+    require!(PRODUCT);
+    let track = "table inet track { chain in { type filter hook input priority 0; ct state established accept; }; }";
+    let mut world = carrying("escaped", track);
+    let route = |verb: &str, rest: &[&str], world: &World| {
+        world.cluster.operator.ok(&[&["routes", verb, "--service", &world.tcp, "--wait"], rest].concat()).unwrap();
+    };
+    route("delete", &["--route", "1", "--yes"], &world);
+    let older = connect(&world.sites.client, at(SERVER, ECHO_PORT));
+    route("add", &["--dest-cidr", SERVER_NET], &world);
+    let mut escaped = vec![];
+    while_paused(&mut world, |TwoSites { client, london, .. }| {
+        nft(london, &format!("flush ruleset\n{track}"));
+        let ends: [(&Host, IpAddr); 3] = [(client, SERVER), (client, SERVER_V6), (london, SERVER)];
+        escaped.extend(ends.map(|(from, to)| connect(from, at(to, ECHO_PORT))));
+        escaped.iter().for_each(|session| pass(session, session).unwrap());
+    });
+    wait("an event says so", DEADLINE, || {
+        let events = world.cluster.operator.ok(&["events", "--type", "drift.repaired"])?;
+        ensure!(events.contains("ended 3 connections"), "{events}");
+        Ok(())
+    });
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    for session in &escaped {
+        assert_eq!(pass(session, session).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
+    }
+    assert_eq!(plaintext.packets(), 0);
+    pass(&older, &older).unwrap();
+
+    world.cluster.operator.ok(&["services", "update", &world.tcp, "--fail-closed", "--wait"]).unwrap();
+    assert!(pass(&older, &older).is_err(), "a fail-closed route ends the older connection too");
+}
+
+#[test]
+fn a_shaper_that_saves_its_whole_mark_does_not_send_the_gateways_requests_in_clear() {
+    require!(PRODUCT);
+    let save = "meta l4proto tcp meta mark set 0x10 ct mark set meta mark";
+    for (n, hook) in ["route hook output", "filter hook postrouting"].into_iter().enumerate() {
+        let shaper = format!("table inet shaper {{ chain out {{ type {hook} priority mangle; {save}; }}; }}");
+        let world = carrying(&format!("shaper{n}"), "");
+        nft(&world.sites.london, &shaper);
+        let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+        for from in [&world.sites.london, &world.sites.client] {
+            let session = connect(from, at(SERVER, ECHO_PORT));
+            (0..3).for_each(|_| pass(&session, &session).unwrap_or_else(|e| panic!("{hook}, from {from}: {e}")));
+        }
+        assert_eq!(plaintext.packets(), 0, "{hook}");
+    }
+}

@@ -1,0 +1,171 @@
+//! Watches the flows that take plain routing although a route covers them (dataplane.md §7).
+//!
+//! A TCP connection that is older than its route stays on plain routing, unless the route fails closed. One that opened while
+//! the rules were missing looks the same to the kernel. The agent therefore remembers the older connections whenever the routes
+//! change, and ends all others after it has repaired the rules.
+
+use arctic_core::{
+    model::Destination,
+    routing::{CompiledRoute, Forwarding, overlap},
+    wire::ip::TCP,
+};
+use arctic_host::kernel::{
+    Adaptation, Family, Kernel, KernelError, LeakControl, PeerSocket, Ruleset, TcpEntry, TrackedFlow, alias_network,
+    looks_like_reply,
+};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
+
+/// The protocol, the client, the server, and their ports.
+type FlowId = (u8, IpAddr, IpAddr, Option<(u16, u16)>);
+
+fn id(flow: &TrackedFlow) -> FlowId {
+    (flow.protocol, flow.source, flow.dest, flow.ports)
+}
+
+/// The rules that are in the kernel, with an index of their routes.
+pub(super) struct Coverage {
+    pub ruleset: Ruleset,
+    pub adaptation: Adaptation,
+    /// The routes of the active services.
+    pub carried: Arc<Forwarding>,
+    /// The routes of the fail-closed services, active or not.
+    pub guarded: Forwarding,
+}
+
+impl Coverage {
+    /// Returns the route of an active service that would capture the flow now. If an exception might apply, there is none.
+    fn capturing(&self, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
+        let is_captured = match to.protocol {
+            TCP => self.ruleset.tcp_lacks().is_none() && self.ruleset.intercept.of(Family::of(source)).is_some(),
+            _ => self.ruleset.tunnel.is_some() && self.adaptation.entry != TcpEntry::ForwardOnlyTcp,
+        };
+        let route = self.carried.route_for(source, to, None).filter(|_| is_captured)?;
+        (!self.adaptation.exceptions.may_exempt(&self.ruleset.captures, source, to)).then_some(route)
+    }
+
+    fn is_guarded(&self, flow: &TrackedFlow) -> bool {
+        self.guarded.route_for(flow.source, destination(flow), None).is_some()
+    }
+
+    /// Returns whether a flow takes plain routing against a route. Without a flowtable, the rules see every datagram, so only
+    /// TCP can do that.
+    fn is_bypassed_by(&self, flow: &TrackedFlow) -> bool {
+        let to = destination(flow);
+        let is_to_peer = |port| self.ruleset.peers.contains(&PeerSocket { ip: to.ip, protocol: to.protocol, port });
+        flow.mark & self.ruleset.mask.bits() == 0
+            && (flow.protocol == TCP || self.adaptation.has_flowtable)
+            && (self.is_guarded(flow) || self.capturing(flow.source, to).is_some())
+            && !to.port.is_some_and(is_to_peer)
+            && !alias_network(Family::of(flow.source)).contains(&flow.source)
+            && arctic_core::model::never_captured(flow.dest.into()).is_none()
+            && !(flow.protocol == TCP && flow.ports.is_some_and(|(from, to)| looks_like_reply(from, to)))
+    }
+
+    /// Returns the connection mark with which the rules treat a flow as one of Arctic's. The proxy has no socket for such a
+    /// TCP connection, so the client's next segment is answered with a reset.
+    fn mark_for(&self, flow: &TrackedFlow) -> u32 {
+        let route = self.capturing(flow.source, destination(flow)).filter(|_| flow.protocol == TCP);
+        let number = route.and_then(|route| self.carried.services.get(&route.service)?.mark);
+        number.map_or(self.ruleset.mask.carried(), |number| self.ruleset.mask.service(number))
+    }
+}
+
+fn destination(flow: &TrackedFlow) -> Destination {
+    Destination { ip: flow.dest, protocol: flow.protocol, port: flow.ports.map(|(_, port)| port) }
+}
+
+#[derive(Default)]
+pub(super) struct PlainFlows {
+    coverage: Option<Arc<Coverage>>,
+    /// The TCP connections that were open on plain routing when the routes last changed.
+    older: BTreeSet<FlowId>,
+}
+
+impl PlainFlows {
+    /// Returns whether the last call of [`Self::follow`] was for rules that capture and drop the same flows.
+    pub fn follows(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> bool {
+        self.coverage.as_ref().is_some_and(|known| {
+            let Coverage { ruleset: old, adaptation: before, .. } = &**known;
+            (&old.captures, &old.guards, &old.own_networks)
+                == (&ruleset.captures, &ruleset.guards, &ruleset.own_networks)
+                && (&old.peers, old.intercept, &old.tunnel) == (&ruleset.peers, ruleset.intercept, &ruleset.tunnel)
+                && before == adaptation
+        })
+    }
+
+    /// Takes note of new rules. It reclaims the open flows that they must apply to, and remembers the others.
+    pub async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
+        let coverage = Arc::new(coverage);
+        let before = self.coverage.take();
+        let (reclaimed, older): (Vec<_>, Vec<_>) = (bypassing(kernel, &coverage).await?.into_iter())
+            .partition(|flow| flow.protocol != TCP || coverage.is_guarded(flow));
+        reclaim(kernel, &coverage, &reclaimed).await?;
+        // A connection that the earlier rules should have captured has escaped in a gap whose report is still to come.
+        let has_escaped = |flow: &TrackedFlow| {
+            before.as_ref().is_some_and(|before| before.is_bypassed_by(flow)) && !self.older.contains(&id(flow))
+        };
+        self.older = older.iter().filter(|flow| !has_escaped(flow)).map(id).collect();
+        self.coverage = Some(coverage);
+        Ok(())
+    }
+
+    /// Reclaims the flows that have taken plain routing while the rules were damaged, and returns how many TCP connections
+    /// that ends.
+    pub async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
+        let Some(coverage) = &self.coverage else { return Ok(0) };
+        let mut escaped = bypassing(kernel, coverage).await?;
+        escaped.retain(|flow| !self.older.contains(&id(flow)));
+        reclaim(kernel, coverage, &escaped).await?;
+        Ok(escaped.iter().filter(|flow| flow.protocol == TCP).count())
+    }
+}
+
+/// Returns the open flows that this host sends or forwards by plain routing against a route.
+async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<TrackedFlow>, KernelError> {
+    let ruleset = &coverage.ruleset;
+    let has_routes = !ruleset.captures.is_empty() || !ruleset.guards.is_empty();
+    let Some(control) = kernel.leak_control().filter(|_| has_routes) else { return Ok(vec![]) };
+    let shared = coverage.clone();
+    let mut flows = control.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
+    if flows.is_empty() {
+        return Ok(flows);
+    }
+    let host = kernel.read_host().await?;
+    let own: BTreeSet<IpAddr> = host.addresses().collect();
+    let has_own = flows.iter().any(|flow| own.contains(&flow.source));
+    let sockets = if has_own { control.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
+    // With br_netfilter, conntrack also has the flows that only cross a bridge.
+    let has_bridges = host.links.values().any(|link| link.is_bridge() && link.name != arctic_host::kernel::DEAD_END);
+    let routed = host.links.values().filter(|link| !link.is_bridge()).flat_map(|link| link.set_addresses());
+    let routed: Vec<IpNet> = routed.collect();
+    let may_be_bridged = |flow: &TrackedFlow| {
+        let is_behind_router = routed.iter().any(|network| overlap(*network, flow.source.into()));
+        has_bridges && ruleset.bridged.contains(&Family::of(flow.source)) && !flow.is_masqueraded && !is_behind_router
+    };
+    flows.retain(|flow| match flow.ports {
+        _ if own.contains(&flow.dest) => false,
+        _ if !own.contains(&flow.source) => !may_be_bridged(flow) || coverage.is_guarded(flow),
+        Some((port, _)) if flow.protocol == TCP => sockets.contains(&SocketAddr::new(flow.source, port)),
+        // The host's own flows are never offloaded.
+        _ => false,
+    });
+    Ok(flows)
+}
+
+async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]) -> Result<(), KernelError> {
+    let control: Option<&dyn LeakControl> = kernel.leak_control().filter(|_| !flows.is_empty());
+    let Some(control) = control else { return Ok(()) };
+    let marks: BTreeMap<FlowId, u32> = flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect();
+    control.reclaim_flows(coverage.ruleset.mask, Box::new(move |flow| marks.get(&id(flow)).copied())).await
+}
+
+/// Says in a log line or an event that `count` connections were ended.
+pub(crate) fn describe_escaped(count: u64) -> String {
+    let connections = if count == 1 { "connection" } else { "connections" };
+    format!("ended {count} {connections} that had opened unencrypted in the meantime")
+}

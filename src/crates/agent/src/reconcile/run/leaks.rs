@@ -1,0 +1,60 @@
+//! What the reconciler loop does so that another program's change leaves no traffic unencrypted.
+
+use super::Reconcile;
+use crate::reconcile::{Source, firewall::LOCK_CHANGED, plain_flows::Coverage};
+use arctic_core::routing::{CompiledRoute, Forwarding};
+use std::sync::atomic::Ordering;
+
+impl<S: Source> Reconcile<S> {
+    /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
+    pub(super) async fn close_gap(&mut self, drift: &str) {
+        // The datagrams of a flow that began in the gap are captured again, but may still be masqueraded.
+        self.has_stale_bindings = true;
+        let ended = self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
+            self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
+            0
+        });
+        match ended {
+            0 => self.reports.firewall.repaired(drift),
+            _ => self
+                .reports
+                .firewall
+                .repaired(&format!("{drift}; {}", crate::reconcile::describe_escaped(ended as u64))),
+        }
+        // The count changes while the status is locked, so that a reader sees it together with its repair.
+        self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
+    }
+
+    /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.
+    pub(super) async fn follow_plain_flows(&mut self) {
+        let (Some(desired), Some(ruleset)) = (&self.settled, self.firewall.applied()) else { return };
+        let adaptation = self.firewall.adaptation();
+        if self.kernel.leak_control().is_none() || self.plain_flows.follows(ruleset, adaptation) {
+            return;
+        }
+        let fail_closed = desired.services.iter().filter(|s| s.body.fail_closed && desired.is_source_of(s));
+        let mut guarded = Forwarding::with_routes(fail_closed.flat_map(CompiledRoute::of).collect());
+        guarded.own_networks.clone_from(&ruleset.own_networks);
+        let carried = self.settings.forwarding.borrow().clone();
+        let coverage = Coverage { ruleset: ruleset.clone(), adaptation: adaptation.clone(), carried, guarded };
+        if let Err(e) = self.plain_flows.follow(&*self.kernel, coverage).await {
+            self.reports.firewall.warn(&format!(
+                "offloaded flows that were already open may stay unencrypted ({e}); check that the kernel module \
+                 nf_conntrack_netlink is available"
+            ));
+        }
+    }
+
+    /// Repairs the routing lock, and renews what it copies from the host's addresses. Returns whether that succeeded.
+    pub(super) async fn hold_routing_lock(&mut self) -> bool {
+        let is_needed =
+            |ruleset: &&arctic_host::kernel::Ruleset| !ruleset.guards.is_empty() || ruleset.tunnel.is_some();
+        let Some(ruleset) = self.firewall.applied().filter(is_needed).cloned() else { return true };
+        let held = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
+        if held == Ok(true) {
+            self.reports.firewall.repaired(LOCK_CHANGED);
+            self.publish(|_| {});
+        }
+        held.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).is_ok()
+    }
+}

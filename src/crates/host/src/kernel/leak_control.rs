@@ -1,0 +1,33 @@
+//! The kernel operations that keep routed traffic from leaving unencrypted when the firewall rules cannot.
+
+use super::{BoxFuture, FlowFilter, KernelError, MarkMask, RoutingLock, TrackedFlow};
+use std::{collections::BTreeSet, net::SocketAddr};
+
+/// Returns the connection mark that a tracked flow should get, or `None` to leave the flow alone.
+pub type NewMark = Box<dyn Fn(&TrackedFlow) -> Option<u32> + Send>;
+
+/// The part of a kernel that decides where packets go without Arctic's nftables rules. A simulated kernel routes no packets,
+/// so it has none.
+pub trait LeakControl: Send + Sync {
+    /// Makes the routing lock match `lock`, without a moment in which a route of both the old and the new lock is open.
+    /// Returns whether anything changed, apart from the source addresses and MTUs that the lock copies from plain routing.
+    fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>>;
+
+    /// Returns the ports on which TCP servers of this host listen for other hosts. Ephemeral ports are left out, because a
+    /// client may get one as soon as its server has gone.
+    fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
+
+    /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
+    fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
+    /// Returns the selected entries of the connection tracking table, except those of closed TCP connections.
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<TrackedFlow>, KernelError>>;
+
+    /// Returns the local ends of the host's TCP connections whose sockets are neither the agent's nor bound to an interface.
+    /// The set is empty if the kernel lacks `inet_diag`.
+    fn read_routed_sockets(&self, mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>>;
+
+    /// Takes flows away from plain routing, even if they are offloaded. An entry with NAT is deleted. Any other gets a new
+    /// connection mark, because after its deletion the server's next packet would make the client's packets count as replies.
+    fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>>;
+}

@@ -1,0 +1,105 @@
+//! Reads the TCP sockets of other programs. The constants come from `linux/inet_diag.h`.
+
+use super::{
+    failed,
+    netlink::{NLM_F_DUMP, Netlink, attribute},
+};
+use arctic_core::wire::ip;
+use arctic_host::kernel::{KernelError, MarkMask};
+use std::{
+    collections::BTreeSet,
+    fs::{self, File},
+    io::{self, BufRead, BufReader},
+    net::{IpAddr, SocketAddr},
+};
+
+const SOCK_DIAG_BY_FAMILY: u16 = 20;
+const INET_DIAG_MARK: u16 = 15;
+const TCP_LISTEN: u8 = 10;
+/// The sizes of `inet_diag_sockid` and `inet_diag_msg`.
+const SOCKET_ID_BYTES: usize = 48;
+const MESSAGE_BYTES: usize = 72;
+
+/// Returns the ports of the listeners that other hosts can reach, outside the ephemeral range. It reads `/proc`, because
+/// routers often lack `inet_diag`.
+pub fn server_ports() -> io::Result<BTreeSet<u16>> {
+    let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
+    let range: Vec<u16> = range.split_whitespace().filter_map(|port| port.parse().ok()).collect();
+    let is_ephemeral = |port: u16| matches!(range[..], [first, last] if (first..=last).contains(&port));
+    let mut ports = BTreeSet::new();
+    for path in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
+        let file = match File::open(path) {
+            Err(e) if e.kind() == io::ErrorKind::NotFound => continue,
+            file => file?,
+        };
+        // The kernel lists the listeners first, so the connections, which may be many, are not read.
+        for line in BufReader::new(file).lines().skip(1) {
+            let Some(listener) = parse_listener(&line?) else { break };
+            let is_reachable = !listener.ip().to_canonical().is_loopback();
+            ports.extend(Some(listener.port()).filter(|port| is_reachable && !is_ephemeral(*port)));
+        }
+    }
+    Ok(ports)
+}
+
+/// Returns the local address in a line of `/proc/net/tcp`, if the line describes a listener. The address is printed as words
+/// of 32 bits in the host's byte order.
+fn parse_listener(line: &str) -> Option<SocketAddr> {
+    let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
+    let (address, port) = local.split_once(':').filter(|_| u8::from_str_radix(state, 16) == Ok(TCP_LISTEN))?;
+    let words = (0..address.len()).step_by(8).map(|at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok());
+    let octets: Vec<u8> = words.collect::<Option<Vec<u32>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
+    Some(SocketAddr::new(ip::address(&octets)?, u16::from_str_radix(port, 16).ok()?))
+}
+
+/// Opens the socket for [`routed`]. A kernel without `sock_diag` has none.
+pub fn open() -> Option<Netlink> {
+    let opened = Netlink::open(netlink_sys::protocols::NETLINK_SOCK_DIAG);
+    opened.inspect_err(|e| tracing::debug!("{}", failed("opening a socket for socket diagnostics", e))).ok()
+}
+
+/// Returns the local ends of the TCP connections whose sockets have neither the agent's mark nor an interface.
+pub fn routed(netlink: &Netlink, mask: MarkMask) -> Result<BTreeSet<SocketAddr>, KernelError> {
+    let mut found = BTreeSet::new();
+    for family in [libc::AF_INET, libc::AF_INET6] {
+        let listed = netlink.list(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, "listing the host's TCP sockets", |w| {
+            w.raw(&[family as u8, ip::TCP, 0, 0]);
+            w.raw(&(!(1u32 << TCP_LISTEN)).to_ne_bytes());
+            w.raw(&[0; SOCKET_ID_BYTES]);
+        })?;
+        found.extend(listed.iter().filter_map(|message| routed_end(&message.payload, mask)));
+    }
+    Ok(found)
+}
+
+fn routed_end(message: &[u8], mask: MarkMask) -> Option<SocketAddr> {
+    let (socket, attributes) = message.split_at_checked(MESSAGE_BYTES)?;
+    let address_bytes = if i32::from(socket[0]) == libc::AF_INET { 4 } else { 16 };
+    let (port, address, interface) = (&socket[4..6], &socket[8..8 + address_bytes], &socket[40..44]);
+    let mark = u32::from_ne_bytes(attribute(attributes, INET_DIAG_MARK)?.try_into().ok()?);
+    let address: IpAddr = ip::address(address)?.to_canonical();
+    let is_routed = interface == [0; 4] && mark & mask.bits() != mask.own();
+    is_routed.then_some(SocketAddr::new(address, u16::from_be_bytes(port.try_into().ok()?)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{TcpListener, TcpStream};
+
+    #[test]
+    fn only_the_lines_of_listeners_are_parsed() {
+        let line = |state| {
+            format!("   0: {:08X}:0016 00000000:0000 {state} 00000000:00000000", u32::from_ne_bytes([10, 0, 0, 1]))
+        };
+        assert_eq!(parse_listener(&line("0A")), "10.0.0.1:22".parse().ok());
+        assert_eq!(parse_listener(&line("01")), None);
+    }
+
+    #[test]
+    fn a_listener_on_loopback_is_no_server() {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let _connection = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        assert!(!server_ports().unwrap().contains(&listener.local_addr().unwrap().port()));
+    }
+}

@@ -1,0 +1,43 @@
+//! Implements `kernel::LeakControl` for Linux.
+
+use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing_lock, sysctl::NeededBy};
+use arctic_host::kernel::{
+    BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, RoutingLock, TrackedFlow,
+};
+use std::{collections::BTreeSet, net::SocketAddr, sync::atomic::Ordering};
+
+impl LeakControl for LinuxKernel {
+    fn set_routing_lock<'a>(&'a self, wanted: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
+        let (wanted, sysctls) = (wanted.clone(), self.sysctls.clone());
+        self.exempt_mark.store(wanted.exempt_mark, Ordering::Relaxed);
+        self.run("configuring the routing lock", move |s| {
+            let outcome = routing_lock::set(&s.route, &wanted)?;
+            let loose = outcome.plain_links.into_iter().map(|link| HostSetting::LooseReversePath { link });
+            lock(&sysctls).set(NeededBy::RoutingLock, loose.collect())?;
+            Ok(outcome.has_changed)
+        })
+    }
+
+    fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>> {
+        let attempted = "reading the ports of the host's servers";
+        self.run(attempted, move |_| host_sockets::server_ports().map_err(|e| failed(attempted, &e)))
+    }
+
+    fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
+    }
+
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<TrackedFlow>, KernelError>> {
+        self.run("reading tracked connections", move |s| conntrack::read_open(&s.netfilter, &is_selected))
+    }
+
+    fn read_routed_sockets(&self, mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>> {
+        self.run("reading the host's TCP sockets", move |s| {
+            s.diagnostics.as_ref().map_or(Ok(BTreeSet::new()), |netlink| host_sockets::routed(netlink, mask))
+        })
+    }
+
+    fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("changing tracked connections", move |s| conntrack::reclaim(&s.netfilter, mask, &new_mark))
+    }
+}

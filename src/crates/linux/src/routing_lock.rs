@@ -1,0 +1,269 @@
+//! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes and the dead-end device.
+
+use super::{
+    host_routes, link,
+    net::FAR_AWAY,
+    route,
+    rtnl::{Rtnl, attribute, opaque},
+    rule, sysctl,
+};
+use arctic_core::{routing::is_default_route, wire::ip};
+use arctic_host::kernel::{
+    DEAD_END, Family, HostFacts, KernelError, LOCK_TABLES, Link, LockRule, POLICY_PROTOCOL, RoutingLock, TABLE_OFFLOAD,
+};
+use ipnet::IpNet;
+use rtnetlink::{
+    LinkBridge, LinkDummy, LinkUnspec,
+    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+/// Each destination has up to three routes. The first gives the host's own sockets the source address and the MTU that plain
+/// routing would. The kernel deletes it with that address, and the second with the device.
+const METRIC_LIKE_PLAIN: u32 = 1;
+const METRIC_DEAD_END: u32 = 2;
+const METRIC_BLACKHOLE: u32 = 3;
+const RTAX_MTU: u16 = 2;
+/// The value of `addr_gen_mode` with which a device gets no link-local address.
+const NO_LINK_LOCAL_ADDRESS: u32 = 1;
+
+/// The fields by which the kernel tells routes apart.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct RouteKey {
+    table: u32,
+    dest: IpNet,
+    metric: u32,
+}
+
+/// Where a route leads. Without a device, it is a `blackhole` route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+struct Target {
+    device: Option<u32>,
+    source: Option<IpAddr>,
+    mtu: Option<u32>,
+}
+
+/// What [`set`] has found and done.
+#[derive(Default)]
+pub struct Outcome {
+    pub has_changed: bool,
+    /// The interfaces by which plain routing would reach a locked destination. A strict reverse-path filter on one of them
+    /// would find the dead end, and drop every packet from that destination.
+    pub plain_links: BTreeSet<String>,
+}
+
+/// Makes the kernel's routing lock match `lock`. This implements `kernel::LeakControl::set_routing_lock`.
+pub fn set(rtnl: &Rtnl, lock: &RoutingLock) -> Result<Outcome, KernelError> {
+    let host = link::read(rtnl)?;
+    let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
+    // Without a device, the blackhole routes still lock. The error is returned at the end.
+    let device = if lock.destinations.is_empty() { Ok(None) } else { writer.create_device().map(Some) };
+    // The lookups of plain routes need the rules that skip the lock, and a rule that locks needs its routes.
+    let mut rules = lock.rules.clone();
+    writer.add_rules(rules.iter().filter(|rule| !rule.locks()))?;
+    let routes = writer.wanted_routes(device.clone().unwrap_or_default())?;
+    let found = writer.add_routes(&routes)?;
+    let for_sockets = writer.rules_for_unbound_sockets()?;
+    writer.add_rules(rules.iter().filter(|rule| rule.locks()))?;
+    let has_changed = writer.outcome.has_changed;
+    writer.add_rules(&for_sockets)?;
+    writer.outcome.has_changed = has_changed;
+    rules.extend(for_sockets);
+    writer.delete_rules(&rules)?;
+    for (key, message) in found.into_iter().filter(|(key, _)| !routes.contains_key(key)) {
+        writer.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
+        unless_gone(rtnl.change(format!("deleting route {key:?}"), |handle| handle.route().del(message).execute()))?;
+    }
+    if let Some((index, _)) = writer.device().filter(|_| lock.destinations.is_empty()) {
+        unless_gone(rtnl.change(format!("deleting {DEAD_END}"), |handle| handle.link().del(index).execute()))?;
+    }
+    device.map(|_| writer.outcome)
+}
+
+fn unless_gone(deleted: Result<(), KernelError>) -> Result<(), KernelError> {
+    deleted
+        .or_else(|e| if matches!(e.errno, Some(libc::ENOENT | libc::ESRCH | libc::ENODEV)) { Ok(()) } else { Err(e) })
+}
+
+struct Writer<'a> {
+    rtnl: &'a Rtnl,
+    lock: &'a RoutingLock,
+    host: HostFacts,
+    /// The lock's rules that the kernel had before.
+    rules: Vec<rule::FoundLockRule>,
+    outcome: Outcome,
+}
+
+impl Writer<'_> {
+    fn device(&self) -> Option<(u32, &Link)> {
+        self.host.links.iter().find(|(_, link)| link.name == DEAD_END).map(|(index, link)| (*index, link))
+    }
+
+    /// Brings the dead-end device up, and returns its index. A bridge without ports serves where the kernel has no dummy
+    /// devices, as on OpenWrt. Unlike a TUN device, both keep their carrier while the agent is stopped.
+    fn create_device(&mut self) -> Result<u32, KernelError> {
+        let attempted = || format!("creating the device {DEAD_END}, which needs the kernel module dummy or bridge");
+        if self.device().is_none() {
+            let add = |link| self.rtnl.change(attempted(), |handle| handle.link().add(link).execute());
+            add(LinkDummy::new(DEAD_END).down().build()).or_else(|_| add(LinkBridge::new(DEAD_END).down().build()))?;
+            self.host = link::read(self.rtnl)?;
+        }
+        let (index, link) = self.device().ok_or_else(|| KernelError::from_errno(attempted(), libc::ENODEV))?;
+        if !link.up {
+            sysctl::set_optional(&format!("net/ipv6/conf/{DEAD_END}/addr_gen_mode"), NO_LINK_LOCAL_ADDRESS);
+            let up = LinkUnspec::new_with_index(index).arp(false).multicast(false).up().build();
+            self.rtnl.change(format!("setting {DEAD_END} up"), |handle| handle.link().set(up).execute())?;
+            self.outcome.has_changed = true;
+        }
+        Ok(index)
+    }
+
+    fn add_rules<'a>(&mut self, rules: impl IntoIterator<Item = &'a LockRule>) -> Result<(), KernelError> {
+        let present: BTreeSet<&LockRule> = self.rules.iter().filter_map(|found| found.rule.as_ref()).collect();
+        for rule in rules.into_iter().filter(|rule| !present.contains(rule)) {
+            match rule::add_lock(self.rtnl, rule) {
+                // A kernel without IPv6 has nothing to lock.
+                Err(e) if e.errno == Some(libc::EAFNOSUPPORT) || e.errno == Some(libc::EOPNOTSUPP) && !has_ipv6() => {
+                    continue;
+                }
+                added => added?,
+            }
+            self.outcome.has_changed = true;
+        }
+        Ok(())
+    }
+
+    /// Deletes the surplus rules. Those that lock go first, so that no exempt packet meets them.
+    fn delete_rules(&mut self, wanted: &BTreeSet<LockRule>) -> Result<(), KernelError> {
+        self.rules.retain(|found| found.rule.as_ref().is_none_or(|rule| !wanted.contains(rule)));
+        self.rules.sort_by_key(|found| !found.rule.as_ref().is_some_and(LockRule::locks));
+        self.outcome.has_changed |= !self.rules.is_empty();
+        self.rules.iter().try_for_each(|found| unless_gone(found.delete(self.rtnl)))
+    }
+
+    /// Returns the rules for the routes whose source covers the address that an unbound socket of this host would get.
+    fn rules_for_unbound_sockets(&self) -> Result<BTreeSet<LockRule>, KernelError> {
+        let mut rules = BTreeSet::new();
+        for rule in self.lock.rules.iter().filter(|rule| rule.locks() && rule.selector.enters_by.is_none()) {
+            let is_own = |net: &IpNet| self.host.addresses().any(|address| net.contains(&address));
+            let Some(sources) = rule.selector.source.filter(is_own) else { continue };
+            let plain = self.plain_route(rule.selector.dest.unwrap_or(rule.family.everything()))?;
+            if plain.source.is_some_and(|source| sources.contains(&source)) {
+                rules.insert(rule.for_unbound_sockets());
+            }
+        }
+        Ok(rules)
+    }
+
+    /// Asks the kernel how it would reach a typical address of `network` without the lock.
+    fn plain_route(&self, network: IpNet) -> Result<Target, KernelError> {
+        let far = FAR_AWAY.into_iter().filter(|far| network.contains(far));
+        let samples = far.chain([network.hosts().nth(1), network.hosts().next_back()].into_iter().flatten());
+        let mut remote = samples.filter(|address| !self.lock.own_networks.iter().any(|own| own.contains(address)));
+        let address = remote.next().unwrap_or(network.addr());
+        let found = host_routes::look_up(self.rtnl, address, self.lock.exempt_mark)?;
+        let found = found.filter(|route| route.header.kind == RouteType::Unicast);
+        let target = found.as_ref().map(target_of).unwrap_or_default();
+        let link_mtu = target.device.and_then(|index| self.host.links.get(&index)).map(|link| link.mtu);
+        Ok(Target { mtu: link_mtu.map(|mtu| mtu.min(MTU_MAX)), ..target })
+    }
+
+    fn wanted_routes(&mut self, device: Option<u32>) -> Result<BTreeMap<RouteKey, Target>, KernelError> {
+        let mut routes = BTreeMap::new();
+        let has_ipv6_device = sysctl::read(&format!("net/ipv6/conf/{DEAD_END}/disable_ipv6")) == Ok(0);
+        let has_ipv6 = has_ipv6();
+        for (&table, networks) in &self.lock.destinations {
+            for &dest in networks.iter().filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
+                let key = |metric| RouteKey { table, dest, metric };
+                let plain = self.plain_route(dest)?;
+                routes.insert(key(METRIC_BLACKHOLE), Target::default());
+                if device.is_some() && (dest.addr().is_ipv4() || has_ipv6_device) {
+                    routes.insert(key(METRIC_DEAD_END), Target { device, ..Target::default() });
+                    routes.extend(plain.source.map(|_| (key(METRIC_LIKE_PLAIN), Target { device, ..plain })));
+                }
+                let is_plain = |index: &u32| is_default_route(dest) || plain.device == Some(*index);
+                let links = self.host.links.iter().filter(|(index, link)| is_plain(index) && link.name != DEAD_END);
+                self.outcome
+                    .plain_links
+                    .extend(links.filter(|_| dest.addr().is_ipv4()).map(|(_, link)| link.name.clone()));
+            }
+        }
+        // The device may have gone since the lock was planned.
+        if let Some(tunnel) = self.lock.tunnel.filter(|index| self.host.links.get(index).is_some_and(|link| link.up)) {
+            let key = RouteKey { table: TABLE_OFFLOAD, dest: Family::V6.everything(), metric: METRIC_DEAD_END };
+            routes.insert(key, Target { device: Some(tunnel), ..Target::default() });
+        }
+        Ok(routes)
+    }
+
+    /// Adds or replaces the routes that differ, and returns those that the kernel had before.
+    fn add_routes(
+        &mut self,
+        wanted: &BTreeMap<RouteKey, Target>,
+    ) -> Result<BTreeMap<RouteKey, RouteMessage>, KernelError> {
+        let is_ours = |route: &[u8]| RouteHeader::parse(route).is_ok_and(|h| u8::from(h.protocol) == POLICY_PROTOCOL);
+        let mut found = BTreeMap::new();
+        for family in Family::BOTH {
+            for table in LOCK_TABLES {
+                let listed = route::list(self.rtnl, family, table, is_ours, "reading the routes of the routing lock")?;
+                found.extend(listed.into_iter().filter_map(|route| Some((key_of(family, table, &route)?, route))));
+            }
+        }
+        for (key, target) in wanted.iter().filter(|(key, target)| found.get(key).map(target_of) != Some(**target)) {
+            let route = message(*key, *target);
+            self.rtnl
+                .change(format!("adding route {key:?}"), |handle| handle.route().add(route).replace().execute())?;
+            self.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
+        }
+        Ok(found)
+    }
+}
+
+/// The kernel stores no larger MTU in a route.
+const MTU_MAX: u32 = 65_520;
+
+fn has_ipv6() -> bool {
+    sysctl::read("net/ipv6/conf/all/disable_ipv6").is_ok()
+}
+
+/// Builds a route with the scope `universe`. The kernel ignores such routes when it checks that the gateway of a new route is
+/// on a link, so the lock does not keep DHCP from adding one.
+fn message(RouteKey { table, dest, metric }: RouteKey, target: Target) -> RouteMessage {
+    let kind = if target.device.is_some() { RouteType::Unicast } else { RouteType::BlackHole };
+    let mut route = route::builder(Family::of(dest.addr()), table).protocol(POLICY_PROTOCOL.into()).kind(kind).build();
+    route.header.destination_prefix_length = dest.prefix_len();
+    route.attributes.extend([RouteAttribute::Destination(dest.network().into()), RouteAttribute::Priority(metric)]);
+    route.attributes.extend(target.device.map(RouteAttribute::Oif));
+    route.attributes.extend(target.source.map(|source| RouteAttribute::PrefSource(source.into())));
+    route.attributes.extend(target.mtu.map(|mtu| RouteAttribute::Metrics(vec![RouteMetric::Mtu(mtu)])));
+    route
+}
+
+fn raw_attribute(route: &RouteMessage, kind: u16) -> Option<Vec<u8>> {
+    route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Other(other) => opaque::bytes(other, kind),
+        _ => None,
+    })
+}
+
+fn key_of(family: Family, table: u32, route: &RouteMessage) -> Option<RouteKey> {
+    let address =
+        raw_attribute(route, libc::RTA_DST).map_or(Some(family.everything().addr()), |dest| ip::address(&dest))?;
+    let dest = IpNet::new(address, route.header.destination_prefix_length).ok()?;
+    Some(RouteKey { table, dest, metric: attribute!(route.attributes, RouteAttribute::Priority).copied().unwrap_or(0) })
+}
+
+fn target_of(route: &RouteMessage) -> Target {
+    let metrics = raw_attribute(route, libc::RTA_METRICS).unwrap_or_default();
+    Target {
+        // The kernel lists an IPv6 blackhole route with the loopback device.
+        device: attribute!(route.attributes, RouteAttribute::Oif)
+            .copied()
+            .filter(|_| route.header.kind == RouteType::Unicast),
+        source: raw_attribute(route, libc::RTA_PREFSRC).and_then(|source| ip::address(&source)),
+        mtu: super::netlink::attribute(&metrics, RTAX_MTU).and_then(|mtu| mtu.try_into().ok()).map(u32::from_ne_bytes),
+    }
+}
