@@ -27,7 +27,9 @@ rmdir %{buildroot}/usr/share/zsh/vendor-completions
 %config(noreplace) /etc/ufw/applications.d/arctic
 /usr/bin/arctic
 /usr/lib/firewalld/services/arctic.xml
+/usr/lib/systemd/system/arctic-guard.service
 /usr/lib/systemd/system/arctic.service
+/usr/lib/systemd/system/arctic.service.wants
 /usr/share/bash-completion/completions/arctic
 /usr/share/doc/arctic
 /usr/share/fish/vendor_completions.d/arctic.fish
@@ -62,9 +64,18 @@ if [ -d /run/systemd/system ] && systemctl daemon-reload; then
     fi
 fi
 
+%triggerprein -- arctic < 0.5.0
+# This also runs before an upgrade from such a release, whose program lacks the command.
+if [ -e /usr/lib/systemd/system/arctic-guard.service ]; then
+    [ ! -d /run/systemd/system ] || systemctl stop arctic-guard.service
+    /usr/bin/arctic agent prepare-downgrade >/dev/null ||
+        echo "arctic: the routing lock stays until the next reboot, for the reason above." >&2
+fi
+
 %preun
 if [ $1 -eq 0 ]; then
     systemctl disable --now arctic.service
+    [ ! -d /run/systemd/system ] || systemctl stop arctic-guard.service
     /usr/bin/arctic agent clear >/dev/null ||
         echo "arctic: the agent's state could not be cleared completely, for the reason above. The package is removed anyway." >&2
 fi

@@ -46,6 +46,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic agent supervise *", "needs a file system of its own: tests/small_hosts.rs"),
     ("arctic agent reload", "needs a supervisor: tests/small_hosts.rs"),
     ("arctic agent clear", "needs a stopped agent: tests/leaks.rs"),
+    ("arctic agent guard", "needs a stopped agent: tests/boot_guard.rs"),
+    ("arctic agent prepare-downgrade", "needs a stopped agent: tests/boot_guard.rs"),
     ("arctic agent install *", "needs systemd: scripts/systemd-check"),
     ("arctic agent upgrade *", "needs systemd: scripts/systemd-check"),
     ("arctic agent uninstall *", "needs systemd: scripts/systemd-check"),

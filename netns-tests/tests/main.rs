@@ -17,6 +17,7 @@ mod aliases;
 mod auto;
 mod backups;
 mod bonded_internet;
+mod boot_guard;
 mod bundle;
 mod calls;
 mod capture_mode;

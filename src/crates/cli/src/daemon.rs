@@ -1,6 +1,7 @@
 //! `arctic agent run`: runs the agent on the real operating system. [`arctic_agent::node::handover`] describes the
 //! sequence of a reload.
 
+pub(crate) mod boot_service;
 mod first_start;
 pub mod ports;
 pub mod preflight;
@@ -103,7 +104,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let (engines, streams) = mpsc::channel(STREAMS_WAITING_MAX);
     let env = Env::new(
         Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),
-        Arc::new(LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"))),
+        Arc::new(open_kernel(&config)?),
         Arc::new(SystemClock::new()),
         Arc::new(LinuxEngines::beside_the_api(streams).showing_dscp(shows_dscp)),
         Randomness::system().map_err(DaemonError::Randomness)?,
@@ -201,8 +202,11 @@ pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
 /// `FWMARK_MASK` instead of the defaults.
 pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
-    let kernel = LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json"));
-    Ok(clear_kernel_state(&kernel, config.fwmark_mask).await?)
+    Ok(clear_kernel_state(&open_kernel(config)?, config.fwmark_mask).await?)
+}
+
+pub(crate) fn open_kernel(config: &Config) -> Result<LinuxKernel, KernelError> {
+    Ok(LinuxKernel::open()?.remembering(config.data_dir.join("host-settings.json")))
 }
 
 /// Takes the host lock, which ensures that only one process at a time changes Arctic's kernel state on this host.

@@ -38,6 +38,7 @@ pub(crate) mod usage;
 
 pub(crate) use apply::{applied::overridden, confirm::witnesses};
 pub use apply::{
+    boot::{install_stored_guards, remove_routing_lock},
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
     kernel::clear_kernel_state,
 };

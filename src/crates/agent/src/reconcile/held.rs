@@ -1,11 +1,13 @@
-//! Presents the held networks (sites.md §1) to the reconcilers as a fail-closed service that is never active.
+//! Presents the held networks (sites.md §1) to the reconcilers as a fail-closed service that is never active. It also
+//! turns the stored guards into rules.
 
-use super::Desired;
-use crate::store::Guards;
+use super::{Desired, Marks, compile, neighbours};
+use crate::store::{Exclusions, Guards};
 use arctic_core::{
     model::{PeerId, Ports, Route, Service, ServiceBody, ServiceId, UnixTime, default_priority},
     routing::Offer,
 };
+use arctic_host::kernel::{Intercept, MarkMask, Neighbours, Ruleset};
 use std::collections::BTreeSet;
 
 /// No real service has this id, because an id begins with the time of its creation.
@@ -17,6 +19,21 @@ pub(super) fn id() -> ServiceId {
 pub(super) fn without_database(guards: &Guards) -> Desired {
     let services = guards.services().into_iter().chain(service(guards.peer_id, &guards.dropped_networks())).collect();
     Desired { services, own_networks: guards.site.left_out.clone(), ..Desired::idle(None) }
+}
+
+/// Returns the rules that a stopped agent would have left in the kernel, or `None` if nothing fails closed.
+pub(crate) fn stored_ruleset(
+    guards: &Guards,
+    exclusions: &Exclusions,
+    mask: MarkMask,
+    found: &Neighbours,
+) -> Option<Ruleset> {
+    let mut desired = without_database(guards);
+    desired.own_networks.extend(&exclusions.own_networks);
+    let mut compiled = compile(&desired, mask, Intercept::default(), &mut Marks::default());
+    // The agent reports the findings once it runs.
+    neighbours::complete(&mut compiled, found, None);
+    Ruleset { peers: exclusions.peers(), ..compiled.ruleset }.guards_alone()
 }
 
 pub(super) fn service(local: PeerId, held: &BTreeSet<Offer>) -> Option<Service> {

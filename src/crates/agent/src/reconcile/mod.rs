@@ -49,8 +49,8 @@ pub(crate) use capture::CaptureSetting;
 pub use desired::{Compiled, Desired, Marks, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};
-#[allow(unused_imports)]
 pub(crate) use firewall::{install_guards, remove_routing_lock};
+pub(crate) use held::stored_ruleset;
 pub use neighbours::lacking;
 pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};
 pub use pace::Pace;

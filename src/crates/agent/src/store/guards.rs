@@ -1,5 +1,6 @@
 //! `guards.json`, a second copy of what keeps traffic out or keeps it from plain routing. It lets those guards outlast the
-//! database, even while no peer can be reached (docs/internals/guards.md).
+//! database, even while no peer can be reached (docs/internals/guards.md). `guards.json.exclusions` has what the
+//! guards last left open, for the time between a boot and the start of the agent.
 
 use super::{
     Store, StoreError, Tx, View, allowed_to_block,
@@ -12,19 +13,23 @@ use arctic_core::{
     routing::{Offer, OwnSite},
     wire::record::{Record, RecordKey, kind},
 };
+use arctic_host::kernel::{PeerSocket, Ruleset};
 use ipnet::IpNet;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
     fs,
     io::{self, Write},
+    net::IpAddr,
     os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Mutex,
 };
 
 const FILE_NAME: &str = "guards.json";
+/// Release 0.4.0 ignores this file, and its purge removes it because of the name's beginning.
+const EXCLUSIONS_NAME: &str = "guards.json.exclusions";
 const LOSS: &str = "loss";
 
 #[derive(PartialEq, Serialize, Deserialize)]
@@ -62,24 +67,59 @@ impl Guards {
     }
 }
 
+/// The destinations that the guards leave open, and that only a running agent can find out.
+#[derive(Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct Exclusions {
+    pub own_networks: BTreeSet<IpNet>,
+    /// The address, the IP protocol and the port of each listener of a peer.
+    peers: Vec<(IpAddr, u8, u16)>,
+}
+
+impl Exclusions {
+    pub fn of(ruleset: &Ruleset) -> Self {
+        let peers = ruleset.peers.iter().map(|peer| (peer.ip, peer.protocol, peer.port)).collect();
+        Self { own_networks: ruleset.own_networks.clone(), peers }
+    }
+
+    pub fn peers(&self) -> BTreeSet<PeerSocket> {
+        self.peers.iter().map(|&(ip, protocol, port)| PeerSocket { ip, protocol, port }).collect()
+    }
+}
+
 pub(crate) struct GuardFile {
     path: PathBuf,
+    exclusions_path: PathBuf,
     findings: Findings,
     saved: Mutex<Option<Guards>>,
 }
 
 impl GuardFile {
     pub fn new(data_dir: &Path, findings: Findings) -> Self {
-        Self { path: data_dir.join(FILE_NAME), findings, saved: Mutex::default() }
+        let (path, exclusions_path) = (data_dir.join(FILE_NAME), data_dir.join(EXCLUSIONS_NAME));
+        Self { path, exclusions_path, findings, saved: Mutex::default() }
     }
 
+    /// Returns the stored guards, and reports a file that cannot be read.
     pub fn read(&self) -> Option<Guards> {
-        let read = fs::read(&self.path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        if let Some(e) = read.as_ref().err().filter(|e| e.kind() != io::ErrorKind::NotFound) {
-            let cause = format!("cannot read {FILE_NAME}, so this host has no guards until its peers return them: {e}");
+        let report = |e: &io::Error| {
+            let cause = format!("{e}, so this host has no guards until its peers return them");
             self.findings.set(FILE_NAME, vec![Finding::new("database.lost", cause, "arctic up --name NAME")]);
+        };
+        self.load().inspect_err(report).ok()?
+    }
+
+    /// Returns the stored guards, or `None` if the file does not exist.
+    pub fn load(&self) -> io::Result<Option<Guards>> {
+        let guards = read_json::<Guards>(&self.path)?;
+        let mut services = guards.iter().flat_map(|guards| &guards.records).filter(|r| r.key.kind == kind::SERVICE);
+        if services.any(|record| membership::read_service(record).is_none()) {
+            return Err(unreadable(&self.path, "one of its services is damaged"));
         }
-        read.ok()
+        Ok(guards)
+    }
+
+    pub fn load_exclusions(&self) -> io::Result<Option<Exclusions>> {
+        read_json(&self.exclusions_path)
     }
 
     /// Brings the file up to date. A failure is only reported, because the database has the change.
@@ -88,33 +128,71 @@ impl GuardFile {
             let mut saved = lock(&self.saved);
             let Some(guards) = store.read(|v| v.guards(own))? else { return Ok(()) };
             if saved.is_none() {
-                *saved = self.read();
+                *saved = self.load().inspect_err(|e| self.report_damage(e)).unwrap_or_default();
             }
             if saved.as_ref() != Some(&guards) {
-                self.write(&guards).map_err(|source| StoreError::Files { path: self.path.clone(), source })?;
-                sync_to_disk(&self.path)?;
+                write_json(&self.path, &guards)?;
                 *saved = Some(guards);
             }
-            Ok::<_, StoreError>(())
+            Ok(())
         });
-        let fix = "Free some space in the agent's DATA_DIR, or repair its disk.";
-        let finding = written.err().map(|e| Finding::new("database.disk", with_causes(&e), fix));
-        self.findings.set(FILE_NAME, Vec::from_iter(finding));
+        self.report_write(FILE_NAME, written);
     }
 
-    fn write(&self, guards: &Guards) -> io::Result<()> {
-        let partial = with_suffix(&self.path, ".new");
-        let mut file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-        file.write_all(&serde_json::to_vec(guards)?)?;
-        file.sync_all()?;
-        fs::rename(partial, &self.path)
+    /// Brings the stored exclusions up to date, and returns whether that succeeded.
+    pub fn save_exclusions(&self, exclusions: &Exclusions) -> bool {
+        let written = allowed_to_block(|| {
+            let saved = self.load_exclusions().inspect_err(|e| self.report_damage(e)).unwrap_or_default();
+            if saved.as_ref() == Some(exclusions) { Ok(()) } else { write_json(&self.exclusions_path, exclusions) }
+        });
+        let is_saved = written.is_ok();
+        self.report_write(EXCLUSIONS_NAME, written);
+        is_saved
+    }
+
+    /// Reports a damaged file for as long as this process runs, because the file is about to be replaced.
+    fn report_damage(&self, error: &io::Error) {
+        let cause = format!("{error}; the guard at boot needs this file, so the agent writes it again");
+        let fix = "Check the disk that holds the agent's DATA_DIR. A reload of the agent ends this warning.";
+        tracing::warn!("{cause}");
+        self.findings.set("damaged guards", vec![Finding::new("database.lost", cause, fix)]);
+    }
+
+    fn report_write(&self, name: &'static str, written: Result<(), StoreError>) {
+        let fix = "Free some space in the agent's DATA_DIR, or repair its disk.";
+        let finding = written.err().map(|e| Finding::new("database.disk", with_causes(&e), fix));
+        self.findings.set(name, Vec::from_iter(finding));
     }
 
     pub fn remove(&self) -> Result<(), StoreError> {
         let mut saved = lock(&self.saved);
         *saved = None;
-        remove_if_present(&self.path)
+        remove_if_present(&self.path).and(remove_if_present(&self.exclusions_path))
     }
+}
+
+fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
+    match fs::read(path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?)) {
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(|e| unreadable(path, e)),
+    }
+}
+
+fn unreadable(path: &Path, reason: impl std::fmt::Display) -> io::Error {
+    io::Error::other(format!("cannot read {}: {reason}", path.file_name().unwrap_or_default().display()))
+}
+
+/// Replaces a file atomically, and returns once it is on the disk.
+fn write_json(path: &Path, content: &impl Serialize) -> Result<(), StoreError> {
+    let replace = || {
+        let partial = with_suffix(path, ".new");
+        let mut file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
+        file.write_all(&serde_json::to_vec(content)?)?;
+        file.sync_all()?;
+        fs::rename(partial, path)
+    };
+    replace().map_err(|source| StoreError::Files { path: path.to_owned(), source })?;
+    sync_to_disk(path)
 }
 
 impl View<'_> {
@@ -122,7 +200,7 @@ impl View<'_> {
         self.record(&RecordKey { kind: kind.into(), id: owner.to_string(), owner })
     }
 
-    fn guards(&self, own: PeerId) -> Result<Option<Guards>, StoreError> {
+    pub(crate) fn guards(&self, own: PeerId) -> Result<Option<Guards>, StoreError> {
         let is_leaving = self.is_leaving()?;
         let Some(row) = self.peer(own)?.filter(|_| !is_leaving) else { return Ok(None) };
         let mut records =

@@ -27,7 +27,7 @@ mod webhooks;
 pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
 pub(crate) use cluster_policy::Editor;
 pub(crate) use group_commit::allowed_to_block;
-pub(crate) use guards::{GuardFile, Guards};
+pub(crate) use guards::{Exclusions, GuardFile, Guards};
 pub(crate) use peers::{has_session, names_of, with_names};
 pub(crate) use service_names::{default_service_name, mint_service_id};
 pub(crate) use undo::Requester;

@@ -2,6 +2,7 @@
 
 use super::{
     args::Globals,
+    boot_guard::unlock_routing,
     errors::{CliError, Exit},
     files,
     log::Log,
@@ -12,7 +13,7 @@ use super::{
     systemd::{SERVICE, failed, started, systemctl},
 };
 use crate::daemon::{
-    self,
+    self, boot_service,
     settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, all_settings, is_setting},
 };
 use arctic_agent::node::{self, Config, ConfigError, made_in};
@@ -27,6 +28,7 @@ use std::{
 
 const UNIT: &str = include_str!("arctic.service");
 const UNIT_FILE: &str = "/etc/systemd/system/arctic.service";
+const GUARD_SERVICE: &str = "arctic-guard";
 const PROGRAM: &str = "/usr/local/bin/arctic";
 const SETTINGS_DIR: &str = "/etc/arctic";
 /// The initial content of the settings file, which the packages install too.
@@ -63,6 +65,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
         replace(UNIT_FILE, unit.as_bytes(), 0o644)?;
         // Only root may read the settings, because they may contain private addresses and names.
         replace(SETTINGS, settings.file.bytes(), 0o600)?;
+        update_boot_unit()?;
         systemctl(&["daemon-reload"])?;
         systemctl(&["enable", SERVICE])?;
         if same {
@@ -77,6 +80,7 @@ pub fn install(globals: &Globals, env: &[String]) -> Result<(), CliError> {
                     Err(_) => gone(Path::new(file), fs::remove_file(file))?,
                 }
             }
+            update_boot_unit()?;
             systemctl(&["daemon-reload"])?;
             return Err(e.with_text("the new agent cannot start, so the running agent continues with the old settings"));
         }
@@ -143,8 +147,14 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
             return Err(e);
         }
     };
-    let outcome = replace(PROGRAM, &program, 0o755).and_then(|()| running.begin());
-    if let Err(e) = outcome {
+    let outcome = async {
+        if !boot_service::is_known_to(&from).map_err(|e| failed(&from, &e))? {
+            unlock_routing(&settings.config).await?;
+        }
+        replace(PROGRAM, &program, 0o755)?;
+        running.begin()
+    };
+    if let Err(e) = outcome.await {
         running.give_up();
         replace(PROGRAM, &before, 0o755)?;
         copy.restore()?;
@@ -154,7 +164,19 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
         );
     }
     copy.remove();
+    update_boot_unit()?;
+    systemctl(&["daemon-reload"])?;
     print_result(&view, &format!("The agent was upgraded: {text}"), object)
+}
+
+/// Makes the boot unit in `/etc` exist exactly while the program in `/usr/local/bin` is the installed one and has the
+/// command that the unit runs. Beside a package, the unit would hide the packaged one.
+fn update_boot_unit() -> Result<(), CliError> {
+    let is_standalone =
+        [UNIT_FILE, PROGRAM].iter().all(|file| Path::new(file).exists()) && !Path::new(PACKAGED_UNIT).exists();
+    let is_wanted = is_standalone && boot_service::is_known_to(Path::new(PROGRAM)).map_err(|e| failed(PROGRAM, &e))?;
+    let updated = if is_wanted { boot_service::add_unit() } else { boot_service::remove_unit() };
+    updated.map_err(|e| failed(format!("the unit {GUARD_SERVICE}"), &e))
 }
 
 fn shown(connections: Option<u64>) -> String {
@@ -186,10 +208,14 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
         if Path::new(UNIT_FILE).exists() {
             systemctl(&["disable", "--now", SERVICE])?;
         }
+        if systemctl(&["is-active", GUARD_SERVICE]).is_ok() {
+            systemctl(&["stop", GUARD_SERVICE])?;
+        }
         settings.clear_kernel().await?;
         for file in [UNIT_FILE, PROGRAM] {
             gone(Path::new(file), fs::remove_file(file))?;
         }
+        update_boot_unit()?;
         systemctl(&["daemon-reload"])?;
         if purge {
             for path in settings.made() {
@@ -245,7 +271,9 @@ pub async fn clear(globals: &Globals) -> Result<(), CliError> {
 pub fn prepare(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::in_force()?;
     settings.warn(Log::new(globals, None));
-    service_user::prepare(&settings.config)
+    service_user::prepare(&settings.config)?;
+    // The `agent upgrade` of an older release replaces only the program, and then reloads the service, which runs this.
+    update_boot_unit()
 }
 
 /// Returns the configuration that an agent would use if it started now, with defaults in place of invalid settings.
@@ -291,11 +319,11 @@ fn is_installed() -> bool {
     is_supervised() || [PACKAGED_UNIT, UNIT_FILE].iter().any(|unit| Path::new(unit).exists())
 }
 
-/// Returns whether systemd started this process as part of the agent's unit, and therefore with the agent's
+/// Returns whether systemd started this process as part of one of Arctic's units, and therefore with the agent's
 /// environment.
 fn is_run_by_unit() -> bool {
     let groups = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
-    groups.split(['/', '\n']).any(|group| group.strip_suffix(".service") == Some(SERVICE))
+    groups.split(['/', '\n']).any(|group| matches!(group.strip_suffix(".service"), Some(SERVICE | GUARD_SERVICE)))
 }
 
 fn settings_file() -> Result<SettingsFile, CliError> {
@@ -318,6 +346,15 @@ impl Settings {
     pub fn in_force() -> Result<Self, CliError> {
         let environment_counts = !is_installed() || is_run_by_unit();
         Ok(Self::new(settings_file()?, |name| std::env::var(name).ok().filter(|_| environment_counts)))
+    }
+
+    /// Like [`Self::in_force`], but does not need the file in the boot unit. That unit's user may be unable to read it,
+    /// and gets its content from systemd.
+    pub fn for_guard() -> Result<Self, CliError> {
+        if is_run_by_unit() {
+            return Ok(Self::new(SettingsFile::parse(vec![]), |name| std::env::var(name).ok()));
+        }
+        Self::in_force()
     }
 
     fn of_file() -> Result<Self, CliError> {
@@ -343,7 +380,7 @@ impl Settings {
         }
     }
 
-    fn warn(&self, log: Log) {
+    pub fn warn(&self, log: Log) {
         self.file.problems().iter().for_each(|problem| log.warn(&problem.to_string()));
     }
 

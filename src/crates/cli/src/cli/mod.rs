@@ -24,6 +24,7 @@ mod amounts;
 pub mod args;
 mod ask;
 mod backup;
+mod boot_guard;
 mod bootstrap;
 mod cache;
 mod capture;
@@ -193,6 +194,8 @@ async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliError> 
         Command::Agent(AgentCommand::Supervise { syslog }) => Box::pin(running::supervise(globals, *syslog)),
         Command::Agent(AgentCommand::Prepare) => return install::prepare(globals),
         Command::Agent(AgentCommand::Clear) => Box::pin(install::clear(globals)),
+        Command::Agent(AgentCommand::Guard) => Box::pin(boot_guard::guard(globals)),
+        Command::Agent(AgentCommand::PrepareDowngrade) => Box::pin(boot_guard::prepare_downgrade(globals)),
         Command::Agent(AgentCommand::Run { .. }) => {
             return Err(CliError::usage("only the arctic program itself can start `agent run`"));
         }

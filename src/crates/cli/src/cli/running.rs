@@ -116,7 +116,7 @@ fn host_unfit(reason: impl ToString) -> CliError {
     CliError::new(Exit::General, "HOST_UNFIT", reason.to_string()).with_hint("arctic agent check")
 }
 
-fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
+pub(super) fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
     match globals.dry_run || given(&globals.peer).is_some() {
         true => Err(CliError::usage("this command acts on the local agent, and does not support --peer or --dry-run")),
         false => Ok(()),

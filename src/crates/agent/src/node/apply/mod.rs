@@ -2,6 +2,7 @@
 //! not confirmed.
 
 pub mod applied;
+pub mod boot;
 pub mod confirm;
 pub mod kernel;
 

@@ -18,6 +18,7 @@
 //!  Draining                The process exits after its last connection.
 //! ```
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -117,6 +118,7 @@ pub struct Lifecycle {
     /// A token that is cancelled when this process begins to hand over for a reload. It tells the reconcilers, which
     /// cannot see the lifecycle phase, to leave the kernel state in place.
     retiring: CancellationToken,
+    has_older_successor: AtomicBool,
 }
 
 impl Lifecycle {
@@ -146,6 +148,15 @@ impl Lifecycle {
     /// ([`Phase::is_retiring`]).
     pub fn retiring_token(&self) -> CancellationToken {
         self.retiring.child_token()
+    }
+
+    /// Records that the new process of a reload does not know the routing lock. Call this before the handover begins.
+    pub fn note_older_successor(&self) {
+        self.has_older_successor.store(true, Ordering::SeqCst);
+    }
+
+    pub fn has_older_successor(&self) -> bool {
+        self.has_older_successor.load(Ordering::SeqCst)
     }
 }
 

@@ -46,6 +46,9 @@ impl Other {
     /// Asks the running agent to hand over for a reload, and returns once that agent has released its ports, its data
     /// directory and its control of the kernel state. It has no timeout, because the request cannot be taken back.
     pub async fn retire(&mut self) -> io::Result<()> {
+        if self.state().await?.knows_routing_lock {
+            self.call::<()>(&Request::KeepRoutingLock).await?;
+        }
         self.send(&Request::Retire).await?;
         read_message(&mut self.0).await
     }

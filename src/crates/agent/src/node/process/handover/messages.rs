@@ -30,6 +30,9 @@ pub enum Request {
     /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
     /// the data directory and the kernel state.
     Retire,
+    /// Tells the agent that the sender of the next `Retire` takes care of the routing lock. Otherwise the agent removes
+    /// that lock when it hands over, because a release before 0.5.0 would leave parts of it behind.
+    KeepRoutingLock,
     /// Tells the old process of a reload that the new process, once it owns the UDP ports, will forward the datagrams
     /// of the old process's `kcp` sessions to it.
     WillReach,
@@ -60,6 +63,9 @@ pub struct State {
     /// report them.
     #[serde(default)]
     pub running: Option<Running>,
+    /// Whether the agent understands the request [`Request::KeepRoutingLock`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) knows_routing_lock: bool,
 }
 
 /// What the new process of a reload and local CLI commands need to know about a running agent.

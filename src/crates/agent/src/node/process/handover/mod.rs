@@ -15,6 +15,7 @@
 //!  Checks that it could start. If not, it       |
 //!  exits, and nothing has changed.              |
 //!     |-- "will_reach" ------------------------>|
+//!     |-- "keep_routing_lock" ----------------->|
 //!     |-- "retire" ---------------------------->|                                   ShuttingDown(Handover)
 //!     |                                     Ends its drivers, closes its ports and
 //!     |                                     its database, and leaves the kernel

@@ -89,6 +89,7 @@ impl OldProcess {
         let mut stream = BufStream::new(stream);
         let mut requester = None;
         let mut forwards_udp = false;
+        let mut keeps_routing_lock = false;
         while let Ok(request) = read_message(&mut stream).await {
             let answered = match request {
                 Request::State => write_message(&mut stream, &self.state()).await,
@@ -96,7 +97,14 @@ impl OldProcess {
                     forwards_udp = true;
                     write_message(&mut stream, &()).await
                 }
+                Request::KeepRoutingLock => {
+                    keeps_routing_lock = true;
+                    write_message(&mut stream, &()).await
+                }
                 Request::Retire => {
+                    if !keeps_routing_lock {
+                        self.lifecycle.note_older_successor();
+                    }
                     requester.get_or_insert_with(|| {
                         self.requesters.send_modify(|count| *count += 1);
                         self.requesters.subscribe()
@@ -138,6 +146,7 @@ impl OldProcess {
             ending: self.engines.questions().map_or(0, |engines| engines.ending()),
             of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect(),
             retired_before: Some(self.predecessors.still_running()),
+            knows_routing_lock: true,
             running: Some(Running {
                 api_bind: self.config.api_bind,
                 data_ports: self.config.data_ports,

@@ -1,0 +1,90 @@
+//! Installs the stored guards while no agent runs, so that they hold from boot (operations.md §5).
+
+use crate::{
+    node::process::{config::Config, identity},
+    reconcile::{self, Status, install_guards, stored_ruleset},
+    store::{Exclusions, GuardFile, Guards, Store},
+};
+use arctic_core::model::{Findings, with_causes};
+use arctic_host::kernel::{Kernel, KernelError};
+use std::path::Path;
+use tokio::sync::watch;
+
+/// What [`install_stored_guards`] has done.
+pub struct InstalledGuards {
+    /// The number of routes and held networks whose traffic is now dropped.
+    pub routes: usize,
+    /// The stored files that could not be read, each with the consequence.
+    pub warnings: Vec<String>,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum GuardError {
+    #[error("{file}, and the database cannot replace it: {database}")]
+    Unreadable { file: std::io::Error, database: String },
+    #[error("cannot read the database, and guards.json does not exist: {0}")]
+    Database(String),
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+}
+
+/// Installs both locks for the guards in the data directory. The caller must hold the lock on the host's kernel state.
+pub async fn install_stored_guards(kernel: &dyn Kernel, config: &Config) -> Result<InstalledGuards, GuardError> {
+    let (file, mut warnings) = (GuardFile::new(&config.data_dir, Findings::default()), vec![]);
+    let guards = match file.load() {
+        Ok(Some(guards)) => Some(guards),
+        Ok(None) => guards_in_database(&config.data_dir).map_err(GuardError::Database)?,
+        Err(file) => match guards_in_database(&config.data_dir) {
+            Ok(Some(guards)) => {
+                warnings.push(format!("{file}; the guards were taken from the database instead"));
+                Some(guards)
+            }
+            Ok(None) => return Err(GuardError::Unreadable { file, database: "it holds no cluster".to_owned() }),
+            Err(database) => return Err(GuardError::Unreadable { file, database }),
+        },
+    };
+    let Some(guards) = guards else { return Ok(InstalledGuards { routes: 0, warnings }) };
+    let exclusions = file.load_exclusions().unwrap_or_else(|e| {
+        warnings.push(format!("{e}; until the agent runs, the guards also cover this host's networks and its peers"));
+        None
+    });
+    let neighbours = kernel.read_neighbours().await?;
+    let Some(ruleset) = stored_ruleset(&guards, &exclusions.unwrap_or_default(), config.fwmark_mask, &neighbours)
+    else {
+        return Ok(InstalledGuards { routes: 0, warnings });
+    };
+    install_guards(kernel, &ruleset).await?;
+    Ok(InstalledGuards { routes: ruleset.guards.len(), warnings })
+}
+
+/// Reads the guards from the database without changing it. Returns `None` if the host is in no cluster.
+fn guards_in_database(data_dir: &Path) -> Result<Option<Guards>, String> {
+    let database = data_dir.join("arctic.db");
+    let Some(own) = identity::load(data_dir).map_err(|e| with_causes(&e))?.filter(|_| database.exists()) else {
+        return Ok(None);
+    };
+    Store::peek(&database, |v| v.guards(own.peer_id)).map_err(|e| with_causes(&e))
+}
+
+/// Removes the routing lock, which a release before 0.5.0 would leave behind. The firewall rules stay.
+pub async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
+    reconcile::remove_routing_lock(kernel).await
+}
+
+/// Stores the exclusions of the applied rules whenever they change. It never returns.
+pub(super) async fn keep_exclusions(file: &GuardFile, mut status: watch::Receiver<Status>) {
+    let mut saved = None;
+    loop {
+        let ruleset = status.borrow_and_update().ruleset.clone();
+        // The status has no guards before the first pass, and a host without guards needs no exclusions.
+        if !ruleset.guards.is_empty() {
+            let exclusions = Exclusions::of(&ruleset);
+            if saved.as_ref() != Some(&exclusions) && file.save_exclusions(&exclusions) {
+                saved = Some(exclusions);
+            }
+        }
+        if status.changed().await.is_err() {
+            return std::future::pending().await;
+        }
+    }
+}
