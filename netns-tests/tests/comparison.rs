@@ -1,12 +1,17 @@
-//! Compares Arctic with a plain routed interface on a few generated gateways. `scripts/sweep --gateways` runs more.
+//! Compares Arctic with a plain routed interface on a few generated gateways, and watches their uplinks for leaks.
+//! `scripts/sweep --gateways` runs more.
 
 use std::collections::BTreeSet;
+use std::thread;
 
-use netns_tests::comparison::{Comparison, KNOWN};
+use netns_tests::comparison::{Comparison, KNOWN, Offloading, Witness};
 use netns_tests::world::PRODUCT;
 
 /// Together, these seeds show every known difference, so a row that is no longer true fails the test.
 const SEEDS: [u64; 4] = [4, 10, 13, 14];
+/// Together, these seeds draw every kind of disturbance.
+const WITNESS_SEEDS: [u64; 4] = [4, 8, 27, 31];
+const DISTURBANCE_KINDS: usize = 12;
 
 #[test]
 fn a_route_through_arctic_differs_from_plain_routing_in_exactly_the_known_ways() {
@@ -45,6 +50,20 @@ fn the_seeds_that_the_comparison_once_misjudged_pass() {
         let comparison = Comparison::run(seed);
         assert!(comparison.passed(), "{comparison}");
     }
+}
+
+#[test]
+fn nothing_leaves_in_clear_whatever_disturbs_the_gateway() {
+    require!(PRODUCT);
+    let witnesses = thread::scope(|scope| {
+        let threads = WITNESS_SEEDS.map(|seed| scope.spawn(move || Witness::run(seed, Offloading::Off)));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    for witness in &witnesses {
+        assert!(witness.passed(), "{witness}");
+    }
+    let kinds: BTreeSet<_> = witnesses.iter().flat_map(Witness::disturbances).collect();
+    assert_eq!(kinds.len(), DISTURBANCE_KINDS, "the seeds draw only {kinds:?}");
 }
 
 #[test]

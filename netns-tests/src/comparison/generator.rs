@@ -48,6 +48,8 @@ pub struct Settings {
     /// True if the tunnel is the gateway's default route.
     pub routes_everything: bool,
     pub has_mwan3: bool,
+    /// True if the service of the comparison fails closed. The witness has its own services.
+    pub fails_closed: bool,
 }
 
 impl Settings {
@@ -59,7 +61,7 @@ impl Settings {
 
 impl Configuration {
     pub fn generate(seed: u64) -> Configuration {
-        let dice = &mut Dice::new(seed);
+        let dice = &mut Dice::new(seed, Purpose::Gateway);
         let mut settings = Settings {
             transport: dice.pick(&["tcp", "kcp", "auto"]),
             bridges: !dice.one_in(3),
@@ -77,6 +79,7 @@ impl Configuration {
             forwards_port: false,
             routes_everything: seed.is_multiple_of(3),
             has_mwan3: matches!(seed % 5, 1 | 2),
+            fails_closed: matches!(seed % 11, 0 | 1 | 8),
         };
         let (mut firewall, mut far_firewall) = (Table::new(), Table::new());
         forward(dice, &mut firewall, &settings);
@@ -342,20 +345,27 @@ impl fmt::Display for Table {
     }
 }
 
-struct Dice(Rng);
+pub struct Dice(Rng);
+
+/// Each purpose has its own sequence of numbers, so that a new choice for one changes nothing for the other.
+pub enum Purpose {
+    Gateway,
+    Scenario,
+}
 
 impl Dice {
-    fn new(seed: u64) -> Dice {
+    pub fn new(seed: u64, purpose: Purpose) -> Dice {
         let mut key = [0; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
+        key[8] = purpose as u8;
         Dice(Rng::from_seed(key))
     }
 
-    fn one_in(&mut self, cases: u64) -> bool {
+    pub fn one_in(&mut self, cases: u64) -> bool {
         self.0.below(cases) == 0
     }
 
-    fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
+    pub fn pick<T: Clone>(&mut self, choices: &[T]) -> T {
         choices[self.0.below(choices.len() as u64) as usize].clone()
     }
 

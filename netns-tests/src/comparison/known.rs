@@ -112,16 +112,16 @@ pub const KNOWN: &[Known] = &[
     Known {
         row: "Arctic's routes come before the host's static and policy routes.",
         explains: |d| {
-            !d.settings.routes_everything
+            (!d.settings.routes_everything || d.settings.fails_closed)
                 && d.probe.to == REROUTED
                 && is_answered_by(d.plain, "provider")
                 && is_answered_by(d.arctic, "servers")
         },
     },
     Known {
-        row: "With `src_valid_mark`, a strict `rp_filter` becomes loose.",
+        row: "With `src_valid_mark` or a fail-closed route, a strict `rp_filter` becomes loose.",
         explains: |d| {
-            d.settings.src_valid_mark
+            (d.settings.src_valid_mark || d.settings.fails_closed)
                 && d.probe.from == MISPLACED
                 && *d.plain == Dropped
                 && is_answered_by(d.arctic, "provider")

@@ -2,7 +2,7 @@
 //!
 //! A seed gives the configuration of a gateway (`generator`). Two copies of its `network` are built: one reaches the far
 //! site by a plain routed interface, and the other through Arctic. Both get the same `probes`, and each difference must be
-//! a `known` one.
+//! a `known` one. On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
 
 mod drops;
 mod flow;
@@ -15,7 +15,10 @@ mod probes;
 mod server;
 mod sockets;
 mod tftp;
+mod wire;
+mod witness;
 
+use std::collections::BTreeSet;
 use std::fmt;
 
 use anyhow::{Context, Result};
@@ -26,6 +29,9 @@ pub use known::{KNOWN, Known};
 use network::Network;
 pub use pair::Findings;
 use pair::Pair;
+use plan::SERVER;
+use wire::Tap;
+pub use witness::{Offloading, Witness};
 
 /// The result of one seed. If it has failed, its text has all that is needed to understand and repeat that.
 pub struct Comparison {
@@ -48,16 +54,41 @@ impl Comparison {
 }
 
 fn compare(seed: u64, configuration: &Configuration, findings: &mut Findings) -> Result<()> {
-    // One seed has more sockets open than the usual soft limit of 1,024 allows.
-    let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?;
+    allow_many_sockets()?;
     let settings = &configuration.settings;
     let plain = Network::build(&format!("plain-{seed}"), configuration)?;
     plain.connect_plainly(settings)?;
     let arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
     let mut agents = arctic.connect_with_arctic(settings)?;
+    let taps = [Tap::open(&plain, &plain.gateway)?, Tap::open(&arctic, &arctic.gateway)?];
     let mut pair = Pair { networks: [&plain, &arctic], settings, findings, phase: "at first".into(), dropped: vec![] };
-    probes::run(&mut pair, &mut agents).with_context(|| format!("stopped {}", pair.phase))
+    probes::run(&mut pair, &mut agents).with_context(|| format!("stopped {}", pair.phase))?;
+    findings.unlisted.extend(compare_uplinks(&taps)?);
+    Ok(())
+}
+
+/// Returns the first packet to each address of the far site that only the gateway with Arctic has sent on its uplink.
+fn compare_uplinks([plain, arctic]: &[Tap; 2]) -> Result<Vec<String>> {
+    let mut seen: BTreeSet<_> = plain.take()?.iter().map(|packet| packet.destination.ip()).collect();
+    let mut packets = arctic.take()?;
+    packets.retain(|packet| SERVER.site_contains(packet.destination.ip()) && seen.insert(packet.destination.ip()));
+    Ok(packets.iter().map(|packet| format!("only with Arctic, a probe left in clear: {packet}")).collect())
+}
+
+/// One seed has more sockets open than the usual soft limit of 1,024 allows.
+fn allow_many_sockets() -> Result<()> {
+    let limit = getrlimit(Resource::Nofile);
+    Ok(setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit })?)
+}
+
+fn write_how_to_repeat(f: &mut fmt::Formatter<'_>, command: &str, seed: u64) -> fmt::Result {
+    write!(f, "To repeat it and keep the agents' logs, run: NETNS_KEEP=1 ")?;
+    for variable in ["ARCTIC_BIN", "ARCTIC_VENDOR_DIR"] {
+        if let Ok(value) = std::env::var(variable) {
+            write!(f, "{variable}='{value}' ")?;
+        }
+    }
+    write!(f, "{command} --from {seed} --seeds 1")
 }
 
 impl fmt::Display for Comparison {
@@ -73,12 +104,6 @@ impl fmt::Display for Comparison {
         if let Some(error) = &self.error {
             writeln!(f, "seed {seed}: {error:#}")?;
         }
-        write!(f, "To repeat it and keep the agents' logs, run: NETNS_KEEP=1 ")?;
-        for variable in ["ARCTIC_BIN", "ARCTIC_VENDOR_DIR"] {
-            if let Ok(value) = std::env::var(variable) {
-                write!(f, "{variable}='{value}' ")?;
-            }
-        }
-        write!(f, "scripts/sweep --gateways --from {seed} --seeds 1")
+        write_how_to_repeat(f, "scripts/sweep --gateways --only comparison", seed)
     }
 }

@@ -10,6 +10,7 @@
 //!
 //! The provider also answers at the servers' addresses, so a packet that misses the tunnel gets a telling response.
 
+use std::path::Path;
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Result, ensure};
@@ -21,6 +22,7 @@ use super::server::Server;
 use crate::agent::{Agent, AgentSettings, Cli};
 use crate::cluster::{serve_with, up_and_join, wait_for_route};
 use crate::lab::{Host, Lab};
+use crate::topology::API_PORT;
 use crate::vendor::{Grant, Vendor};
 
 const TUNNEL: &str = "arctic-tun0";
@@ -29,9 +31,10 @@ const TUNNEL_MTU: u16 = 1500;
 pub struct Network {
     pub gateway: Host,
     pub far: Host,
-    lan: Host,
+    pub provider: Host,
+    pub lan: Host,
     guests: Host,
-    stranger: Host,
+    pub stranger: Host,
     servers: Host,
     pub server: Server,
     pub public_server: Server,
@@ -96,6 +99,7 @@ impl Network {
             next_port: AtomicU16::new(port::SOURCES.start),
             gateway,
             far,
+            provider,
             lan,
             guests,
             stranger,
@@ -126,24 +130,40 @@ impl Network {
 
     /// Connects the two sites with Arctic, and returns the agents of the gateway and of the far end.
     pub fn connect_with_arctic(&self, settings: &Settings) -> Result<[Agent; 2]> {
-        let scratch = self.lab.scratch();
-        let license = scratch.join("license.json");
-        Vendor::find()?.issue(&Grant::default(), &license)?;
-        let start = |host: &Host, address: Address| -> Result<_> {
-            let mut settings = AgentSettings::new(scratch, host.name());
-            let endpoint = format!("{}:{}", address.ip(Family::V4), settings.api_port);
-            settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint);
-            Ok((Agent::start(host, settings)?, Cli::new(host, &scratch.join(format!("{host}-home")))?))
-        };
-        let ((gateway, operator), (far, far_operator)) =
-            (start(&self.gateway, GATEWAY_WAN)?, start(&self.far, FAR_WAN)?);
-        up_and_join((&operator, "london"), &[(&far_operator, "tokyo")], &license)?;
+        let (agents, operator) = self.form_cluster(&Grant::default())?;
         let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
-        serve_with(&operator, &["--transport", settings.transport], &[&v4, &v6])?;
+        let fail_closed = format!("--fail-closed={}", settings.fails_closed);
+        serve_with(&operator, &["--transport", settings.transport, &fail_closed], &[&v4, &v6])?;
         if !settings.routes_everything {
             wait_for_route(&self.gateway, &v6)?;
         }
-        Ok([gateway, far])
+        Ok(agents)
+    }
+
+    /// Makes the gateway and the far end the peers london and tokyo. Returns their agents and the gateway's operator.
+    pub fn form_cluster(&self, grant: &Grant) -> Result<([Agent; 2], Cli)> {
+        let license = self.scratch().join("license.json");
+        Vendor::find()?.issue(grant, &license)?;
+        let (gateway, operator) = self.start_agent(&self.gateway, GATEWAY_WAN)?;
+        let (far, far_operator) = self.start_agent(&self.far, FAR_WAN)?;
+        up_and_join((&operator, "london"), &[(&far_operator, "tokyo")], &license)?;
+        Ok(([gateway, far], operator))
+    }
+
+    pub fn start_agent(&self, host: &Host, address: Address) -> Result<(Agent, Cli)> {
+        let mut settings = AgentSettings::new(self.scratch(), host.name());
+        settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint(address));
+        Ok((Agent::start(host, settings)?, Cli::new(host, &self.scratch().join(format!("{host}-home")))?))
+    }
+
+    /// Turns the stranger into a second site that has the servers' addresses, and returns its server.
+    pub fn copy_servers_to_stranger(&self) -> Result<Server> {
+        Script::default().loopback(&[SERVER, PRINTER]).run(&self.stranger)?;
+        Server::start(&self.stranger, &[SERVER, PRINTER])
+    }
+
+    pub fn scratch(&self) -> &Path {
+        self.lab.scratch()
     }
 
     pub fn set_rp_filter(&self, mode: u8) -> Result<()> {
@@ -173,6 +193,11 @@ impl Network {
     pub fn has_dropped(&self, port: u16) -> Result<bool> {
         Ok(self.drops[0].contains(port)? || self.drops[1].contains(port)? || self.drops[2].contains(port)?)
     }
+}
+
+/// Returns the endpoint of the agent that has this address on its uplink.
+pub fn endpoint(address: Address) -> String {
+    format!("{}:{API_PORT}", address.ip(Family::V4))
 }
 
 fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {

@@ -38,6 +38,13 @@ impl Address {
     pub fn site(self, family: Family) -> String {
         format!("{}/16", Address(self.0, 0, 0).ip(family))
     }
+
+    pub fn site_contains(self, address: IpAddr) -> bool {
+        match (address, self.ip(Family::V6)) {
+            (IpAddr::V6(address), IpAddr::V6(own)) => address.segments()[0] == own.segments()[0],
+            (address, _) => matches!(address, IpAddr::V4(address) if address.octets().starts_with(&[10, self.0])),
+        }
+    }
 }
 
 pub const GATEWAY_WAN: Address = Address(70, 0, 1);
@@ -84,6 +91,12 @@ pub mod port {
     /// DNAT may lead this port of any address to the server.
     pub const FORWARDED: u16 = 7100;
     pub const CLOSED: u16 = 7101;
+    /// The witness's inbound connections reach the gateway at these two ports, and the laptop by the port forward.
+    pub const SSH: u16 = 22;
+    pub const ECHO: u16 = 7103;
+    pub const FORWARDED_TO_ECHO: u16 = 7104;
+    /// Inbound connections come from these ports, so that a route with ports covers their replies too.
+    pub const INBOUND_SOURCES: std::ops::Range<u16> = 6000..OPEN;
     pub const TFTP: u16 = 69;
     /// The port from which the TFTP server replies.
     pub const TFTP_DATA: u16 = 7102;

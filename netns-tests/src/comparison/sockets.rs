@@ -1,4 +1,4 @@
-//! Socket options for datagrams that `socket2` lacks.
+//! Socket options that `socket2` lacks.
 
 use std::io;
 use std::os::fd::AsRawFd;
@@ -32,6 +32,11 @@ pub fn report_all_errors(socket: &impl AsRawFd, family: Family) -> io::Result<()
         Family::V4 => set(socket, IPPROTO_IP, libc::IP_RECVERR, 1),
         Family::V6 => set(socket, IPPROTO_IPV6, libc::IPV6_RECVERR, 1),
     }
+}
+
+/// Makes a packet socket receive only what arrives at its device.
+pub fn ignore_outgoing(socket: &impl AsRawFd) -> io::Result<()> {
+    set(socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)
 }
 
 fn set(socket: &impl AsRawFd, level: c_int, name: c_int, value: c_int) -> io::Result<()> {

@@ -62,7 +62,7 @@ impl Capture {
 }
 
 /// Opens a packet socket that receives all traffic on a device in the current network namespace.
-fn listen(device: &str) -> Result<Socket> {
+pub(crate) fn listen(device: &str) -> Result<Socket> {
     // A packet socket without a protocol receives nothing until it is bound.
     let socket = Socket::new(Domain::PACKET, Type::RAW, None)?;
     sockopt::set_socket_recv_buffer_size_force(&socket, QUEUE_BYTES)?;
@@ -109,7 +109,7 @@ fn read(socket: &Socket, is_ending: &AtomicBool) -> Result<Vec<u8>> {
 }
 
 /// Returns the number of packets that the kernel dropped because the packet capture socket's buffer was full.
-fn lost(socket: &Socket) -> Result<u32> {
+pub(crate) fn lost(socket: &Socket) -> Result<u32> {
     let mut stats = MaybeUninit::<[u32; 2]>::zeroed();
     let mut len = size_of_val(&stats) as libc::socklen_t;
     // SAFETY: the kernel writes at most `len` bytes, which is the size of `stats`, and any bit pattern is valid for

@@ -15,6 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 
 pub use capture::{Capture, contains, ipv4_packets};
+pub(crate) use capture::{listen, lost};
 pub use host::Host;
 pub use netns::NetNs;
 pub use process::{Process, processor_time, resident_kib};

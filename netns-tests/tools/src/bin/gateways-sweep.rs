@@ -1,15 +1,16 @@
 //! The program behind `scripts/sweep --gateways`.
 
+use std::collections::BTreeMap;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::thread;
 
-use clap::Parser;
-use netns_tests::comparison::{Comparison, KNOWN};
+use clap::{Parser, ValueEnum};
+use netns_tests::comparison::{Comparison, KNOWN, Offloading, Witness};
 
-/// Compare Arctic with a plain routed interface on generated gateways
+/// Compare Arctic with a plain routed interface on generated gateways, and watch their uplinks for leaks
 ///
 /// This needs root. To test another `arctic` program, set ARCTIC_BIN to its path, and ARCTIC_VENDOR_DIR to a directory
 /// with a vendor.key whose licenses it accepts.
@@ -25,36 +26,86 @@ struct Options {
     /// How many seeds run at a time
     #[arg(long, default_value = "4")]
     jobs: NonZeroUsize,
+    /// Run only one of the two parts
+    #[arg(long)]
+    only: Option<Part>,
+    /// Let the witness's gateways offload flows, which needs a kernel with flowtables
+    #[arg(long)]
+    offload: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Part {
+    /// Compare Arctic with plain routing
+    Comparison,
+    /// Disturb Arctic, and watch the uplinks for traffic in clear
+    Witness,
 }
 
 fn main() -> ExitCode {
-    let Options { from, seeds, jobs } = Options::parse();
-    let (started, (sender, results)) = (&AtomicU64::new(0), channel());
+    let options = Options::parse();
+    let mut failed = vec![];
+    if options.only != Some(Part::Witness) {
+        failed.extend(compare(&options));
+    }
+    if options.only != Some(Part::Comparison) {
+        failed.extend(witness(&options));
+    }
+    if failed.is_empty() {
+        println!("All seeds passed.");
+        return ExitCode::SUCCESS;
+    }
+    failed.sort_unstable();
+    failed.dedup();
+    println!("{} of {} seeds failed: {failed:?}", failed.len(), options.seeds);
+    ExitCode::FAILURE
+}
+
+/// Returns the seeds that have failed.
+fn compare(options: &Options) -> Vec<u64> {
     let (mut failed, mut known) = (vec![], vec![]);
-    thread::scope(|scope| {
-        for sender in vec![sender; jobs.get()] {
-            scope.spawn(move || {
-                let indexes = std::iter::repeat_with(|| started.fetch_add(1, Ordering::Relaxed));
-                for seed in indexes.take_while(|index| *index < seeds.get()).map(|index| from.wrapping_add(index)) {
-                    sender.send((seed, Comparison::run(seed))).expect("the main thread reads all results");
-                }
-            });
-        }
-        for (seed, comparison) in results {
-            println!("{comparison}");
-            failed.extend((!comparison.passed()).then_some(seed));
-            known.extend(comparison.findings.known);
-        }
+    sweep(options, Comparison::run, |seed, comparison| {
+        println!("{comparison}");
+        failed.extend((!comparison.passed()).then_some(seed));
+        known.extend(comparison.findings.known);
     });
     println!("\nSeeds  Known difference");
     for (number, difference) in (1..).zip(KNOWN) {
         println!("{:5}  {number}. {}", known.iter().filter(|row| **row == difference.row).count(), difference.row);
     }
-    if failed.is_empty() {
-        println!("\nAll seeds passed.");
-        return ExitCode::SUCCESS;
-    }
-    failed.sort_unstable();
-    println!("\n{} of {seeds} seeds failed: {failed:?}", failed.len());
-    ExitCode::FAILURE
+    println!();
+    failed
+}
+
+/// Returns the seeds that have failed.
+fn witness(options: &Options) -> Vec<u64> {
+    let offloading = if options.offload { Offloading::On } else { Offloading::Off };
+    let (mut failed, mut drawn) = (vec![], BTreeMap::<_, usize>::new());
+    let run = |seed| Witness::run(seed, offloading);
+    sweep(options, run, |seed, witness| {
+        println!("{witness}");
+        failed.extend((!witness.passed()).then_some(seed));
+        witness.disturbances().for_each(|kind| *drawn.entry(kind).or_default() += 1);
+    });
+    println!("\nDrawn  Disturbance");
+    drawn.iter().for_each(|(kind, times)| println!("{times:5}  {kind}"));
+    println!();
+    failed
+}
+
+/// Runs the seeds side by side, and reports each result on this thread as soon as it is ready.
+fn sweep<T: Send>(options: &Options, run: impl Fn(u64) -> T + Sync, mut report: impl FnMut(u64, T)) {
+    let Options { from, seeds, jobs, .. } = *options;
+    let (started, run, (sender, results)) = (&AtomicU64::new(0), &run, channel());
+    thread::scope(|scope| {
+        for sender in vec![sender; jobs.get()] {
+            scope.spawn(move || {
+                let indexes = std::iter::repeat_with(|| started.fetch_add(1, Ordering::Relaxed));
+                for seed in indexes.take_while(|index| *index < seeds.get()).map(|index| from.wrapping_add(index)) {
+                    sender.send((seed, run(seed))).expect("the main thread reads all results");
+                }
+            });
+        }
+        results.into_iter().for_each(|(seed, result)| report(seed, result));
+    });
 }
