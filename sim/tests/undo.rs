@@ -1,5 +1,6 @@
 //! Tests of changes that undo themselves, and of a policy whose author has gone. n1 and n2 are administrators.
 
+use arctic_core::model::Destination;
 use serde_json::{Value, json};
 use sim::{Cluster, Operator, Options, stolen::identity, twin_run};
 use std::time::Duration;
@@ -132,33 +133,62 @@ fn a_caller_learns_that_another_change_has_overridden_its_own() {
     });
 }
 
+/// Lets n2 set `rules` where only the branch hears it, removes n2 at n1, and then lets n1 reach the branch again.
+fn remove_author(cluster: &mut Cluster, rules: Value, reaches_the_office: bool) {
+    cluster.partition(&["n1"], &["n2", BRANCH]);
+    cluster.act(|op| async move {
+        op.put("n2", POLICY, json!({"rules": rules})).await.expect(200);
+        op.eventually(BRANCH, POLICY, 30 * SECOND, |r| r.body.to_string().contains("icmp")).await;
+    });
+    if reaches_the_office {
+        cluster.partition(&["n2"], &[BRANCH]);
+        cluster.heal(&["n1"], &["n2"]);
+    }
+    cluster.act(|op| async move {
+        if reaches_the_office {
+            op.eventually("n1", POLICY, 60 * SECOND, |r| r.body.to_string().contains("icmp")).await;
+        }
+        let id = identity(&op, "n2").await["peer_id"].as_str().unwrap().to_owned();
+        op.delete("n1", &format!("/v1/peers/{id}")).await.expect(204);
+    });
+    cluster.heal(&["n1"], &[BRANCH]);
+}
+
 #[test]
-fn a_rule_that_only_a_branch_got_from_a_removed_host_is_reported_until_the_policy_is_replaced() {
-    twin_run(
-        "a_rule_that_only_a_branch_got_from_a_removed_host_is_reported_until_the_policy_is_replaced",
-        SEEDS,
-        |seed| {
-            let (mut cluster, file) = (company(seed), json!({"rules": ["allow", "deny ports udp"]}));
-            let same = file.clone();
-            cluster
-                .act(|op| async move { drop(op.put("n1", &format!("{POLICY}?wait=applied"), same).await.expect(200)) });
-            cluster.partition(&["n1"], &["n2", BRANCH]);
+fn a_branch_discards_the_edit_that_only_it_got_from_a_removed_administrator() {
+    twin_run("a_branch_discards_the_edit_that_only_it_got_from_a_removed_administrator", SEEDS, |seed| {
+        for office in [json!(["allow", "deny ports udp"]), json!([])] {
+            let (mut cluster, file) = (company(seed), json!({"rules": office}));
+            if office != json!([]) {
+                cluster.act(|op| async move {
+                    op.put("n1", &format!("{POLICY}?wait=applied"), file).await.expect(200);
+                });
+            }
+            remove_author(&mut cluster, json!(["allow", "deny ports icmp"]), false);
             cluster.act(|op| async move {
-                op.put("n2", POLICY, json!({"rules": ["allow", "deny ports icmp"]})).await.expect(200);
-                op.eventually(BRANCH, POLICY, 30 * SECOND, |r| r.body.to_string().contains("icmp")).await;
-                op.delete("n1", &format!("/v1/peers/{}", identity(&op, "n2").await["peer_id"].as_str().unwrap()))
-                    .await
-                    .expect(204);
+                op.eventually(BRANCH, POLICY, 60 * SECOND, |r| !r.body.to_string().contains("icmp")).await;
+                assert_eq!([rules(&op, "n1").await, rules(&op, BRANCH).await], [office.clone(), office]);
+                assert!(!op.get(BRANCH, "/v1/doctor").await.body.to_string().contains("no administrator publishes"));
             });
-            cluster.heal(&["n1"], &[BRANCH]);
-            cluster.act(|op| async move {
-                op.eventually(BRANCH, "/v1/doctor", 60 * SECOND, |r| {
-                    r.body.to_string().contains("no administrator publishes")
-                })
-                .await;
-                assert_eq!(op.put("n1", &format!("{POLICY}?wait=applied"), file.clone()).await.body["applied"], true);
-                assert_eq!(rules(&op, BRANCH).await, file["rules"]);
-            });
-        },
-    );
+            cluster.run_for(5 * SECOND);
+            let events = std::fs::read_to_string(cluster.host(BRANCH).data_dir().join("events.jsonl")).unwrap();
+            let discarded = events.lines().find(|line| line.contains("discarded the changes"));
+            assert!(discarded.is_some_and(|line| line.contains("deny ports icmp")), "{events}");
+        }
+    });
+}
+
+#[test]
+fn a_branch_never_drops_the_rule_of_a_removed_administrator_that_another_one_has() {
+    twin_run("a_branch_never_drops_the_rule_of_a_removed_administrator_that_another_one_has", SEEDS, |seed| {
+        let mut cluster = company(seed);
+        remove_author(&mut cluster, json!(["allow", "deny ports icmp", "deny ports tcp"]), true);
+        let server = Destination::tcp(([10, 9, 0, 1], 443).into());
+        for _ in 0..3000 {
+            cluster.run_for(Duration::from_millis(10));
+            let forwarding = cluster.host(BRANCH).forwarding();
+            assert!(forwarding.peers.keys().all(|peer| forwarding.check_policy(*peer, server).is_err()));
+        }
+        assert_eq!(cluster.host(BRANCH).forwarding().peers.keys().filter(|peer| !peer.is_restricted()).count(), 1);
+    });
 }

@@ -12,10 +12,10 @@ use super::{
     transaction,
 };
 use crate::{
-    node::{NewEvent, RuleContext, publish_policy},
+    node::{RuleContext, policy_changed, publish_policy},
     store::{Editor, StoreError, names_of},
 };
-use arctic_cluster::membership::published_policy;
+use arctic_cluster::{membership::published_policy, policy::removed_rules};
 use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations::version_of};
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
 use edit::Edit;
@@ -47,16 +47,19 @@ pub(super) async fn put(r: Request) -> ApiResult {
             .to_owned()
     });
     let written = transaction::write(&r, move |tx| {
-        let edited = edit.apply(tx, tx.policy_in_force(own)?)?;
+        let old = tx.policy_in_force(own)?;
+        let edited = edit.apply(tx, old.clone())?;
+        let old = old.unwrap_or_default();
+        let removed = removed_rules(&old, edited.0.as_ref()).into_iter().map(|rule| old.text_of(rule)).collect();
         tx.set_policy(edited.0.as_ref())?;
         publish_policy(tx, &author).map_err(not_stored)?;
-        Ok((edited, tx.peer(own)?.map(|row| row.display_name())))
+        Ok((edited, removed, tx.peer(own)?.map(|row| row.display_name())))
     });
-    let ((policy, intent, summary), name) = written.await?;
+    let ((policy, intent, summary), removed, name) = written.await?;
     if !r.dry_run {
         r.node().sites().save_guards();
         let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
-        r.node().events().record([NewEvent::new("policy.changed", data)], r.now());
+        r.node().events().record([policy_changed(data, removed)], r.now());
     }
     let late = enforce(&r).await;
     wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice.into_iter().chain(late)), Some(intent))

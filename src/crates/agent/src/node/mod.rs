@@ -106,6 +106,7 @@ use arctic_host::env::Env;
 use cluster::Cluster;
 use diagnostics::Diagnostics;
 use events::observe::Observer;
+pub(crate) use events::policy_changed;
 use process::{data_dir, handover::Predecessors, identity};
 use reachability::Reachability;
 use state::Shared;

@@ -10,11 +10,14 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{PeerId, Policy, UnixTime},
-    wire::record::{RecordKey, kind},
+    wire::record::{RecordError, RecordKey, kind},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::{cmp::Reverse, collections::BTreeMap};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 const COPY: &str = "policy_state";
 /// The policy as release 0.3.0 reads and writes it.
@@ -45,9 +48,15 @@ struct Current {
     /// A later policy whose history has not arrived. It is enforced as well, but not merged for good.
     ahead: Option<ClusterPolicy>,
     is_unpublished: bool,
+    /// Whether this host is a restricted member, and has edits that it alone has received from removed administrators.
+    is_orphaned: bool,
 }
 
 impl Current {
+    fn of(copy: PolicyCopy) -> Self {
+        Self { copy, ahead: None, is_unpublished: false, is_orphaned: false }
+    }
+
     fn in_force(&self) -> PolicyState {
         let state = &self.copy.state;
         self.ahead.as_ref().map_or_else(|| state.clone(), |ahead| state.merged(&ahead.without_history()))
@@ -79,6 +88,11 @@ impl View<'_> {
         Ok(self.current_policy()?.is_unpublished)
     }
 
+    /// Returns whether [`Tx::discard_orphaned_policy`] has anything to do.
+    pub(crate) fn has_orphaned_policy(&self) -> Result<bool, StoreError> {
+        Ok(self.current_policy()?.is_orphaned)
+    }
+
     /// Returns the members that ignore a policy of the cluster.
     pub(crate) fn members_without_cluster_policy(&self) -> Result<Vec<PeerRow>, StoreError> {
         let mut members = self.trusted_peers()?;
@@ -96,7 +110,7 @@ impl View<'_> {
         let mut stored_mirror =
             self.meta::<ClusterPolicy>(MIRROR)?.filter(|old| Some(old.stamp()) != copy.state.stamp());
         if copy.state.is_unset() && records.is_empty() && mirrors.is_empty() && stored_mirror.is_none() {
-            return Ok(Current { copy, ahead: None, is_unpublished: false });
+            return Ok(Current::of(copy));
         }
         let members = BTreeMap::from_iter(self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row)));
         records.retain(|(key, _)| members.contains_key(&key.owner));
@@ -130,7 +144,18 @@ impl View<'_> {
             || published.policy() == copy.state.policy()
             || mirrors.values().any(|old| Some(old.stamp()) == copy.state.stamp());
         let is_unpublished = (copy.is_foreign || copy.is_restricted) && members.len() > 1 && !is_published;
-        Ok(Current { copy, ahead, is_unpublished })
+        let is_stray = |ahead: &&ClusterPolicy| mirrors.values().all(|old| old.stamp() != ahead.stamp());
+        let stray = ahead.as_ref().filter(is_stray);
+        let mut is_orphaned = copy.is_restricted && !copy.is_foreign && (is_unpublished || stray.is_some());
+        if is_orphaned {
+            let mut authors = copy.state.authors_beyond(&published);
+            if authors.is_empty() {
+                // Of release 0.3.0, only the last author is known.
+                authors.extend(stray.map(ClusterPolicy::stamp).or(copy.state.stamp()).map(|(_, author)| author));
+            }
+            is_orphaned = self.were_removed(&authors, &records)?;
+        }
+        Ok(Current { copy, ahead, is_unpublished, is_orphaned })
     }
 
     fn merge_published(&self, records: &[RecordKey]) -> Result<PolicyState, StoreError> {
@@ -143,13 +168,15 @@ impl View<'_> {
     }
 
     /// Returns whether an administrator has just replaced the policy, and lacks only the edits of removed hosts. Those
-    /// will never reach an administrator, so nothing else could end them.
+    /// cannot outlast the replacement, so they need not wait for [`Tx::discard_orphaned_policy`].
     fn overrules(&self, published: &PolicyState, own: &PolicyState, records: &[RecordKey]) -> Result<bool, StoreError> {
-        if !published.was_replaced_since(own) {
-            return Ok(false);
-        }
+        Ok(published.was_replaced_since(own) && self.were_removed(&own.authors_beyond(published), records)?)
+    }
+
+    /// Returns whether none of these hosts will publish its earlier edits. `records` are the published states.
+    fn were_removed(&self, authors: &BTreeSet<PeerId>, records: &[RecordKey]) -> Result<bool, StoreError> {
         let revocations = self.revocations()?;
-        for peer in &own.authors_beyond(published) {
+        for peer in authors {
             let was_removed = !self.records_about(kind::REVOCATION, &peer.to_string())?.is_empty();
             let is_back_without_it = was_removed && records.iter().any(|key| key.owner == *peer);
             if revocations.standing(*peer, None) == RevocationStatus::Clear && !is_back_without_it {
@@ -203,14 +230,40 @@ impl Tx<'_> {
     }
 
     /// Stores the policy before an event takes away a record that this host may only just have received.
-    pub(crate) fn keep_policy_despite(&self, own: PeerId, event: &Event) -> Result<(), StoreError> {
+    pub(crate) fn keep_policy_despite(&self, author: &Author, event: &Event) -> Result<(), StoreError> {
+        let own = author.peer_id;
         let drops_records = match event {
+            Event::Revoked { peer, .. } if *peer != own => return self.keep_policy_of_removed(author),
             Event::Merge(records) => {
                 records.iter().any(|record| record.deleted && record.key.kind == kind::POLICY_STATE)
             }
             other => matches!(other, Event::Revoked { .. } | Event::Forgotten(_)),
         };
         if drops_records { self.store_cluster_policy(own) } else { Ok(()) }
+    }
+
+    /// Stores and publishes the policy before a peer is removed. A restricted member discards the edits of that peer
+    /// which the administrators do not publish once they know of the removal.
+    pub(crate) fn keep_policy_of_removed(&self, author: &Author) -> Result<(), StoreError> {
+        if self.is_behind()? {
+            return self.store_cluster_policy(author.peer_id);
+        }
+        match self.publish_cluster_policy(author) {
+            // That must not prevent the removal. The next attempt to publish the policy reports it.
+            Err(StoreError::Record(RecordError::TooLarge { .. })) => Ok(()),
+            published => published,
+        }
+    }
+
+    /// Replaces a restricted member's copy with what the administrators publish, if it differs only by the edits of
+    /// removed hosts. The caller must know that this host has the administrators' latest records.
+    pub(crate) fn discard_orphaned_policy(&self, own: PeerId) -> Result<(), StoreError> {
+        if !self.has_orphaned_policy()? {
+            return Ok(());
+        }
+        self.set_meta(COPY, &PolicyCopy { is_restricted: true, ..PolicyCopy::default() })?;
+        self.connection.execute("DELETE FROM meta WHERE key = ?1", [MIRROR])?;
+        self.store_cluster_policy(own)
     }
 
     pub(crate) fn publish_cluster_policy(&self, author: &Author) -> Result<(), StoreError> {
@@ -252,7 +305,7 @@ impl Tx<'_> {
             intent,
         );
         let copy = PolicyCopy { state, is_foreign, is_restricted: false, writer: Some(writer) };
-        self.write_policy(author, &Current { copy, ahead: None, is_unpublished: false }).map(|()| id)
+        self.write_policy(author, &Current::of(copy)).map(|()| id)
     }
 
     /// Runs [`PolicyState::reverted`], unless the edit belongs to a history that this host has given up. Returns
@@ -283,9 +336,6 @@ impl Tx<'_> {
 
     pub(super) fn recover_policy_copy(&self, own: PeerId, saved: &PolicyCopy) -> Result<(), StoreError> {
         let state = self.policy_state()?.merged(&saved.state);
-        self.store_policy(
-            own,
-            &Current { copy: PolicyCopy { state, ..saved.clone() }, ahead: None, is_unpublished: false },
-        )
+        self.store_policy(own, &Current::of(PolicyCopy { state, ..saved.clone() }))
     }
 }

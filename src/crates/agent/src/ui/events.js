@@ -50,7 +50,7 @@ export function describeEvent(event, cluster) {
         "path.changed": `is ${event.state}`,
         "route.changed": `changed (it now has ${count(event.routes ?? 0, "route")})`,
         "license.state": `state changed to ${String(event.state).replaceAll("_", " ")}`,
-        "policy.changed": `was changed on ${event.author_peer_name ?? event.author_peer_id}, where ${event.actor} ${event.change}`,
+        "policy.changed": `was changed on ${event.author_peer_name ?? event.author_peer_id}, where ${event.actor} ${event.change}${event.removed_rules ? `, which removed: ${event.removed_rules.join("; ")}` : ""}`,
         "policy.conflict": `was merged from simultaneous changes${event.left_out?.length ? `, without: ${event.left_out.join("; ")}` : ""}`,
         "problem.began": "began",
         "problem.ended": "ended",

@@ -59,6 +59,19 @@ impl Intent {
     }
 }
 
+/// Returns the rules of `old` that `new` lacks. A `deny` rule that has only gained namesakes has not been removed.
+pub fn removed_rules<'a>(old: &'a Policy, new: Option<&Policy>) -> Vec<&'a PolicyRule> {
+    let rules = new.map_or(&[][..], |new| &new.rules);
+    let digests = BTreeSet::from_iter(rules.iter().map(rule_digest));
+    let is_extended = |rule: &PolicyRule| {
+        let extends = |other: &PolicyRule| {
+            !other.allows && other.to == rule.to && other.ports == rule.ports && other.from.starts_with(&rule.from)
+        };
+        !rule.allows && !rule.from.is_empty() && rules.iter().any(extends)
+    };
+    old.rules.iter().filter(|rule| !digests.contains(&rule_digest(rule)) && !is_extended(rule)).collect()
+}
+
 /// Asks a peer to respond once it enforces an edit of the cluster's policy.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PolicyApplied {
@@ -142,6 +155,18 @@ impl PolicyState {
     pub fn authors_beyond(&self, other: &Self) -> BTreeSet<PeerId> {
         let unseen = self.seen.iter().filter(|(writer, number)| !other.has_seen(EditId(**writer, **number)));
         unseen.filter_map(|(writer, _)| self.hosts.get(writer).copied()).collect()
+    }
+
+    /// Returns the text of each rule of `old` that this copy lacks, with the edit that removed it if that is known.
+    pub fn removed_since(&self, old: &Self) -> Vec<(Option<EditId>, String)> {
+        let Some(before) = old.policy() else { return vec![] };
+        let replacement = self.replacements.iter().copied().find(|edit| !old.has_seen(*edit));
+        let describe = |rule: &PolicyRule| {
+            let noted = Some(old.without_networks(rule));
+            let deletion = self.deletions.iter().find(|(edit, deleted)| !old.has_seen(*edit) && *deleted == noted);
+            (deletion.map(|(edit, _)| *edit).or(replacement), before.text_of(rule))
+        };
+        removed_rules(&before, self.policy().as_ref()).into_iter().map(describe).collect()
     }
 
     pub fn was_replaced_since(&self, other: &Self) -> bool {

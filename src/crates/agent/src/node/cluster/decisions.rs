@@ -67,7 +67,11 @@ impl Decisions {
             let text = "cannot delete local peer (use 'arctic peers remove-self' instead)";
             return Err(Refused::new(Code::InvalidRequest, text));
         }
-        self.decide(move |tx, own, now| Member::remove_peer(tx, own, peer, now)?.ok_or_else(not_found)).await?;
+        let removed = self.decide(move |tx, own, now| {
+            tx.keep_policy_of_removed(own.author)?;
+            Member::remove_peer(tx, own, peer, now)?.ok_or_else(not_found)
+        });
+        removed.await?;
         tracing::info!(%peer, "peer removed from the cluster");
         tracing::info!("the admission mode is now approval, because the removed host still has the license");
         Ok(())

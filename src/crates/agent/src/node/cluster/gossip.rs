@@ -407,7 +407,7 @@ impl GossipDriver {
             if let Event::Merge(records) = &*decided {
                 tx.take_returned_policy(own.author.peer_id, records)?;
             }
-            tx.keep_policy_despite(own.author.peer_id, &decided)?;
+            tx.keep_policy_despite(own.author, &decided)?;
             Member::commit(tx, own, &decided, now)
         });
         committed.await?;

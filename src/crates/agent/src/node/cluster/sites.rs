@@ -15,7 +15,7 @@ pub use report::{OfferStatus, SeenOffer};
 use crate::{
     node::{
         reachability::Reachability,
-        state::{Ids, LocalPeer, Shared},
+        state::{Ids, LocalPeer, Shared, SharedMember},
     },
     store::{Author, GuardFile, Store, StoreError, Tx},
 };
@@ -39,12 +39,15 @@ const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed pass is repeated.
 const RETRY: Duration = Duration::from_secs(5);
+/// How often a host with an orphaned policy checks whether it has caught up. Heartbeats do not change the store.
+const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Sites {
     env: Env,
     store: Store,
     guards: Arc<GuardFile>,
     local: Arc<LocalPeer>,
+    member: Arc<SharedMember>,
     ids: Arc<Ids>,
     findings: Findings,
     routing: RoutingWatch,
@@ -58,6 +61,7 @@ impl Sites {
             store: store.clone(),
             guards: shared.guards.clone(),
             local: local.clone(),
+            member: shared.member.clone(),
             ids: ids.clone(),
             findings: findings.clone(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
@@ -91,6 +95,7 @@ impl Sites {
                 Ok(()) = routes.changed() => {}
                 Ok(()) = proven.changed() => {}
                 () = sleep_until(rested_at), if is_resting => {}
+                () = sleep(ORPHAN_CHECK_INTERVAL), if matches!(kept, Ok(true)) => {}
                 () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
             }
             sleep(COALESCE).await;

@@ -6,6 +6,8 @@ pub mod log;
 pub mod observe;
 mod policy;
 
+pub(crate) use policy::policy_changed;
+
 use arctic_host::env::Clock;
 use log::{EventLog, NewEvent};
 use std::{path::Path, sync::Arc};

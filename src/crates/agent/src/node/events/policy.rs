@@ -3,20 +3,49 @@
 use super::log::NewEvent;
 use arctic_cluster::policy::{Change, PolicyState};
 use arctic_core::model::PeerId;
-use serde_json::json;
+use serde_json::{Value, json};
+
+/// The most rules that one event names.
+const REMOVED_RULES_MAX: usize = 32;
+
+/// Returns the event `policy.changed`, which names the rules that the change has removed.
+pub(crate) fn policy_changed(mut data: Value, removed: Vec<String>) -> NewEvent {
+    if !removed.is_empty() {
+        data["removed_rule_count"] = json!(removed.len());
+        data["removed_rules"] = removed.into_iter().take(REMOVED_RULES_MAX).collect();
+    }
+    NewEvent::new("policy.changed", data)
+}
 
 pub(super) fn events<'a>(
     old: &PolicyState,
     new: &PolicyState,
     name_of: impl Fn(PeerId) -> Option<&'a str>,
 ) -> Vec<NewEvent> {
-    let changed = |Change { peer, actor, summary, .. }: &Change| {
-        let data = json!({"policy": "cluster", "change": summary, "actor": actor, "author_peer_id": peer, "author_peer_name": name_of(*peer)});
-        NewEvent::new("policy.changed", data)
+    if old == new {
+        return vec![];
+    }
+    let changed = |peer: PeerId, actor: &str, summary: &str, removed| {
+        let data = json!({"policy": "cluster", "change": summary, "actor": actor, "author_peer_id": peer, "author_peer_name": name_of(peer)});
+        policy_changed(data, removed)
     };
-    let mut events = Vec::from_iter(new.log.iter().filter(|change| !old.has_seen(change.id)).map(changed));
+    let changes = Vec::from_iter(new.log.iter().filter(|change| !old.has_seen(change.id)));
+    let mut removed = new.removed_since(old);
+    // A rule that a merge has left out is reported as a conflict.
+    removed.retain(|(_, text)| !new.left_out.contains(text));
+    let mut events = vec![];
+    for (place, Change { id, peer, actor, summary, .. }) in changes.iter().enumerate() {
+        // The last change also names the rules whose edit is unknown.
+        let own = removed.extract_if(.., |(edit, _)| *edit == Some(*id) || place + 1 == changes.len());
+        events.push(changed(*peer, actor, summary, own.map(|(_, text)| text).collect()));
+    }
+    let discarded = old.log.iter().rfind(|change| !new.has_seen(change.id) && name_of(change.peer).is_none());
+    if let Some(change) = discarded.filter(|_| changes.is_empty()) {
+        let removed = removed.into_iter().map(|(_, text)| text).collect();
+        events.push(changed(change.peer, "this host", "discarded the changes of a removed administrator", removed));
+    }
     let left_out = &new.left_out - &old.left_out;
-    if !left_out.is_empty() || !events.is_empty() && !new.combined.is_empty() {
+    if !left_out.is_empty() || !changes.is_empty() && !new.combined.is_empty() {
         let peers =
             Vec::from_iter(new.combined.iter().map(|peer| name_of(*peer).map_or(peer.to_string(), str::to_owned)));
         events.push(NewEvent::new("policy.conflict", json!({"peers": peers, "left_out": left_out})));

@@ -35,7 +35,7 @@ pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Ve
     }
     if view.has_unpublished_policy()? {
         let cause = "this host enforces a policy of the cluster that no administrator publishes, because it dates from before \
-             this host joined or its author was removed";
+             this host joined or because its author was removed and this host has not caught up with an administrator since";
         let fix = "Read it with `arctic policy list --cluster`, and then set or clear the cluster's policy on an administrator.";
         found.push(Finding::new("policy.conflict", cause, fix));
     }

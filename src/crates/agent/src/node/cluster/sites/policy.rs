@@ -3,8 +3,9 @@
 use super::{Sites, publish_policy};
 use crate::store::{StoreError, View, names_of};
 use arctic_cluster::membership::{offerers, published_policy};
-use arctic_core::model::{Check, Finding, PeerId, Policy, PolicyPeer, clip};
+use arctic_core::model::{Check, Finding, PeerId, PeerStatus, Policy, PolicyPeer, clip};
 use arctic_core::routing::Offerers;
+use arctic_core::wire::gossip::Digests;
 use ipnet::Ipv4Net;
 use std::collections::BTreeMap;
 
@@ -49,9 +50,10 @@ impl Sites {
         Ok(())
     }
 
-    /// Stores the cluster's policy, and publishes it if this host is an administrator.
-    pub(super) async fn keep_cluster_policy(&self) -> Result<(), StoreError> {
-        let Some(author) = self.local.identity() else { return Ok(()) };
+    /// Stores the cluster's policy, and publishes it if this host is an administrator. Returns whether it has
+    /// edits of removed administrators that it cannot discard yet.
+    pub(super) async fn keep_cluster_policy(&self) -> Result<bool, StoreError> {
+        let Some(author) = self.local.identity() else { return Ok(false) };
         let own = author.peer_id;
         let (should_store, should_publish) = self.store.read(|v| v.cluster_policy_needs(own))?;
         if should_store {
@@ -60,7 +62,33 @@ impl Sites {
         if should_publish {
             self.store.write_as_member(move |tx| tx.publish_cluster_policy(&author)).await?;
         }
-        Ok(())
+        if !own.is_restricted() || !self.store.read(|v| v.has_orphaned_policy())? {
+            return Ok(false);
+        }
+        if !self.has_records_of_administrators()? {
+            return Ok(true);
+        }
+        self.store.write_as_member(move |tx| tx.discard_orphaned_policy(own)).await?;
+        tracing::warn!(
+            "discarded changes of the cluster's policy that only this host got from a removed administrator"
+        );
+        Ok(false)
+    }
+
+    /// Returns whether this host has stored the same revocations and policies as each administrator that responds, and
+    /// at least one does. Otherwise an administrator's copy of a removed host's edit may still be on its way.
+    fn has_records_of_administrators(&self) -> Result<bool, StoreError> {
+        let members = self.store.read(|v| v.trusted_peers())?;
+        let is_in_sync = self.member.with(|member, _| {
+            let (is_stored, own) = (member.next_event().is_none(), member.gossip.digests());
+            let administrators = members.iter().filter(|peer| !peer.peer_id.is_restricted());
+            let views = administrators.filter_map(|peer| member.gossip.peer_view(peer.peer_id));
+            let reported =
+                Vec::from_iter(views.filter(|view| view.status == PeerStatus::Healthy).map(|view| view.registries));
+            let agrees = |theirs: Digests| theirs.cluster == own.cluster && theirs.revocations == own.revocations;
+            is_stored && !reported.is_empty() && reported.into_iter().all(|digests| digests.is_some_and(agrees))
+        });
+        Ok(is_in_sync == Some(true))
     }
 
     /// Runs the checks `policy.rules` and `policy.cluster`.
