@@ -15,6 +15,7 @@ use super::{
     peers::{self, approval},
     perf, policy,
     rate::RateClass,
+    replace,
     request::{Handler, Request},
     routes, services, sites, ui, uplinks, usage,
 };
@@ -366,6 +367,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 query: WAIT, request: Some("CreateService"),
                 codes: &[InvalidCidr, InvalidTransport, AlreadyExists, ServiceLimitExceeded, LicenseFeatureDisabled],
                 failover: WithSourcePeer;
+            POST "/v1/services/replace", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), replace::replace;
+                replaceServices "Delete and create services of one source peer in one transaction."
+                [200 Json("ReplacedServices")] query: WAIT, request: Some("ReplaceServices"), failover: WithSourcePeer,
+                codes: &[InvalidCidr, InvalidTransport, AlreadyExists, Conflict, ServiceLimitExceeded, LicenseFeatureDisabled];
             GET "/v1/services/{sid}", Read, Scoped(ServicesRead), services::get;
                 getService "Get one service with its routes." [200 Json("Service")];
             PUT "/v1/services/{sid}", CreateOrUpdate, ScopedOrForwarded(ServicesWrite), services::update;

@@ -62,6 +62,7 @@ mod policy;
 mod proxy;
 mod query;
 mod rate;
+mod replace;
 mod request;
 mod requests;
 pub mod responses;

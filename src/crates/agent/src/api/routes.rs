@@ -14,11 +14,11 @@ use super::{
     },
     transaction,
 };
-use crate::store::PeerRow;
+use crate::store::{PeerRow, Tx};
 use arctic_core::{
     model::{
         Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings, Service,
-        ServiceBody, TrafficClass, UnixTime, check_route, default_priority,
+        ServiceBody, ServiceOptions, TrafficClass, UnixTime, check_route, default_priority,
     },
     routing::{covers_among_others, is_default_route},
 };
@@ -41,7 +41,11 @@ pub(super) struct RouteRequest {
 
 impl RouteRequest {
     pub(super) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
-        let routes = Fields::parse(body)?.only(&["routes"])?.objects("routes", ROUTES_PER_SERVICE_MAX)?;
+        Self::listed_in(&Fields::parse(body)?.only(&["routes"])?)
+    }
+
+    pub(super) fn listed_in(fields: &Fields) -> Result<Vec<Self>, Refused> {
+        let routes = fields.objects("routes", ROUTES_PER_SERVICE_MAX)?;
         let read = |fields: Fields| {
             let fields = only_known(fields)?.without_nulls();
             let (settings, options) = (RouteSettings::read(&fields)?, RouteOptionsRequest::read(&fields)?);
@@ -125,12 +129,8 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let mut warnings = warnings(&requests, &host.networks());
     let added = transaction::configure(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
-        let ids = append(&mut body, &requests, tx.own_version()? + 1, now)?;
         let mut options = tx.options_of(&service)?;
-        options.routes.extend(ids.iter().zip(&requests).filter_map(|(id, request)| Some((*id, request.class?))));
-        let target = tx.peer(body.target_peer_id)?;
-        ids.iter().zip(&requests).for_each(|(id, request)| options.set_kind(*id, request.kind(target.as_ref())));
-        check_options(&body, &options)?;
+        let ids = append_with_options(tx, &mut body, &mut options, &requests, now)?;
         Ok((tx.put_with_options(&author, service.id, &body, &options)?, options, ids))
     });
     let (service, options, ids) = added.await?;
@@ -143,6 +143,21 @@ pub(super) async fn add(r: Request) -> ApiResult {
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &options)?), &service).await
+}
+
+/// Does [`append`] for a service that is about to be written, and notes the classes and kinds of the routes.
+pub(super) fn append_with_options(
+    tx: &Tx<'_>,
+    body: &mut ServiceBody,
+    options: &mut ServiceOptions,
+    requests: &[RouteRequest],
+    now: UnixTime,
+) -> Result<Vec<RouteId>, Refused> {
+    let ids = append(body, requests, tx.own_version()? + 1, now)?;
+    options.routes.extend(ids.iter().zip(requests).filter_map(|(id, request)| Some((*id, request.class?))));
+    let target = tx.peer(body.target_peer_id)?;
+    ids.iter().zip(requests).for_each(|(id, request)| options.set_kind(*id, request.kind(target.as_ref())));
+    check_options(body, options).map(|()| ids)
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than

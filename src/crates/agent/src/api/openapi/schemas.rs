@@ -2,6 +2,7 @@
 
 use crate::{
     api::{
+        replace::SERVICES_MAX,
         requests::{
             CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
             RouteOptionsRequest, ServiceEnds, ServiceOptionsRequest, Settable, SiteRequest,
@@ -174,8 +175,20 @@ fn services() -> Schemas {
     let (service, mut list) = (extended::<ClassView>(ServiceView::schema()), ServiceListView::schema());
     list["properties"]["services"]["items"] = service.clone();
     let create = ServiceEnds::properties().into_iter().chain(settings());
+    let several = |items: Value| json!({"type": "array", "items": items, "minItems": 1, "maxItems": SERVICES_MAX});
+    let new = settings().chain([("target_peer_id".to_owned(), text()), ("routes".to_owned(), new_routes())]);
+    let replace = request(
+        &["delete", "create"],
+        fields! {
+            source_peer_id: text(),
+            delete: several(request(&["id"], fields! { id: id(), version: count() })),
+            create: several(request(&["target_peer_id"], new)),
+        },
+    );
     Vec::from(fields! {
         Service: extended::<AppliedView>(extended::<NoticesView>(service)),
+        ReplaceServices: replace,
+        ReplacedServices: extended::<AppliedView>(extended::<NoticesView>(list.clone())),
         ServiceList: list,
         CreateService: request(&["target_peer_id"], create),
         UpdateService: request(&[], settings()),
@@ -206,14 +219,20 @@ fn sites() -> Schemas {
     })
 }
 
+fn route() -> Value {
+    request(&[], RouteSettings::properties().into_iter().chain(RouteOptionsRequest::properties()))
+}
+
+fn new_routes() -> Value {
+    json!({"type": "array", "items": route(), "minItems": 1, "maxItems": ROUTES_PER_SERVICE_MAX})
+}
+
 fn routes() -> Schemas {
-    let route = || request(&[], RouteSettings::properties().into_iter().chain(RouteOptionsRequest::properties()));
-    let routes = json!({"type": "array", "items": route(), "minItems": 1, "maxItems": ROUTES_PER_SERVICE_MAX});
     let address = || json!({"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]});
     Vec::from(fields! {
         Route: extended::<AppliedView>(extended::<NoticesView>(extended::<ClassView>(RouteView::schema()))),
         RouteList: RouteListView::schema(),
-        AddRoutes: request(&["routes"], fields! { routes: routes }),
+        AddRoutes: request(&["routes"], fields! { routes: new_routes() }),
         AddedRoutes: extended::<AppliedView>(extended::<NoticesView>(AddedRoutesView::schema())),
         UpdateRoute: route(),
         Packet: request(&["src", "dst", "proto"], fields! {

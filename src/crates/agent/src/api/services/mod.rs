@@ -17,7 +17,7 @@ use super::{
 use crate::store::{PeerRow, Tx, View, default_service_name, mint_service_id};
 use arctic_cluster::membership;
 use arctic_core::{
-    model::{Code, PeerId, Refused, Scope, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime, check_ends},
+    model::{Code, PeerId, Refused, Rng, Scope, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime, check_ends},
     wire::{record::kind, request::Written},
 };
 use arctic_host::kernel::MarkMask;
@@ -71,7 +71,7 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
 }
 
 /// Returns the JSON view of a service, including its routes.
-fn whole(r: &Request, service: &Service, options: &ServiceOptions) -> Result<Value, Refused> {
+pub(super) fn whole(r: &Request, service: &Service, options: &ServiceOptions) -> Result<Value, Refused> {
     ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, options))))
 }
 
@@ -91,19 +91,14 @@ pub(super) async fn create(r: Request) -> ApiResult {
         }
     }
     let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
-    let targets =
-        request.target.parse().ok().into_iter().chain(request.settings.fallback_peer_ids.iter().flatten().copied());
-    let notices = r.node().forwarding_notices(targets.collect::<Vec<PeerId>>()).await;
+    let notices = r.node().forwarding_notices(Vec::from_iter(request.targets())).await;
     let mask = r.node().config().fwmark_mask;
     let made = transaction::configure(&r, move |tx| {
-        let body = body_of(tx, &request, author.peer_id, now)?;
+        let (id, body, options) = draft(tx, &request, author.peer_id, now, &mut rng)?;
         let services = tx.services()?;
-        check_name_is_free(services.iter(), &body.name)?;
         entitlement.document.check_features_of(&body)?;
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
-        let id = mint_service_id(&services, author.peer_id, now, &mut rng)?;
-        let options = request.options;
         check_options(&body, &options)?;
         Ok((tx.put_with_options(&author, id, &body, &options)?, options))
     });
@@ -113,8 +108,21 @@ pub(super) async fn create(r: Request) -> ApiResult {
     finish(&r, answer, &made).await
 }
 
+/// Returns the new service that `request` describes, if its name is free and its targets are members.
+pub(super) fn draft(
+    tx: &Tx<'_>,
+    request: &ServiceRequest,
+    source: PeerId,
+    now: UnixTime,
+    rng: &mut Rng,
+) -> Result<(ServiceId, ServiceBody, ServiceOptions), Refused> {
+    let (body, services) = (body_of(tx, request, source, now)?, tx.services()?);
+    check_name_is_free(services.iter(), &body.name)?;
+    Ok((mint_service_id(&services, source, now, rng)?, body, request.options.clone()))
+}
+
 /// Checks that the source host has a free fwmark, because each of its services needs its own (dataplane.md §7).
-fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> Result<(), Refused> {
+pub(super) fn check_mark_is_left(services: &[Service], source: PeerId, mask: MarkMask) -> Result<(), Refused> {
     let marks = *mask.services().end() as usize;
     if services.iter().filter(|s| s.body.source_peer_id == source).count() < marks {
         return Ok(());
@@ -210,7 +218,7 @@ pub(super) async fn to_source(r: &Request, service: &Service) -> ApiResult {
     forwarded(r, answer, (source, target), written).await
 }
 
-async fn forwarded(
+pub(super) async fn forwarded(
     r: &Request,
     answer: ApiAnswer,
     (source, target): (PeerId, PeerId),
@@ -241,7 +249,7 @@ fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
 
 /// Finds the peer whose id is `text`, for use as a service's source peer or target peer. Fails unless the peer is
 /// trusted rather than merely discovered. `end` is "source" or "target", for the error message.
-fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
+pub(super) fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow, Refused> {
     let unknown = || not_found(format!("{end} peer not found: `{}`", clip(text)));
     let id: PeerId = text.parse().map_err(|_| unknown())?;
     let row = view.peer(id)?.ok_or_else(unknown)?;
@@ -311,7 +319,7 @@ pub(super) fn check_version(wanted: Option<u64>, current: u64) -> Result<(), Ref
     }
 }
 
-fn unknown(text: &str) -> Refused {
+pub(super) fn unknown(text: &str) -> Refused {
     not_found(format!("service `{}` not found", clip(text)))
 }
 
@@ -320,10 +328,17 @@ pub(super) fn find(r: &Request) -> Result<Service, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;
     let service = r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))?;
-    if service.body.automatic && r.endpoint.is_write() {
+    if r.endpoint.is_write() {
+        check_is_manual(&service)?;
+    }
+    Ok(service)
+}
+
+pub(super) fn check_is_manual(service: &Service) -> Result<(), Refused> {
+    if service.body.automatic {
         let text = format!("service {} is automatic, so it follows the networks that peers offer", service.body.name);
         return Err(Refused::new(Code::Conflict, text)
             .with_hint("add a route of your own, which takes precedence, or change the offers and their options with `arctic sites`"));
     }
-    Ok(service)
+    Ok(())
 }

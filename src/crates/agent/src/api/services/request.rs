@@ -5,12 +5,12 @@ use super::super::{
     fields::Fields,
     requests::{ServiceEnds, ServiceOptionsRequest, Settable},
 };
-use arctic_core::model::{Refused, ServiceBody, ServiceOptions, ServiceSettings, Transport, check_ends};
+use arctic_core::model::{PeerId, Refused, ServiceBody, ServiceOptions, ServiceSettings, Transport, check_ends};
 
 /// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::api) struct ServiceRequest {
-    pub(super) target: String,
+    pub(in crate::api) target: String,
     pub(super) source: Option<String>,
     pub(super) settings: ServiceSettings,
     pub(super) options: ServiceOptions,
@@ -18,16 +18,27 @@ pub(in crate::api) struct ServiceRequest {
 
 impl ServiceRequest {
     pub(in crate::api) fn read(body: &[u8]) -> Result<Self, Refused> {
-        let known = [ServiceEnds::KEYS, ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat();
-        let fields = Fields::parse(body)?.only(&known)?.without_nulls();
-        let ServiceEnds { target_peer_id, source_peer_id } = ServiceEnds::read(&fields)?;
+        Self::of(&Fields::parse(body)?.only(&Self::keys())?.without_nulls())
+    }
+
+    pub(in crate::api) fn keys() -> Vec<&'static str> {
+        [ServiceEnds::KEYS, ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat()
+    }
+
+    /// Returns the target peers, except for one whose id is malformed.
+    pub(in crate::api) fn targets(&self) -> impl Iterator<Item = PeerId> {
+        self.target.parse().ok().into_iter().chain(self.settings.fallback_peer_ids.iter().flatten().copied())
+    }
+
+    pub(in crate::api) fn of(fields: &Fields) -> Result<Self, Refused> {
+        let ServiceEnds { target_peer_id, source_peer_id } = ServiceEnds::read(fields)?;
         let target = target_peer_id.ok_or_else(|| fields.missing("target_peer_id"))?;
-        let settings = ServiceSettings::read(&fields)?;
+        let settings = ServiceSettings::read(fields)?;
         check_together(&settings)?;
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);
         let targets: Vec<String> = std::iter::once(target.clone()).chain(fallbacks).collect();
         check_ends(source_peer_id.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
-        let ServiceOptionsRequest { class, fail_open } = ServiceOptionsRequest::read(&fields)?;
+        let ServiceOptionsRequest { class, fail_open } = ServiceOptionsRequest::read(fields)?;
         let options = ServiceOptions {
             service: class.flatten(),
             fail_open: fail_open == Some(true),
@@ -79,7 +90,7 @@ pub(super) fn newly_requested(old: &ServiceBody, new: &ServiceBody) -> ServiceBo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_core::model::{Code, PeerId, Rng, UnixTime};
+    use arctic_core::model::{Code, Rng, UnixTime};
     use proptest::prelude::*;
     use serde_json::{Value, json};
 

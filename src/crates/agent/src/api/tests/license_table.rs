@@ -143,6 +143,7 @@ const ROWS: &[Row] = &[
     row("POST", "/v1/admission/hosts/{id}/reject", UntilReadOnly, [401, 404, 404]),
     row("GET", SERVICES, UntilSuspended, [401, 200, 200]),
     with_body(row("POST", SERVICES, UntilReadOnlyForAll, [401, 400, 400]), "{}"),
+    with_body(row("POST", "/v1/services/replace", UntilReadOnlyForAll, [401, 400, 400]), "{}"),
     row("GET", "/v1/services/{sid}", UntilSuspended, [401, 404, 404]),
     row("DELETE", "/v1/services/{sid}", UntilReadOnly, [401, 404, 404]),
     row("GET", ROUTES, UntilSuspended, [401, 404, 404]),

@@ -111,7 +111,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("services.read", &["POST /v1/routes/explain", "GET /v1/flows", "GET /v1/usage", "GET /v1/traffic"]),
     ("services.write", &["POST /v1/services", "PUT /v1/services/{sid}", "DELETE /v1/services/{sid}"]),
     ("services.write", &["POST /v1/services/{sid}/routes", "PUT /v1/services/{sid}/routes/{rid}"]),
-    ("services.write", &["DELETE /v1/services/{sid}/routes/{rid}"]),
+    ("services.write", &["DELETE /v1/services/{sid}/routes/{rid}", "POST /v1/services/replace"]),
     ("credentials.read", &["GET /v1/credentials"]),
     ("credentials.write", &["POST /v1/credentials", "DELETE /v1/credentials/{cid}"]),
     ("credentials.write", &["POST /v1/cluster/credentials/rotate"]),

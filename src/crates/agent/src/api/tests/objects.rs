@@ -276,3 +276,40 @@ async fn hostile_strings_are_treated_as_data() {
     }
     assert_eq!(agent.caller.get("/v1/peers").await.expect(200)["peers"].as_array().unwrap().len(), 2);
 }
+
+#[tokio::test]
+async fn services_are_replaced_all_or_none_and_within_the_license() {
+    let agent = Agent::bootstrapped().await;
+    let target = add_peer_to_store(&agent, 9, true).await;
+    let mut old = vec![];
+    for name in ["a", "b"] {
+        let made = service(&agent, json!({"name": name, "target_peer_id": target})).await.expect(201);
+        old.push(json!({"id": made["id"], "version": made["version"]}));
+    }
+    let new = |name: &str| json!({"name": name, "target_peer_id": target, "fail_closed": true, "routes": [{"dest_cidr": "10.9.0.0/16"}]});
+    let replace = async |delete: Value, create: Value| {
+        agent.caller.post("/v1/services/replace", json!({"delete": delete, "create": create})).await
+    };
+    let ids = async || {
+        let listed = agent.caller.get("/v1/services").await.expect(200);
+        Vec::from_iter(listed["services"].as_array().unwrap().iter().map(|service| service["id"].clone()))
+    };
+    let (before, mut direct) = (ids().await, new("a"));
+    direct["routes"][0]["direct"] = json!(true);
+    for (delete, create, refusal) in [
+        (json!([old[0]]), json!([new("a"), new("c")]), "SERVICE_LIMIT_EXCEEDED"),
+        (json!([old[0], old[0]]), json!([new("a"), new("c")]), "NOT_FOUND"),
+        (json!([old[0]]), json!([new("B")]), "ALREADY_EXISTS"),
+        (json!(old), json!([new("a"), new("a")]), "ALREADY_EXISTS"),
+        (json!([{"id": old[0]["id"], "version": 0}]), json!([new("a")]), "CONFLICT"),
+        (json!([old[0]]), json!([direct]), "INVALID_REQUEST"),
+        (json!([old[0]]), json!([]), "INVALID_REQUEST"),
+    ] {
+        assert_eq!(replace(delete, create).await.refusal().1, refusal);
+        assert_eq!(ids().await, before);
+    }
+    let made = replace(json!([old[0]]), json!([new("a")])).await.expect(200);
+    let (made, after) = (&made["services"][0], ids().await);
+    assert_eq!((&made["fail_closed"], &made["routes"][0]["dest_cidr"]), (&json!(true), &json!("10.9.0.0/16")));
+    assert!(after.len() == 2 && after.contains(&made["id"]) && after.contains(&old[1]["id"]), "{after:?}");
+}

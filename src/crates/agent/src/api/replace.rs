@@ -1,0 +1,96 @@
+//! `POST /v1/services/replace` (api.md §5), which deletes and creates services of one source peer in one transaction.
+
+use super::{
+    answer::{ApiAnswer, ApiResult, invalid},
+    fields::Fields,
+    forward,
+    request::Request,
+    responses::{ServiceList, key},
+    routes::{RouteRequest, append_with_options},
+    services::{
+        ServiceRequest, check_is_manual, check_mark_is_left, check_version, draft, finish, forwarded, trusted, unknown,
+        whole, with_notices,
+    },
+    transaction,
+};
+use arctic_core::model::{Refused, ServiceId};
+use serde_json::{Value, json};
+
+/// The most services that one request may delete, and the most that it may create.
+pub(super) const SERVICES_MAX: usize = 2048;
+
+struct Replacement {
+    source: Option<String>,
+    /// The old services, each with the version that it must still have.
+    delete: Vec<(ServiceId, Option<u64>)>,
+    create: Vec<(ServiceRequest, Vec<RouteRequest>)>,
+}
+
+impl Replacement {
+    fn read(body: &[u8]) -> Result<Self, Refused> {
+        let fields = Fields::parse(body)?.only(&["source_peer_id", "delete", "create"])?;
+        let old = |fields: Fields| {
+            let fields = fields.only(&["id", "version"])?;
+            let id = fields.required_text("id")?;
+            Ok((id.parse().map_err(|_| unknown(id))?, fields.integer("version", u64::MAX)?))
+        };
+        let mut keys = ServiceRequest::keys();
+        keys.retain(|key| *key != "source_peer_id");
+        keys.push("routes");
+        let new = |fields: Fields| {
+            let fields = fields.only(&keys)?.without_nulls();
+            let routes = if fields.has("routes") { RouteRequest::listed_in(&fields)? } else { vec![] };
+            Ok((ServiceRequest::of(&fields)?, routes))
+        };
+        Ok(Self {
+            source: fields.text("source_peer_id")?.map(str::to_owned),
+            delete: fields.objects("delete", SERVICES_MAX)?.into_iter().map(old).collect::<Result<_, Refused>>()?,
+            create: fields.objects("create", SERVICES_MAX)?.into_iter().map(new).collect::<Result<_, Refused>>()?,
+        })
+    }
+}
+
+pub(super) async fn replace(r: Request) -> ApiResult {
+    let (Replacement { source, delete, create }, author) = (Replacement::read(&r.body)?, r.identity()?);
+    let last = create.len() - 1;
+    if let Some(text) = &source {
+        let source = r.node().store().read(|v| trusted(v, text, "source"))?.peer_id;
+        if source != author.peer_id {
+            let target = r.node().store().read(|v| trusted(v, &create[last].0.target, "target"))?.peer_id;
+            let (answer, written) = forward::to_owner_of(&r, source).await?;
+            return forwarded(&r, answer, (source, target), written).await;
+        }
+    }
+    let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
+    let targets = Vec::from_iter(create.iter().flat_map(|(request, _)| request.targets()));
+    let (notices, mask) = (r.node().forwarding_notices(targets).await, r.node().config().fwmark_mask);
+    let made = transaction::configure(&r, move |tx| {
+        for &(id, version) in &delete {
+            let old = tx.service(id)?.ok_or_else(|| unknown(&id.to_string()))?;
+            if old.body.source_peer_id != author.peer_id {
+                return Err(invalid(format!("cannot replace service {id}, because it has another source peer")));
+            }
+            check_is_manual(&old)?;
+            check_version(version, old.version)?;
+            tx.delete_service(&author, id)?;
+        }
+        // A cluster that exceeds a reduced license may still replace the services that it has.
+        if create.len() > delete.len() {
+            entitlement.document.check_services(tx.services()?.len() + create.len())?;
+        }
+        let mut made = vec![];
+        for (request, routes) in &create {
+            let (id, mut body, mut options) = draft(tx, request, author.peer_id, now, &mut rng)?;
+            entitlement.document.check_features_of(&body)?;
+            check_mark_is_left(&tx.services()?, author.peer_id, mask)?;
+            append_with_options(tx, &mut body, &mut options, routes, now)?;
+            made.push((tx.put_with_options(&author, id, &body, &options)?, options));
+        }
+        Ok(made)
+    });
+    let made = made.await?;
+    let shown: Vec<Value> =
+        made.iter().map(|(service, options)| whole(&r, service, options)).collect::<Result<_, _>>()?;
+    let answer = with_notices(ApiAnswer::ok(&json!({ key!(ServiceList.services): shown }))?, notices);
+    finish(&r, answer, &made[last].0).await
+}
