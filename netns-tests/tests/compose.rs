@@ -35,9 +35,13 @@ impl Trio {
 
     /// Starts the three agents of the compose tests. The agent named by `internal` runs with `API_ACCESS=internal`.
     fn start_with(name: &str, internal: Option<&str>) -> Trio {
+        Trio::start_licensed(name, internal, &Grant::default())
+    }
+
+    fn start_licensed(name: &str, internal: Option<&str>, grant: &Grant) -> Trio {
         let sites = ThreeSites::build(Lab::new(name).unwrap()).unwrap();
         let directory = sites.lab.scratch().to_owned();
-        Vendor::find().unwrap().issue(&Grant::default(), &directory.join("license.json")).unwrap();
+        Vendor::find().unwrap().issue(grant, &directory.join("license.json")).unwrap();
         let start = |host: &Host| {
             let mut settings = AgentSettings::new(&directory, host.name());
             if internal == Some(host.name()) {
@@ -353,6 +357,35 @@ fn compose_manages_the_services_of_a_peer_with_internal_api_access() {
     trio.ok(&["export", "--file", exported.to_str().unwrap()]);
     assert!(fs::read_to_string(&exported).unwrap().contains("api_access: internal"));
     trio.assert_no_changes(exported.to_str().unwrap());
+}
+
+#[test]
+fn a_service_moves_with_room_in_the_license_and_without_and_is_never_deleted_first() {
+    require!(PRODUCT);
+    let trio = Trio::start_licensed("moved", None, &Grant { max_services: 2, ..Grant::default() });
+    let closed = |name, target, network| service(name, "oslo", target, &[network]) + "    fail_closed: true\n";
+    let apply = |services: String, flags: &[&str]| {
+        let file = trio.file("cluster.yaml", &services);
+        let done: Value =
+            trio.operator.json(&[&["compose", "apply", &file, "--yes", "--wait"], flags].concat()).unwrap();
+        trio.assert_no_changes(&file);
+        Vec::from_iter(done["done"].as_array().unwrap().iter().map(|title| title.as_str().unwrap().to_owned()))
+    };
+    let [one, other] = ["10.91.0.0/16", "10.92.0.0/16"];
+    apply(closed("a", "tokyo", one), &[]);
+    let done = apply(closed("a", "london", one), &[]);
+    assert_eq!(done[1..], ["create service a", "add routes to service a", "delete service a to replace it"]);
+
+    apply(closed("a", "london", one) + &closed("b", "london", other), &[]);
+    let done = apply(closed("a", "tokyo", other) + &closed("c", "tokyo", one), &["--prune"]);
+    assert_eq!(done, ["replace service a, b with a, c"]);
+    assert!(trio.ok(&["rollback", "--yes"]).contains("Applied: 1 of 1 steps"));
+    let before = trio.file("before.yaml", &(closed("a", "london", one) + &closed("b", "london", other)));
+    trio.assert_no_changes(&before);
+
+    apply(closed("a", "tokyo", one) + &closed("b", "london", other), &["--confirm-within", "3600s"]);
+    shorten_confirm_deadlines(&trio.operator).unwrap();
+    eventually("the move is reverted", DEADLINE, || trio.ok(&["diff", &before, "--prune"]).ends_with("No changes\n"));
 }
 
 /// Tests that are slow because they run `compose apply` about fifty times.

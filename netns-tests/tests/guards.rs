@@ -80,6 +80,30 @@ fn compose_changes_nothing_without_its_policy_and_simultaneous_rules_are_all_kep
 }
 
 #[test]
+fn a_rollback_keeps_the_rules_of_others_and_events_name_what_it_removes() {
+    require!(PRODUCT);
+    let (company, office, branch) = pair("reverted");
+    branch.join(&office, &["--restricted"]).unwrap();
+    let exported = office.cli.ok(&["compose", "export"]).unwrap();
+    for rules in ["[allow, deny ports tcp/1]", "[allow, deny from site2 ports tcp/2]"] {
+        let path = file(&company, "cluster.yaml", &format!("{exported}\npolicy: {rules}\n"));
+        run(&office, &format!("compose apply {path} --yes"));
+    }
+    run(&office, "policy deny --cluster --ports tcp/3");
+    let rules = || {
+        let listed: Vec<Value> = office.cli.json(&["policy", "list", "--cluster"]).unwrap();
+        Vec::from_iter(listed.iter().map(|rule| rule["rule"].as_str().unwrap().to_owned()))
+    };
+    run(&office, "compose rollback --yes");
+    assert_eq!(rules(), ["allow", "deny ports tcp/3", "deny ports tcp/1"]);
+    eventually("the event names the rule", DEADLINE, || {
+        run(&office, "events --type policy.changed").contains("removed_rules=deny from site2 ports tcp/2")
+    });
+    run(&office, "compose rollback --yes");
+    assert_eq!(rules(), ["allow", "deny ports tcp/3", "deny from site2 ports tcp/2"]);
+}
+
+#[test]
 fn a_dead_first_uplink_is_harmless_as_a_backup_and_is_undone_as_the_only_one() {
     require!(PRODUCT);
     let (_company, office, branch) = pair("undone");

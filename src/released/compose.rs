@@ -23,9 +23,34 @@ pub fn plan(file: &ClusterFile, live: &Live, contacts: &[Contact], prune: bool) 
     Plan::of(own::plan(&file.own(), &live.own(), contacts, prune))
 }
 
+/// A caller executes each step as one request with the planned version, so this keeps the order of the release, in which
+/// a replaced service is deleted first.
 #[inline]
 pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
-    Vec::of(own::steps(&file.own(), &plan.own(), spare_services))
+    const SERVICES_PER_SOURCE: usize = 2045;
+    let mut steps: Vec<Step> = Vec::of(own::steps_on_peers(&file.own(), &plan.own()));
+    let services: Vec<&Change> = plan.changes.iter().filter(|c| c.kind == "service").collect();
+    let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
+    let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
+    let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
+    let deletes = services.iter().filter(|c| c.symbol == Symbol::Delete).count();
+    let begin_at = |peer: &str| file.services.iter().filter(|s| s.source_peer == peer).count();
+    let fills_a_source = file.peers.iter().any(|peer| begin_at(&peer.name) + deletes > SERVICES_PER_SOURCE);
+    let needs_free_slots = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
+    let stage_of = |change: &Change| match change.symbol {
+        Symbol::Delete if needs_free_slots || needed_names.contains(&change.name.to_lowercase()) => 0,
+        Symbol::Change | Symbol::Keep => 1,
+        Symbol::Create | Symbol::Replace => 2,
+        Symbol::Delete => 3,
+    };
+    let on_services = services.iter().enumerate().flat_map(|(lane, change)| {
+        let position = (stage_of(change), lane);
+        change.steps.iter().map(move |step| Step { position, ..step.clone() })
+    });
+    let mut on_services: Vec<Step> = on_services.collect();
+    on_services.sort_by_key(|step| step.position);
+    steps.extend(on_services);
+    steps
 }
 
 #[inline]
@@ -379,7 +404,7 @@ structs! {
     Plan [warnings] [changes] []
     Change [symbol kind name about fields peers cuts_flows command] [routes steps] []
     RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class direct]
-    Step [title needs makes position] [work] []
+    Step [title needs makes position] [work] [scope releases_traffic]
     SavedPlan [format directory prune extras contacts digests] [file] []
 }
 
@@ -393,6 +418,7 @@ macro_rules! work {
                 match own {
                     $(own::Work::$name { $($same,)* .. } => Self::$name { $($same,)* },)*
                     own::Work::Policy(_) => unreachable!("neither the released file nor the live state has a policy"),
+                    own::Work::Replace { .. } => unreachable!("only the product's order combines steps"),
                 }
             }
             #[inline]

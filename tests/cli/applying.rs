@@ -239,3 +239,29 @@ fn a_failed_rollback_prints_the_command_that_finishes_it() {
     pair.london.on("POST /v1/services", 201, json!({ "id": SVC2 }));
     assert!(pair.station.run(&format!("{command} --yes")).ok().out.contains("Applied: 2 of 2 steps"));
 }
+
+/// Returns a file in which another service of london takes over the route of `l2t`.
+fn successor(pair: &Pair) -> String {
+    let path = pair.file("");
+    let text = std::fs::read_to_string(&path).unwrap().replace("name: l2t,", "name: next, transport_type: kcp,");
+    std::fs::write(&path, text).unwrap();
+    path
+}
+
+#[test]
+fn an_old_service_stays_if_its_successor_did_not_get_its_routes() {
+    let pair = Pair::start();
+    pair.london.on(&format!("POST /v1/services/{SVC2}/routes"), 409, json!({"error":"no","code":"CONFLICT"}));
+    let ran = pair.apply(&successor(&pair), &["--prune"]);
+    assert_eq!((ran.code, pair.london.count(&format!("DELETE /v1/services/{SVC}"))), (6, 0));
+    assert!(ran.out.contains("skipped  delete service l2t: traffic could leave unencrypted"), "{}", ran.out);
+}
+
+#[test]
+fn at_the_limit_an_earlier_release_keeps_its_service() {
+    let pair = Pair::start();
+    pair.london.on("GET /v1/license", 200, json!({"services":{"used":1,"max":1}}));
+    pair.london.on("POST /v1/services/replace", 405, json!({"error":"no","code":"METHOD_NOT_ALLOWED"}));
+    pair.apply(&successor(&pair), &["--prune"]).says("upgrade both, or delete another service");
+    assert_eq!(pair.london.count(&format!("DELETE /v1/services/{SVC}")), 0);
+}

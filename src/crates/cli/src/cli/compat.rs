@@ -122,6 +122,18 @@ pub fn explain_refused_field(error: CliError) -> CliError {
         .with_hint("run `arctic agent upgrade --from ./arctic` on that peer")
 }
 
+/// Explains why compose has not replaced a service, if an agent cannot do that in one transaction.
+///
+/// Needed for the releases before 0.5.0, which have no `POST /v1/services/replace`.
+pub fn explain_missing_replacement(error: CliError) -> CliError {
+    if error.code != "METHOD_NOT_ALLOWED" && !error.text.starts_with("no endpoint") {
+        return error;
+    }
+    let text = "the limit of services leaves no room for the new service beside the old one, and the connected agent or \
+         that of the source peer is too old to exchange them in one step; upgrade both, or delete another service";
+    CliError::new(Exit::General, "SERVICE_LIMIT_EXCEEDED", text)
+}
+
 fn without_invitations(error: CliError) -> CliError {
     error.with_text("this agent runs an older version that does not support invitations").with_hint(
         "upgrade the agent, or run `arctic bootstrap` on the new host and then `arctic peers add` on an \

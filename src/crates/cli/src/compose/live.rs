@@ -169,6 +169,12 @@ impl LiveService {
 }
 
 impl LiveRoute {
+    /// Returns the route as a compose file would list it.
+    pub(super) fn as_listed(&self) -> Route {
+        let Self { source, dest, priority, class, direct, .. } = *self;
+        Route { source, dest, ports: self.ports.clone(), priority, class, direct }
+    }
+
     pub fn is_like(&self, route: &Route) -> bool {
         (self.source, self.dest, &self.ports) == (route.source, route.dest, &route.ports)
     }

@@ -3,7 +3,7 @@
 //!
 //! ```text
 //! text --yaml, comments--> Document --read, types, fields--> ClusterFile --+
-//!                              | layout                                    | plan --> Plan --steps, stages--> Step…
+//!                              | layout                                    | plan --> Plan --order, stages--> Step…
 //!                              v                                    Live --+
 //!                         canonical text <--export--           \--saved: SavedPlan
 //! ```
@@ -18,9 +18,11 @@ mod graph;
 mod layout;
 mod live;
 mod model;
+mod order;
 mod plan;
 mod policy;
 mod read;
+mod revert;
 mod saved;
 mod schema;
 mod sites;
@@ -40,12 +42,15 @@ pub use graph::{dot, mermaid};
 pub use layout::{format, text_scalar};
 pub use live::{Contact, Live, LivePeer, LiveRoute, LiveService, View};
 pub use model::{ClusterFile, Interface, Peer, Route, Service, Site, Uplink};
+pub(crate) use order::is_retired_as;
+pub use order::steps;
 pub(crate) use plan::lasting_differences;
 pub use plan::{Change, Counts, FALLBACKS, FieldChange, Plan, RouteChange, Symbol, left_alone, plan};
 pub(crate) use policy::{allows_nothing, check_policy_names, names_in};
 pub use read::{Rules, read};
+pub use revert::{PolicyEdit, reverted_policy};
 pub use saved::SavedPlan;
 pub use schema::schema;
 pub(crate) use sites::{changed_options, rule_key};
-pub use steps::{Lane, Need, Step, Work, stages, steps};
+pub use steps::{Lane, Need, Scope, Step, Work, stages, steps_on_peers};
 pub use yaml::{Document, parse};

@@ -1,6 +1,8 @@
 //! Computes the plan, which is the list of changes that make the cluster match a compose file (compose.md §3). The same
 //! inputs always give the same plan.
 
+mod pairing;
+
 use super::{
     classes::{CLASS, FAIL_OPEN, class_changes},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
@@ -11,12 +13,12 @@ use super::{
     },
 };
 use arctic_core::model::{
-    PeerId, Ports, RouteId, RouteSettings, ServiceId, ServiceSettings, TrafficClass, json_words, same_name, shell_word,
+    PeerId, Ports, ROUTES_PER_SERVICE_MAX, RouteId, RouteSettings, ServiceSettings, TrafficClass, json_words,
+    same_name, shell_word,
 };
 use ipnet::IpNet;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
-use std::collections::BTreeSet;
 
 /// The JSON key for a service's fallback targets in an API request. The API expects peer ids, but a compose plan stores
 /// peer names under this key until it is executed, because some of those peers may not have joined yet.
@@ -172,9 +174,6 @@ pub fn lasting_differences(file: &ClusterFile, live: &Live, plan: &Plan, prune: 
     let of_peers = plan.changes.iter().filter(|change| change.kind == "peer").filter_map(of_peer);
     plan.warnings.iter().filter(|warning| !remarks.contains(warning)).cloned().chain(of_peers).collect()
 }
-
-/// A predicate that decides whether a service in the compose file corresponds to a service that exists in the cluster.
-type Fits<'f> = &'f dyn Fn(&Service, &LiveService) -> bool;
 
 /// Matches a peer of the compose file to an existing peer of the cluster. The match uses the id that the peer's agent
 /// reported, or the peer's name if that agent is unreachable.
@@ -400,32 +399,9 @@ impl Planning<'_> {
             })
             .collect();
         let unlisted = self.live.services.iter().filter(|s| !pairs.iter().flatten().any(|p| p.id == s.id));
-        changes.extend(unlisted.map(|service| self.unlisted(service)));
         changes
-    }
-
-    /// Matches each service in the compose file to an existing service, first by name and then by source peer, primary
-    /// target and transport. The second rule detects a renamed service.
-    fn pair_services(&self) -> Vec<Option<&LiveService>> {
-        let mut taken: BTreeSet<ServiceId> = BTreeSet::new();
-        let mut pairs: Vec<Option<&LiveService>> = vec![None; self.file.services.len()];
-        let ends = |s: &Service| (self.peer_id(&s.source_peer), self.peer_id(&s.target_peer));
-        let same_ends = |s: &Service, l: &LiveService| ends(s) == (Some(l.source), Some(l.target));
-        let by_name = |s: &Service, l: &LiveService| l.name.eq_ignore_ascii_case(&s.name);
-        let named_anywhere = |l: &LiveService| self.file.services.iter().any(|s| by_name(s, l));
-        let rules: [Fits<'_>; 3] = [&|s, l| by_name(s, l) && same_ends(s, l), &by_name, &|s, l| {
-            same_ends(s, l) && s.transport == l.transport && !named_anywhere(l)
-        }];
-        for rule in rules {
-            for (service, pair) in self.file.services.iter().zip(&mut pairs) {
-                if pair.is_some() {
-                    continue;
-                }
-                *pair = self.live.services.iter().find(|l| !taken.contains(&l.id) && rule(service, l));
-                taken.extend(pair.map(|l| l.id));
-            }
-        }
-        pairs
+            .extend(unlisted.map(|service| self.unlisted(service, self.prune || self.is_superseded(service, &pairs))));
+        changes
     }
 
     fn create(&self, service: &Service) -> Change {
@@ -451,6 +427,13 @@ impl Planning<'_> {
         body.extend((live.fail_open != service.fail_open).then(|| (FAIL_OPEN.to_owned(), json!(service.fail_open))));
         body.extend((live.class != service.class).then(|| (CLASS.to_owned(), json!(service.class))));
         let routes = self.compare_routes(service, live);
+        let has = |symbol| routes.iter().filter(move |r| r.symbol == symbol);
+        if live.routes.len() + has(Symbol::Create).count() > ROUTES_PER_SERVICE_MAX && has(Symbol::Delete).count() > 0 {
+            // The new routes do not fit beside the old ones, so only a new service can take over without a gap.
+            let kept = live.routes.iter().filter(|l| has(Symbol::Keep).any(|r| r.id == Some(l.id)));
+            let routes = service.routes.iter().cloned().chain(kept.map(LiveRoute::as_listed)).collect();
+            return Some(self.replace(&Service { routes, ..service.clone() }, live));
+        }
         let touched = routes.iter().any(|r| r.symbol != Symbol::Keep);
         if fields.is_empty() && !touched {
             let kept = routes.len();
@@ -484,7 +467,10 @@ impl Planning<'_> {
             }
         }
         let change = change(Symbol::Replace, "service", &service.name, about(service), replace_steps(service, live));
-        Change { fields, routes: service.routes.iter().map(new_route).collect(), peers, cuts_flows: true, ..change }
+        let dropped = live.routes.iter().filter(|l| !service.routes.iter().any(|r| l.is_like(r)));
+        let routes =
+            service.routes.iter().map(new_route).chain(dropped.map(|l| old_route(l, Symbol::Delete))).collect();
+        Change { fields, routes, peers, cuts_flows: true, ..change }
     }
 
     /// Returns the names of a live service's peers, with the source peer first.
@@ -523,10 +509,10 @@ impl Planning<'_> {
         changes
     }
 
-    fn unlisted(&self, live: &LiveService) -> Change {
+    fn unlisted(&self, live: &LiveService, is_deleted: bool) -> Change {
         let peers = self.live_ends(live);
         let ends = format!("{} → {}", peers[0], peers[1..].join(" or "));
-        if self.prune {
+        if is_deleted {
             let routes = live.routes.iter().map(|r| old_route(r, Symbol::Delete)).collect();
             let change = change(Symbol::Delete, "service", &live.name, ends, vec![delete_step(live)]);
             Change { routes, peers, cuts_flows: true, ..change }

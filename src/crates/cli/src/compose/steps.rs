@@ -1,5 +1,5 @@
-//! Orders the API write requests of a compose plan (compose.md §4) and records their dependencies, so that the
-//! dependents of a failed step can be skipped.
+//! Turns the changes of a compose plan into API write requests (compose.md §4) and records their dependencies, so that
+//! the dependents of a failed step can be skipped.
 
 use super::{
     classes::{CLASS, DIRECT, FAIL_OPEN, with_class, with_flag},
@@ -25,6 +25,19 @@ pub struct Step {
     /// When this step of a compose plan runs, as (stage, lane). Stages run one after another. A lane holds the steps
     /// for one service, and the lanes of a stage run concurrently.
     pub position: (usize, usize),
+    /// Whose traffic the step affects, if any.
+    pub scope: Option<Scope>,
+    /// Whether the step can return traffic to plain routing. It is then skipped unless all earlier steps in its scope
+    /// have succeeded.
+    pub releases_traffic: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Scope {
+    /// The traffic that the named source peer captures.
+    Source(String),
+    /// The traffic of any peer, as a change of offers affects it.
+    Cluster,
 }
 
 /// The steps of a compose plan that change one service, which run in order.
@@ -33,15 +46,16 @@ pub type Lane = Vec<Step>;
 impl Step {
     /// Returns whether this step of a compose plan changes peers. Such steps run first, one at a time.
     pub fn is_on_peers(&self) -> bool {
-        matches!(
-            self.work,
-            Work::Bootstrap { .. }
-                | Work::Join { .. }
-                | Work::Views { .. }
-                | Work::Site { .. }
-                | Work::Policy(_)
-                | Work::Uplink { .. }
-        )
+        !self.releases_traffic
+            && matches!(
+                self.work,
+                Work::Bootstrap { .. }
+                    | Work::Join { .. }
+                    | Work::Views { .. }
+                    | Work::Site { .. }
+                    | Work::Policy(_)
+                    | Work::Uplink { .. }
+            )
     }
 }
 
@@ -51,10 +65,9 @@ pub enum Need {
     Peer(String),
     /// A compose step's prerequisite that the named peer is bootstrapped with a license.
     License(String),
-    /// A compose step's prerequisite that the named service from the compose file exists, and that any service that it
-    /// replaces is gone.
+    /// A compose step's prerequisite that the named service from the compose file exists with its routes.
     Service(String),
-    /// A compose step's prerequisite that the old service with this name has been deleted.
+    /// A compose step's prerequisite that no old service has this name any longer.
     Gone(String),
 }
 
@@ -110,13 +123,17 @@ pub enum Work {
         id: Option<ServiceId>,
         routes: Vec<Value>,
     },
+    /// Executes steps that delete and create services of the peer `source` in one transaction.
+    Replace {
+        source: String,
+        steps: Vec<Step>,
+    },
 }
 
-/// Returns the steps of a compose plan in execution order. `spare_services` is the number of additional services that
-/// the license allows.
-pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
-    let (peers, services): (Vec<&Change>, Vec<&Change>) = plan.changes.iter().partition(|c| c.kind == "peer");
-    let (sites, services): (Vec<&Change>, Vec<&Change>) = services.into_iter().partition(|c| c.kind != "service");
+/// Returns the steps on peers, sites and the policy, in execution order.
+pub fn steps_on_peers(file: &ClusterFile, plan: &Plan) -> Vec<Step> {
+    let (peers, sites): (Vec<&Change>, Vec<&Change>) =
+        plan.changes.iter().filter(|c| c.kind != "service").partition(|c| c.kind == "peer");
     let on_peers = peers.iter().flat_map(|change| change.steps.clone());
     let (on_uplinks, mut steps): (Vec<Step>, Vec<Step>) =
         on_peers.partition(|step| matches!(step.work, Work::Uplink { .. }));
@@ -132,27 +149,6 @@ pub fn steps(file: &ClusterFile, plan: &Plan, spare_services: Option<u64>) -> Ve
     }
     steps.extend(sites.iter().flat_map(|change| change.steps.clone()));
     steps.extend(on_uplinks);
-    let takes_name = |c: &&&Change| c.symbol == Symbol::Create || c.fields.iter().any(|f| f.field == "name");
-    let needed_names: Vec<String> = services.iter().filter(takes_name).map(|c| c.name.to_lowercase()).collect();
-    let creates = services.iter().filter(|c| c.symbol == Symbol::Create).count() as u64;
-    let deletes = services.iter().filter(|c| c.symbol == Symbol::Delete).count();
-    let begin_at = |peer: &str| file.services.iter().filter(|s| s.source_peer == peer).count();
-    let fills_a_source =
-        file.peers.iter().any(|peer| begin_at(&peer.name) + deletes > super::read::SERVICES_PER_SOURCE);
-    let needs_free_slots = (creates > 0 && fills_a_source) || spare_services.is_some_and(|spare| creates > spare);
-    let stage_of = |change: &Change| match change.symbol {
-        Symbol::Delete if needs_free_slots || needed_names.contains(&change.name.to_lowercase()) => 0,
-        Symbol::Change | Symbol::Keep => 1,
-        Symbol::Create | Symbol::Replace => 2,
-        Symbol::Delete => 3,
-    };
-    let on_services = services.iter().enumerate().flat_map(|(lane, change)| {
-        let position = (stage_of(change), lane);
-        change.steps.iter().map(move |step| Step { position, ..step.clone() })
-    });
-    let mut on_services: Vec<Step> = on_services.collect();
-    on_services.sort_by_key(|step| step.position);
-    steps.extend(on_services);
     steps
 }
 
@@ -168,8 +164,8 @@ pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
     stages.into_values().map(|lanes| lanes.into_values().collect()).collect()
 }
 
-fn step(title: String, work: Work) -> Step {
-    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0) }
+pub(super) fn step(title: String, work: Work) -> Step {
+    Step { title, work, needs: Vec::new(), makes: None, position: (0, 0), scope: None, releases_traffic: false }
 }
 
 pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
@@ -228,8 +224,8 @@ pub fn delete_step(live: &LiveService) -> Step {
     step(format!("delete service {}", live.name), Work::Delete { id: live.id, route: None, version: live.version })
 }
 
-/// Returns the steps that replace a service: delete the old one, then create the new one. The deletion is skipped if a
-/// source or target peer of the new service is unreachable or has not joined.
+/// Returns the steps that replace a service, which [`steps`](super::steps()) puts in a safe order. The deletion is skipped
+/// if a source or target peer of the new service is unreachable or has not joined.
 pub(super) fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     let gone = Need::Gone(service.name.clone());
     let mut steps = create_steps(service);

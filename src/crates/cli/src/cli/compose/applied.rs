@@ -3,7 +3,7 @@
 
 use crate::{
     cli::files,
-    compose::{ClusterFile, Live},
+    compose::{ClusterFile, Live, is_retired_as},
 };
 use arctic_core::model::Ports;
 use ipnet::IpNet;
@@ -33,7 +33,8 @@ fn read(cluster_id: &str) -> Applied {
 pub fn mark(live: &mut Live) {
     let Some(applied) = live.cluster_id.as_deref().map(read) else { return };
     for service in &mut live.services {
-        let Some(routes) = applied.get(&service.name.to_ascii_lowercase()) else { continue };
+        let retired = || applied.iter().find(|(name, _)| is_retired_as(service, name)).map(|(_, routes)| routes);
+        let Some(routes) = applied.get(&service.name.to_ascii_lowercase()).or_else(retired) else { continue };
         for route in &mut service.routes {
             route.is_applied = routes.contains(&Covers(route.source, route.dest, route.ports.clone()));
         }

@@ -122,6 +122,8 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     let job = Job {
         purpose: format!("compose apply {}", file_name(&wanted.name)),
         restores: None,
+        reverts: vec![],
+        backup: None,
         may_replan: globals.yes && saved.is_none(),
         is_rollback: false,
         file: wanted.file,
@@ -215,6 +217,10 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
     if !survey.session.view.is_structured() {
         print(&plan_text(&job.plan));
     }
+    let of_policy = job.plan.changes.iter().filter(|change| change.kind == "policy").flat_map(|change| &change.fields);
+    for rule in of_policy.filter_map(|field| field.old.as_str()).filter(|rule| rule.starts_with("deny")) {
+        survey.session.log.warn(&format!("the plan removes this rule from the policy of the cluster: {rule}"));
+    }
     if must_ask(globals)? {
         confirm("Apply these changes?", &removals_of(&job.plan))?;
     }
@@ -227,9 +233,10 @@ pub async fn carry_out(globals: &Globals, mut survey: Survey, mut job: Job) -> R
         Some(_) => prepare(&mut survey, &mut job).await,
         None => Ok(None),
     };
+    let steps = prepared.map(|spare| steps(&job.file, &survey.live, &job.plan, spare));
     let mut run = Run::new(globals, &mut survey, &job, lease, interrupts);
-    let outcome = match prepared {
-        Ok(spare) => run.all(steps(&job.file, &job.plan, spare)).await,
+    let outcome = match steps {
+        Ok(steps) => run.all(steps).await,
         Err(e) => Err(e),
     };
     if let Err(e) = run.finish().await {
@@ -299,6 +306,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
             job.restores.as_deref(),
         )?;
         session.log.verbose(&format!("Backup: {}", path.display()));
+        job.backup = Some(path);
     }
     spare_services(session).await
 }

@@ -9,7 +9,7 @@ use crate::{
         output::{Column, Noun, cell_plain, cell_time},
         session::{self, CliSession, print_list},
     },
-    compose::{self, ClusterFile, Live, Rules, SCHEMA_LINE},
+    compose::{self, ClusterFile, Live, PolicyEdit, Rules, SCHEMA_LINE},
 };
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
@@ -58,9 +58,12 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
 /// Marks a backup in which a missing setting of a site means that it had its default. Earlier releases left some out.
 pub const WITH_SITES: &str = "# This backup includes the sites and the policy of the cluster.";
 const BEFORE: &str = "# Before: ";
+/// Begins a line that says what the run after a backup has done to the cluster's policy. The last such line counts.
+const POLICY_AFTER: &str = "# Policy after the change: ";
+const UNCHANGED: &str = "unchanged";
 
 /// Saves the cluster's current state as a backup before compose changes it, and deletes the oldest backups beyond the
-/// retention limit, except for `in_use`.
+/// retention limit, except for `in_use` and the later ones, which a rollback to it reads.
 pub fn save(
     session: &CliSession,
     cluster_id: &str,
@@ -74,18 +77,80 @@ pub fn save(
     let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
     let change: String = change.chars().filter(|c| !c.is_control()).collect();
     let text = compose::export(live, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true).text;
+    let text = format!("{text}\n{POLICY_AFTER}{UNCHANGED}\n");
     files::write_private(&path, &text).map_err(|e| {
         cannot_write(&path, &e).with_hint("the cluster was not changed, because this backup must be saved first")
     })?;
     let retention = session.config.preferences.as_ref().and_then(|p| p.backup_retention).unwrap_or(RETENTION_DEFAULT);
-    for old in backups(&dir).into_iter().skip(usize::try_from(retention.max(1)).unwrap_or(usize::MAX)) {
-        if Some(old.as_path()) != in_use
-            && let Err(e) = fs::remove_file(&old)
-        {
+    let all = backups(&dir);
+    let needed = in_use.and_then(|path| place_in(&all, path)).map_or(1, |place| place + 1);
+    for old in all.into_iter().skip(usize::try_from(retention).unwrap_or(usize::MAX).max(needed)) {
+        if let Err(e) = fs::remove_file(&old) {
             session.log.debug(&format!("cannot delete the old backup {}: {e}", old.display()));
         }
     }
     Ok(path)
+}
+
+fn place_in(backups: &[PathBuf], path: &Path) -> Option<usize> {
+    let wanted = fs::canonicalize(path).ok()?;
+    backups.iter().position(|backup| fs::canonicalize(backup).is_ok_and(|backup| backup == wanted))
+}
+
+/// Notes in a backup which policy the run has written, or with `None` that it has written none.
+pub fn note_policy(path: &Path, after: Option<Option<Vec<String>>>) -> Result<(), CliError> {
+    // YAML does not allow every character in a comment.
+    let escaped = |unit: u16| match u8::try_from(unit) {
+        Ok(byte @ ..0x7f) => char::from(byte).to_string(),
+        _ => format!("\\u{unit:04x}"),
+    };
+    let after =
+        after.map_or(UNCHANGED.to_owned(), |rules| json!(rules).to_string().encode_utf16().map(escaped).collect());
+    let text = fs::read_to_string(path).map_err(|e| cannot_write(path, &e))?;
+    files::write_private(path, &format!("{text}{POLICY_AFTER}{after}\n")).map_err(|e| cannot_write(path, &e))
+}
+
+/// Returns the edits of the cluster's policy that this workstation has made since it saved the backup `path`, whose
+/// content is `text`. The newest comes first.
+pub fn policy_edits_since(cluster_id: &str, path: &Path, text: &str) -> Result<Vec<PolicyEdit>, CliError> {
+    let mut later = backups(&directory(cluster_id)?);
+    later.truncate(place_in(&later, path).unwrap_or(0));
+    let mut edits = vec![];
+    let unreadable = |path: &Path| {
+        let text =
+            format!("cannot tell how the policy was changed, because the backup {} cannot be read", path.display());
+        CliError::new(Exit::General, "FILE_INVALID", text).with_hint("repair or delete that file")
+    };
+    for path in &later {
+        let text = fs::read_to_string(path).map_err(|_| unreadable(path))?;
+        edits.extend(policy_edit(&text).ok_or_else(|| unreadable(path))?);
+    }
+    edits.extend(policy_edit(text).ok_or_else(|| unreadable(path))?);
+    Ok(edits)
+}
+
+/// Returns the edit that followed a backup, if there was one. Returns `None` if the backup is damaged.
+fn policy_edit(text: &str) -> Option<Option<PolicyEdit>> {
+    let after = text.lines().rev().find_map(|line| line.strip_prefix(POLICY_AFTER));
+    // An earlier release has noted only its first changes, among which the policy comes before sites and services.
+    let is_ruled_out = |brief: &str| {
+        !brief.contains(" policy cluster")
+            && (!brief.ends_with(" more") || brief.contains(" site ") || brief.contains(" service "))
+    };
+    if after.map_or_else(|| change_after(text).is_some_and(is_ruled_out), |after| after == UNCHANGED) {
+        return Some(None);
+    }
+    let variable = |name: &str| std::env::var(name).ok();
+    let before = compose::read(&compose::parse(text).ok()?, Rules::Backup, &variable).ok()?.0.policy;
+    Some(match after {
+        Some(after) => Some(PolicyEdit::Known { before, after: serde_json::from_str(after).ok()? }),
+        None if before.is_none() && !text.lines().any(|line| line == WITH_SITES) => None,
+        None => Some(PolicyEdit::Unknown { before }),
+    })
+}
+
+fn change_after(text: &str) -> Option<&str> {
+    text.lines().take_while(|line| line.starts_with('#')).find_map(|line| line.strip_prefix(BEFORE))
 }
 
 fn directory(cluster_id: &str) -> Result<PathBuf, CliError> {
@@ -129,7 +194,7 @@ fn row(number: usize, path: &Path) -> Value {
         "time": text.lines().next().and_then(|l| l.split(" at ").nth(1)).map(|l| l.trim_end_matches(", before a change.")),
         "peers": count(|f| f.peers.len()),
         "services": count(|f| f.services.len()),
-        "change": text.lines().take_while(|line| line.starts_with('#')).find_map(|line| line.strip_prefix(BEFORE)),
+        "change": change_after(&text),
         "file": path.display().to_string(),
     })
 }
@@ -154,6 +219,27 @@ pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliErr
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_backup_says_what_its_run_did_to_the_policy() {
+        let (dir, rules) = (tempfile::tempdir().unwrap(), |rule: &str| Some(vec![rule.to_owned()]));
+        let old = |brief: &str| {
+            format!(
+                "{BEFORE}compose apply f: {brief}\n{WITH_SITES}\nversion: v1\npeers: [{{ name: a, endpoints: [h] }}]\npolicy: [allow]\n"
+            )
+        };
+        assert_eq!(policy_edit(&old("~ service a")), Some(None));
+        for brief in ["~ policy cluster", "+ peer a, + peer b, + peer c and 1 more"] {
+            assert_eq!(policy_edit(&old(brief)), Some(Some(PolicyEdit::Unknown { before: rules("allow") })));
+        }
+        let (path, after) = (dir.path().join("backup.yaml"), rules("deny from \"ü\u{feff}\u{1f600}\""));
+        fs::write(&path, old("~ policy cluster")).unwrap();
+        let read = || policy_edit(&fs::read_to_string(&path).unwrap());
+        note_policy(&path, Some(after.clone())).unwrap();
+        assert_eq!(read(), Some(Some(PolicyEdit::Known { before: rules("allow"), after })));
+        note_policy(&path, None).unwrap();
+        assert_eq!(read(), Some(None));
+    }
 
     #[test]
     fn sorts_backups_newest_first_even_within_one_second() {

@@ -2,9 +2,9 @@
 
 use super::{
     apply::carry_out,
-    backup::{WITH_SITES, choose},
+    backup::{WITH_SITES, choose, policy_edits_since},
     load::{Loaded, load},
-    run::{Job, without_peers},
+    run::Job,
     survey::{self, Survey},
 };
 use crate::{
@@ -13,10 +13,10 @@ use crate::{
         errors::CliError,
         session::CliSession,
     },
-    compose::{self, ClusterFile, Contact, Live, LivePeer, Rules},
+    compose::{self, ClusterFile, Contact, Live, LivePeer, Plan, PolicyEdit, Rules, rule_key},
 };
 use arctic_core::model::{PeerId, same_name};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Restores a compose backup. Peers are not changed. The services of a peer that has since
 /// left the cluster cannot be restored, which causes a warning.
@@ -37,7 +37,6 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     let contacts: Vec<Contact> = file.peers.iter().filter_map(|p| then.find(p)).map(Contact::Bootstrapped).collect();
     if !text.lines().any(|line| line == WITH_SITES) {
         // What such a backup does not mention stays as it is.
-        file.policy = file.policy.or(live.policy.clone());
         for peer in &mut file.peers {
             let Some(now) = then.find(peer).and_then(|id| live.peer(id)) else { continue };
             peer.site.advertise = peer.site.advertise.take().or(now.site.advertise.clone());
@@ -47,19 +46,34 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
             }
         }
     }
-    let plan = without_peers(compose::plan(&file, &live, &contacts, true));
-    let job = Job {
+    let reverts = policy_edits_since(live.cluster_id.as_deref().unwrap_or_default(), &path, &text)?;
+    if reverts.iter().any(|edit| matches!(edit, PolicyEdit::Unknown { .. })) {
+        let text =
+            "the backup does not say how the policy was changed, so the rollback also reverts the changes of others";
+        session.log.warn(text);
+    }
+    let saved_policy = file.policy.clone();
+    let mut job = Job {
         purpose: "compose rollback".to_owned(),
         restores: Some(path.clone()),
         may_replan: globals.yes,
         is_rollback: true,
         file,
-        plan,
+        plan: Plan { changes: vec![], warnings: vec![] },
+        reverts,
+        backup: None,
         reach: ReachArgs { prune: true, ..ReachArgs::default() },
         license: None,
         save_config: false,
         confirm_within: None,
     };
+    job.plan = job.plan(&live, &contacts);
+    let keys = |rules: &Option<Vec<String>>| {
+        rules.as_ref().map(|rules| BTreeSet::from_iter(rules.iter().map(|r| rule_key(r))))
+    };
+    if keys(&job.file.policy) != keys(&saved_policy) {
+        session.log.hint("Others have changed the policy of the cluster since this backup, and their changes stay.");
+    }
     session.log.hint(&format!("Rolling back to the compose backup {}", path.display()));
     let control_peer = survey::connected_peer(&live);
     let survey = Survey { session, live, contacts, unreached: Vec::new(), control_peer };

@@ -3,6 +3,7 @@
 
 mod guard;
 mod revert;
+mod services;
 
 use super::{
     id_of,
@@ -17,20 +18,17 @@ use crate::{
         args::{Globals, ReachArgs},
         bootstrap::{self, BootstrapRequest, entry_of},
         client::{ApiCall, Auth},
-        compat,
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
         output::{self, or_empty},
         peers::{ADD_TIMEOUT, fold_newcomer},
         session::CliSession,
-        sites,
-        together::together,
         trust::is_member,
     },
-    compose::{self, ClusterFile, Contact, FALLBACKS, Lane, Live, Need, Peer, Plan, Step, Work, stages},
+    compose::{self, ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work},
 };
-use arctic_agent::api::responses::{self, Response, Service};
-use arctic_core::model::{PeerId, PeerSettings, RouteId, ServiceId, same_name, shell_word};
+use arctic_agent::api::responses::{self, Response};
+use arctic_core::model::{PeerId, PeerSettings, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
 use std::{
@@ -42,18 +40,17 @@ use std::{
 
 /// The longest time to wait for every peer to learn about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
-/// The longest time that compose waits for one of its API writes to reach the other peers.
-const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
-/// The number of services that `compose apply` changes concurrently. Agents commit concurrent writes to disk in one
-/// batch.
-const LANES_AT_ONCE: usize = 32;
 
 /// A compose plan that is ready to be executed, with the options of the command.
 pub struct Job {
     pub purpose: String,
     /// The backup that a rollback restores.
     pub restores: Option<PathBuf>,
+    /// The edits of the cluster's policy that a rollback takes back, newest first.
+    pub reverts: Vec<PolicyEdit>,
+    /// The backup that this run has saved.
+    pub backup: Option<PathBuf>,
     /// Whether a compose plan that was recomputed because the cluster changed may be executed without the operator
     /// reviewing it.
     pub may_replan: bool,
@@ -77,14 +74,17 @@ impl Job {
         }
     }
 
-    pub fn plan(&self, live: &Live, contacts: &[Contact]) -> Plan {
+    pub fn plan(&mut self, live: &Live, contacts: &[Contact]) -> Plan {
+        if self.is_rollback {
+            self.file.policy = compose::reverted_policy(live, &self.reverts);
+        }
         let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
         if self.is_rollback { without_peers(plan) } else { plan }
     }
 }
 
 /// Drops the changes of peers from a compose plan.
-pub fn without_peers(plan: Plan) -> Plan {
+fn without_peers(plan: Plan) -> Plan {
     let changes = plan.changes.into_iter().filter(|c| c.kind != "peer").collect();
     Plan { changes, warnings: Vec::new() }
 }
@@ -119,9 +119,15 @@ pub struct Run<'a> {
     services: RefCell<BTreeMap<String, ServiceId>>,
     /// The source peer of each existing service, which owns its record.
     owners: BTreeMap<ServiceId, PeerId>,
-    /// Whether this compose run has deleted a service. If so, a later "name taken" or "limit exceeded" error is
-    /// retried, because the deletion may not have reached every peer yet.
-    deleted_any: Cell<bool>,
+    /// The services that this compose run has changed, whose planned versions are therefore outdated.
+    written: RefCell<BTreeSet<ServiceId>>,
+    /// Whether this compose run has deleted or renamed a service. If so, a later "name taken" or "limit exceeded" error
+    /// is retried, because the change may not have reached every peer yet.
+    freed_any: Cell<bool>,
+    /// The peers that accept offers, unless the compose file says otherwise.
+    accepting: BTreeSet<PeerId>,
+    /// The scopes in which a step was not completed, each with the title of the first such step.
+    incomplete: BTreeMap<Scope, String>,
     control_peer: Option<PeerId>,
     lease: Option<Lease>,
     interrupts: Interrupts,
@@ -168,7 +174,10 @@ impl<'a> Run<'a> {
             peers,
             services: RefCell::default(),
             owners,
-            deleted_any: Cell::new(false),
+            written: RefCell::default(),
+            freed_any: Cell::new(false),
+            accepting: live.peers.iter().filter(|p| p.site.accept_routes == Some(true)).map(|p| p.id).collect(),
+            incomplete: BTreeMap::new(),
             control_peer: *control_peer,
             lease,
             interrupts,
@@ -196,10 +205,8 @@ impl<'a> Run<'a> {
         }
         let before = (self.outcome.done.len(), self.outcome.failed.len());
         self.one_by_one(&on_sites).await;
-        for lanes in stages(on_services) {
-            let ended = together(lanes.iter().map(|lane| self.change_service(lane)), LANES_AT_ONCE).await;
-            ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
-        }
+        let is_site = |step: &Step| matches!(step.work, Work::Site { .. });
+        self.change_services(on_services, on_sites.iter().any(is_site)).await;
         // A request that got no response may still have been executed.
         let failed = &self.outcome.failed[before.1..];
         let may_have_changed =
@@ -232,6 +239,12 @@ impl<'a> Run<'a> {
         if let Some(need) = step.needs.iter().find(|need| unmet.contains(*need)) {
             return Err(skip_reason(need));
         }
+        let is_related = |scope: &Scope| {
+            *scope == Scope::Cluster || step.scope.as_ref().is_some_and(|own| own == scope || *own == Scope::Cluster)
+        };
+        if let Some((_, title)) = self.incomplete.iter().find(|(scope, _)| step.releases_traffic && is_related(scope)) {
+            return Err(format!("traffic could leave unencrypted, because `{title}` was not completed"));
+        }
         self.session.log.hint(&format!("[{position}/{}] {}", self.total, step.title));
         Ok(())
     }
@@ -256,6 +269,9 @@ impl<'a> Run<'a> {
         let title = step.title.clone();
         if result.is_err() {
             self.unmet.extend(step.makes.clone());
+            if let Some(scope) = &step.scope {
+                self.incomplete.entry(scope.clone()).or_insert_with(|| title.clone());
+            }
         }
         match result {
             Ok(()) => self.outcome.done.push(title),
@@ -288,84 +304,10 @@ impl<'a> Run<'a> {
             Work::Join { peer } => self.join(peer).await,
             Work::Views { viewer } => self.views(viewer).await,
             Work::Policy(rules) => self.set_policy(rules).await,
-            Work::Site { peer, settings, options } => {
-                let mut body = json!(settings);
-                options.iter().for_each(|(key, value)| body[key] = value.clone());
-                let call = self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?);
-                let site = self.session.call(call).await.map_err(compat::explain_missing_site_limits);
-                site.map(|site| sites::warn_of_grant(self.session, &site))
-            }
             Work::Uplink { peer, name, body } => {
                 uplinks::write(self.session, self.peer_id(peer)?, name, body.as_ref()).await
             }
-            on_service => self.write_service(on_service, false).await,
-        }
-    }
-
-    /// Executes, in order, the steps of a compose plan that change one service.
-    async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), NotDone>)> {
-        let mut unmet = self.unmet.clone();
-        let mut ended = Vec::with_capacity(lane.len());
-        let mut has_written = false;
-        for step in lane {
-            let result = match self.begin(step, &unmet).await {
-                Ok(()) => self.write_service(&step.work, has_written).await.map_err(NotDone::Failed),
-                Err(reason) => Err(NotDone::Skipped(reason)),
-            };
-            if result.is_err() {
-                unmet.extend(step.makes.clone());
-            }
-            has_written |= result.is_ok();
-            ended.push((step, result));
-        }
-        ended
-    }
-
-    /// `has_written` says whether this run has already changed the service or one of its routes.
-    async fn write_service(&self, work: &Work, has_written: bool) -> Result<(), CliError> {
-        match work {
-            Work::CreateService { name, source, target, body } => {
-                let mut body = self.with_ids(body)?;
-                body.insert("source_peer_id".to_owned(), json!(self.peer_id(source)?));
-                body.insert("target_peer_id".to_owned(), json!(self.peer_id(target)?));
-                let body = Value::Object(body);
-                let made: Service = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
-                self.services.borrow_mut().insert(name.clone(), id_of(&made.id)?);
-                Ok(())
-            }
-            Work::Update { id, route, version, body } => {
-                let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
-                let put = || {
-                    let call = ApiCall::put(path.clone(), &body);
-                    // Writing a route outdates the planned version of its service. The cluster lock still keeps others out.
-                    if has_written && route.is_none() { call } else { call.if_match(*version) }
-                };
-                self.write_once_free::<Value>(put).await.map(drop)
-            }
-            Work::Delete { id, route, version } => {
-                self.gone(ApiCall::delete(path_of(*id, *route)).if_match(*version)).await?;
-                self.deleted_any.set(self.deleted_any.get() || route.is_none());
-                Ok(())
-            }
-            Work::AddRoutes { service, id, routes } => {
-                let is_new = id.is_none();
-                let id = id.or_else(|| self.services.borrow().get(service).copied());
-                let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not created")))?;
-                let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
-                let add = || ApiCall::post(path.clone(), &body);
-                // The source peer limits how many large request bodies it reads at once, so retry if it is busy.
-                let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
-                self.write_once_propagated::<Value>(add, is_early).await.map(drop)
-            }
-            Work::Bootstrap { .. }
-            | Work::Join { .. }
-            | Work::Views { .. }
-            | Work::Site { .. }
-            | Work::Policy(_)
-            | Work::Uplink { .. } => {
-                let text = "a step on peers was scheduled among the steps on services";
-                Err(CliError::new(Exit::General, "INTERNAL", text))
-            }
+            on_service => self.write_service(on_service).await,
         }
     }
 
@@ -376,40 +318,6 @@ impl<'a> Run<'a> {
             self.not_applied.borrow_mut().get_or_insert(e);
         }
         Ok(response)
-    }
-
-    /// Sends an API write request that may need the name or the license slot of a service that this compose run
-    /// deleted. Retries for a limited time while the agent has not yet learned of the deletion.
-    async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
-        let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
-        self.write_once_propagated(call, |code| self.deleted_any.get() && is_taken(code)).await
-    }
-
-    /// Sends an API write request that depends on an earlier write of this compose run, which may take a moment to
-    /// reach the responsible agent. Retries while `is_early` returns true for the error code.
-    async fn write_once_propagated<T: Response>(
-        &self,
-        call: impl Fn() -> ApiCall,
-        is_early: impl Fn(&str) -> bool,
-    ) -> Result<T, CliError> {
-        let clock = SystemClock::new();
-        let started = clock.mono();
-        loop {
-            match self.write(call()).await {
-                Err(e) if is_early(&e.code) && clock.mono() - started <= PROPAGATED_WITHIN => {}
-                other => return other,
-            }
-            self.sync().await;
-            tokio::time::sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    /// Sends an API DELETE request. It also succeeds if someone else has already deleted the object.
-    async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
-        match self.write::<Value>(call).await {
-            Err(e) if e.code != "NOT_FOUND" => Err(e),
-            _ => Ok(()),
-        }
     }
 
     fn peer(&self, name: &str) -> Result<&'a Peer, CliError> {
@@ -621,11 +529,6 @@ impl<'a> Run<'a> {
     }
 }
 
-fn path_of(service: ServiceId, route: Option<RouteId>) -> String {
-    let route = route.map(|id| format!("/routes/{id}")).unwrap_or_default();
-    format!("/v1/services/{service}{route}")
-}
-
 fn row_of(rows: &[responses::Peer], id: PeerId) -> Option<&responses::Peer> {
     let id = id.to_string();
     rows.iter().find(|row| row.id == id)
@@ -635,7 +538,7 @@ fn skip_reason(need: &Need) -> String {
     match need {
         Need::Peer(name) => format!("peer {name} is unreachable or has not joined the cluster"),
         Need::License(name) => format!("peer {name} was not bootstrapped"),
-        Need::Service(name) => format!("service {name} was not created"),
-        Need::Gone(name) => format!("the old service {name} was not deleted"),
+        Need::Service(name) => format!("service {name} was not created with its routes"),
+        Need::Gone(name) => format!("the old service {name} still has that name"),
     }
 }

@@ -96,7 +96,8 @@ mod tests {
         let file = world::file_of(&format!("{}{SERVICES}", export(&live, &[], false).text));
         let plan_of = |live: &Live| plan_text(&plan(&file, live, &world::contacts(&file, live), true));
         let first = plan_of(&live);
-        for step in crate::compose::steps(&file, &plan(&file, &live, &world::contacts(&file, &live), true), None) {
+        for step in crate::compose::steps(&file, &live, &plan(&file, &live, &world::contacts(&file, &live), true), None)
+        {
             world::carry_out(&mut live, &file, &step);
         }
         live.services[0].bandwidth_limit_mbps = 50;

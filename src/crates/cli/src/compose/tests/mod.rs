@@ -1,3 +1,4 @@
+mod gaps;
 mod layout;
 mod plan;
 mod reading;

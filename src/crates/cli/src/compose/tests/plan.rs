@@ -5,13 +5,13 @@ use super::world::{carry_out, contacts, file_of, live_peer, live_state, peer_id,
 use crate::compose::*;
 use proptest::prelude::*;
 
-fn plan_of(file: &ClusterFile, live: &Live, prune: bool) -> Plan {
+pub(super) fn plan_of(file: &ClusterFile, live: &Live, prune: bool) -> Plan {
     plan(file, live, &contacts(file, live), prune)
 }
 
-fn apply(live: &Live, file: &ClusterFile, prune: bool, spare: Option<u64>) -> Live {
+pub(super) fn apply(live: &Live, file: &ClusterFile, prune: bool, spare: Option<u64>) -> Live {
     let mut live = live.clone();
-    for step in steps(file, &plan_of(file, &live, prune), spare) {
+    for step in steps(file, &live, &plan_of(file, &live, prune), spare) {
         carry_out(&mut live, file, &step);
     }
     live
@@ -36,7 +36,7 @@ proptest! {
         let after = apply(&from, &file, prune, full.then_some(0));
         let again = plan_of(&file, &after, prune);
         prop_assert!(again.is_empty(), "{:#?}", again);
-        prop_assert_eq!(steps(&file, &again, None), Vec::<Step>::new());
+        prop_assert_eq!(steps(&file, &after, &again, None), Vec::<Step>::new());
         if prune {
             prop_assert_eq!(after.services.len(), file.services.len());
         } else {
@@ -49,7 +49,7 @@ proptest! {
     fn the_next_apply_completes_an_interrupted_one(from in live_state(), to in live_state(), cut in 0usize..40) {
         let file = file_of(&export(&to, &[], false).text);
         let mut half = from.clone();
-        for step in steps(&file, &plan_of(&file, &from, true), None).iter().take(cut) {
+        for step in steps(&file, &from, &plan_of(&file, &from, true), None).iter().take(cut) {
             carry_out(&mut half, &file, step);
         }
         prop_assert!(plan_of(&file, &apply(&half, &file, true, None), true).is_empty());
@@ -68,22 +68,30 @@ proptest! {
     }
 }
 
-fn two_peers() -> Live {
+pub(super) fn two_peers() -> Live {
     let peers = vec![live_peer(0, "fra", 2, true), live_peer(1, "syd", 2, true)];
     Live { cluster_id: Some("clu_1".to_owned()), peers, ..Live::default() }
 }
 
-fn file(services: &str) -> ClusterFile {
+pub(super) fn file(services: &str) -> ClusterFile {
     file_of(&format!(
         "version: v1\npeers:\n  - {{ name: fra, endpoints: [\"192.0.2.1:8080\"] }}\n  - {{ name: syd, endpoints: [\"192.0.2.2:8080\"] }}\n{services}"
     ))
 }
 
-const SERVICE: &str =
+pub(super) const SERVICE: &str =
     "services:\n  - name: s\n    source_peer: syd\n    target_peer: fra\n    routes: [{ dest_cidr: 10.0.0.0/8 }]\n";
 
-fn titles(file: &ClusterFile, live: &Live, prune: bool, spare: Option<u64>) -> Vec<String> {
-    steps(file, &plan_of(file, live, prune), spare).into_iter().map(|s| s.title).collect()
+fn without_digest(step: Step) -> String {
+    step.title
+        .rsplit_once(" to ")
+        .filter(|(_, name)| name.contains(".old-"))
+        .map_or(&*step.title, |(rest, _)| rest)
+        .to_owned()
+}
+
+pub(super) fn titles(file: &ClusterFile, live: &Live, prune: bool, spare: Option<u64>) -> Vec<String> {
+    steps(file, live, &plan_of(file, live, prune), spare).into_iter().map(without_digest).collect()
 }
 
 #[test]
@@ -92,7 +100,7 @@ fn a_new_cluster_bootstraps_joins_and_names_peers_before_creating_services() {
     let nobody = Live::default();
     let plan = plan(&file, &nobody, &[Contact::Unbootstrapped, Contact::Unbootstrapped], false);
     assert_eq!(plan.summary(), "Plan: 3 to add, 0 to change, 0 to delete");
-    let order: Vec<String> = steps(&file, &plan, None).into_iter().map(|s| s.title).collect();
+    let order: Vec<String> = steps(&file, &nobody, &plan, None).into_iter().map(|s| s.title).collect();
     assert_eq!(
         order,
         [
@@ -127,7 +135,7 @@ fn unlisted_services_are_kept_unless_pruned_and_peers_are_never_deleted() {
     assert_eq!(titles(&fewer, &live, false, None), ["add routes to service s"]);
     assert_eq!(
         titles(&fewer, &live, true, None),
-        ["delete route any → 10.0.0.0/8 of service s", "add routes to service s"]
+        ["add routes to service s", "delete route any → 10.0.0.0/8 of service s"]
     );
     // A route that this machine applied earlier, and that has since been edited in the file, is replaced.
     let mut from_here = live.clone();
@@ -147,7 +155,7 @@ fn an_update_sends_only_changed_fields_with_the_version_that_was_read() {
     let plan = plan_of(&changed, &live, false);
     assert_eq!(plan.summary(), "Plan: 0 to add, 1 to change, 0 to delete");
     assert!(!plan.changes[0].cuts_flows, "changing the limit closes no flows");
-    match &steps(&changed, &plan, None)[0].work {
+    match &steps(&changed, &live, &plan, None)[0].work {
         Work::Update { id, route: None, version, body } => {
             assert_eq!((*id, *version), (live.services[0].id, 41));
             assert_eq!(serde_json::to_value(body).unwrap(), serde_json::json!({"bandwidth_limit_mbps": 5}));
@@ -165,14 +173,14 @@ fn changing_the_peers_replaces_a_service_and_changing_the_name_renames_it() {
     assert_eq!((plan.changes[0].symbol, plan.counts()), (Symbol::Replace, Counts { add: 1, change: 0, delete: 1 }));
     assert_eq!(
         titles(&turned, &live, false, None),
-        ["delete service s to replace it", "create service s", "add routes to service s"]
+        ["rename the old service s", "create service s", "add routes to service s", "delete service s to replace it"]
     );
     let renamed = file(&SERVICE.replace("name: s", "name: t"));
     assert_eq!(titles(&renamed, &live, true, None), ["change service t"]);
 }
 
 #[test]
-fn deletions_come_last_unless_their_name_or_slot_is_needed() {
+fn deletions_come_last_unless_their_slot_is_needed() {
     let three = SERVICE.replace("name: s", "name: a")
         + &SERVICE
             .replace("services:\n", "")
@@ -195,7 +203,13 @@ fn deletions_come_last_unless_their_name_or_slot_is_needed() {
     let order = titles(&wanted, &taken, true, None);
     assert_eq!(
         order,
-        ["delete service x2 to replace it", "create service x2", "add routes to service x2", "delete service x"]
+        [
+            "rename the old service X2",
+            "create service x2",
+            "add routes to service x2",
+            "delete service x2 to replace it",
+            "delete service x"
+        ]
     );
 }
 
@@ -213,7 +227,7 @@ fn corrects_peer_names_and_only_warns_about_unchangeable_fields() {
     let fields: Vec<&str> = plan.changes[0].fields.iter().map(|f| f.field.as_str()).collect();
     assert_eq!(fields, ["name on fra", "qos_enabled on fra"]);
     assert_eq!(plan.warnings.len(), 2, "{:?}", plan.warnings);
-    assert_eq!(steps(&wanted, &plan, None).len(), 1);
+    assert_eq!(steps(&wanted, &live, &plan, None).len(), 1);
 }
 
 #[test]

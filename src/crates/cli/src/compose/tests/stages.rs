@@ -14,7 +14,7 @@ proptest! {
         let file = file_of(&export(&to, &[], false).text);
         let planned = plan(&file, &from, &contacts(&file, &from), prune);
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) =
-            steps(&file, &planned, full.then_some(0)).into_iter().partition(Step::is_on_peers);
+            steps(&file, &from, &planned, full.then_some(0)).into_iter().partition(Step::is_on_peers);
         let mut live = from;
         on_peers.iter().for_each(|step| carry_out(&mut live, &file, step));
         let all = on_services.len();

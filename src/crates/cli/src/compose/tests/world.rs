@@ -159,6 +159,7 @@ pub fn carry_out(live: &mut Live, file: &ClusterFile, step: &Step) {
                 live.peers[at].views.insert(viewer, view);
             }
         }
+        Work::Replace { steps, .. } => steps.iter().for_each(|step| carry_out(live, file, step)),
         work => service_work(live, file, work),
     }
 }
@@ -187,6 +188,8 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
         }
         Work::Update { id, route: None, version, body } => {
             let fallbacks = fallbacks(live, body);
+            let name = body.get("name").and_then(Value::as_str).unwrap_or_default();
+            assert!(!live.services.iter().any(|s| s.id != *id && s.name.eq_ignore_ascii_case(name)), "{name} is taken");
             let service = live.services.iter_mut().find(|s| s.id == *id).unwrap();
             assert_eq!(service.version, *version);
             write(service, body, fallbacks);
@@ -202,7 +205,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
                 let priority = u16::try_from(route["priority"].as_u64().unwrap()).unwrap();
                 let (source, dest) = (cidr("source_cidr"), cidr("dest_cidr"));
                 service.routes.push(LiveRoute {
-                    direct: false,
+                    direct: route["direct"] == true,
                     id,
                     version: 1,
                     source,
@@ -219,6 +222,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
             let service = live.services.iter_mut().find(|s| s.id == *id).unwrap();
             let route = service.routes.iter_mut().find(|r| r.id == *route).unwrap();
             (route.priority, route.class) = (priority, body.get("class").map_or(route.class, class));
+            route.direct = body.get("direct").map_or(route.direct, |direct| direct == true);
         }
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);
@@ -242,6 +246,7 @@ fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallb
             "requires_interface" => service.requires_interface = flag(),
             "fully_transparent" => service.fully_transparent = flag(),
             "fail_closed" => service.fail_closed = flag(),
+            "fail_open" => service.fail_open = flag(),
             "avoid_metered" => service.avoid_metered = flag(),
             "desired_ipv4_cidr" => service.ipv4 = cidr(),
             "desired_ipv6_cidr" => service.ipv6 = cidr(),

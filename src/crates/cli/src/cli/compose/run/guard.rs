@@ -2,9 +2,15 @@
 
 use super::{Job, Run};
 use crate::{
-    cli::{compat, errors::CliError, policy},
+    cli::{
+        compat,
+        compose::backup,
+        errors::{CliError, Exit},
+        policy,
+    },
     compose::{Live, Step, Work, names_in},
 };
+use arctic_agent::api::responses::Policy;
 use arctic_core::model::{PeerId, same_name};
 use std::collections::BTreeMap;
 
@@ -51,10 +57,25 @@ impl PolicyGuard {
 
 impl Run<'_> {
     pub(super) async fn set_policy(&mut self, rules: &Option<Vec<String>>) -> Result<(), CliError> {
-        let written = self.write(policy::replacement(policy::CLUSTER_PATH, rules, self.policy.version)).await;
+        let written = self.write_policy(rules).await;
         self.policy.has_failed = written.is_err() && rules.is_some();
         let written = written.map_err(compat::explain_missing_site_limits)?;
         self.sync().await;
         policy::warn_of_rules(self.session, &written)
+    }
+
+    /// Notes the edit in the backup first, so that a rollback knows it even if no response arrives.
+    async fn write_policy(&self, rules: &Option<Vec<String>>) -> Result<Policy, CliError> {
+        let note = |after| self.job.backup.as_ref().map_or(Ok(()), |path| backup::note_policy(path, after));
+        note(Some(rules.clone()))?;
+        let written = self.write::<Policy>(policy::replacement(policy::CLUSTER_PATH, rules, self.policy.version)).await;
+        let noted = match &written {
+            // The ids stay true when peers are renamed.
+            Ok(new) => note(Some(new.enabled.then(|| new.rules.iter().map(|r| r.rule_with_ids.clone()).collect()))),
+            Err(e) if e.exit == Exit::Unreachable => Ok(()),
+            Err(_) => note(None),
+        };
+        noted.unwrap_or_else(|e| self.session.log.warn(&e.text));
+        written
     }
 }

@@ -22,6 +22,10 @@ impl Run<'_> {
     pub(super) async fn arm(&self, steps: impl Iterator<Item = &Step>) -> Result<Option<PendingRevert>, CliError> {
         let Some(within) = self.job.confirm_within else { return Ok(None) };
         let mut by_owner: BTreeMap<PeerId, (Vec<String>, Value)> = BTreeMap::new();
+        let steps = steps.flat_map(|step| match &step.work {
+            Work::Replace { steps, .. } => steps.as_slice(),
+            _ => std::slice::from_ref(step),
+        });
         for step in steps {
             let (owner, service) = match &step.work {
                 Work::CreateService { name, source, .. } => (self.peers.get(source).copied(), name.clone()),
