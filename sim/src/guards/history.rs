@@ -1,5 +1,7 @@
 //! Generates the history of a company with two administrators, a branch, and a third administrator that comes and goes.
 
+mod compose;
+
 use super::model::{Guard, Host, Hosts, Model, SERVERS, covers, denies};
 use crate::{
     Cluster, Operator, SimHost,
@@ -9,6 +11,7 @@ use arctic_agent::{
     node::backup,
     store::{Author, Store, StoreError},
 };
+use arctic_cli::compose::PolicyEdit;
 use arctic_core::model::{Policy, Rng, UnixTime};
 use hyper::Method;
 use serde_json::{Value, json};
@@ -23,6 +26,8 @@ const ACTIONS: usize = 24;
 const CLUSTER: &str = "/v1/cluster/policy";
 /// Long enough for a host to apply what it has stored.
 const APPLY: Duration = Duration::from_millis(400);
+/// Long enough for a heartbeat, after which a branch knows that it has caught up.
+const AGREE_MAX: Duration = Duration::from_secs(30);
 const SETTLE_MAX: Duration = Duration::from_secs(300);
 
 type Fault = Box<dyn FnOnce(&mut Cluster)>;
@@ -48,13 +53,27 @@ pub struct History {
     /// Whether a host is still recovering. If several forgot each other at once, an operator would have to join them again.
     is_recovering: bool,
     backups: tempfile::TempDir,
+    /// The last change of the cluster's policy by compose, unless it has been rolled back.
+    applied: Option<PolicyEdit>,
 }
 
 impl History {
     pub fn new(seed: u64, op: Operator, license: Value, hosts: [SimHost; 4], shared: Rc<Shared>) -> Self {
         let (rng, backups) = (Rng::from_seed(Sha256::digest(seed.to_be_bytes()).into()), tempfile::tempdir().unwrap());
         let (ids, cut_off, is_recovering) = Default::default();
-        Self { rng, op, license, hosts, shared, ids, members: (0..VISITOR).collect(), cut_off, is_recovering, backups }
+        Self {
+            rng,
+            op,
+            license,
+            hosts,
+            shared,
+            ids,
+            members: (0..VISITOR).collect(),
+            cut_off,
+            is_recovering,
+            backups,
+            applied: None,
+        }
     }
 
     pub async fn run(mut self) {
@@ -63,7 +82,7 @@ impl History {
             let members = Vec::from_iter(self.members.clone());
             let host = members[self.rng.below(members.len() as u64) as usize];
             let administrator = if host == BRANCH { self.rng.below(2) as usize } else { host };
-            let action = self.rng.below(24);
+            let action = self.rng.below(32);
             crate::record(format_args!("action {action} at {} or {}", NAMES[host], NAMES[administrator]));
             match action {
                 0..9 => self.edit(administrator, CLUSTER, Guard::ClusterDenies).await,
@@ -77,15 +96,30 @@ impl History {
                 21 if host != VISITOR => self.restore(host).await,
                 22 if self.members.contains(&VISITOR) => self.remove_visitor().await,
                 22 => self.add_visitor().await,
+                23..27 => self.compose_services(host).await,
+                27..30 => self.compose_policy(administrator).await,
+                30 => self.remove_last_author().await,
                 _ => self.settle().await,
             }
             self.spread();
         }
         self.settle().await;
+        self.check_agreement().await;
+    }
+
+    /// Checks that all members come to enforce the same policy of the cluster.
+    async fn check_agreement(&self) {
+        let deadline = now().plus(AGREE_MAX);
         for &host in &self.members {
-            if self.rules(host, CLUSTER).await != self.rules(0, CLUSTER).await {
-                let checks = self.get(host, "/v1/doctor").await.to_string();
-                assert!(host >= BRANCH && checks.contains("no administrator publishes"), "{} disagrees", NAMES[host]);
+            while self.rules(host, CLUSTER).await != self.rules(0, CLUSTER).await {
+                // A host keeps its earlier policy if the cluster that it joins has never had one.
+                if host == VISITOR
+                    && self.get(host, "/v1/doctor").await.to_string().contains("no administrator publishes")
+                {
+                    break;
+                }
+                assert!(now() < deadline, "{} disagrees", NAMES[host]);
+                sleep(APPLY).await;
             }
         }
     }
@@ -338,6 +372,23 @@ impl History {
         self.send(0, Method::DELETE, &format!("/v1/peers/{}", self.ids[VISITOR]), Value::Null).await.unwrap();
         self.members.remove(&VISITOR);
         self.settle().await;
+        self.check_agreement().await;
+    }
+
+    /// Removes an administrator whose last edits have reached only the branch, and perhaps one other administrator.
+    async fn remove_last_author(&mut self) {
+        if !self.members.contains(&VISITOR) {
+            self.add_visitor().await;
+        }
+        self.settle().await;
+        self.cut_off = [BRANCH, VISITOR].into_iter().chain((self.rng.below(3) == 0).then_some(1)).collect();
+        self.inject(self.cut()).await;
+        for _ in 0..2 {
+            self.edit(VISITOR, CLUSTER, Guard::ClusterDenies).await;
+        }
+        sleep(4 * APPLY).await;
+        self.spread();
+        self.remove_visitor().await;
     }
 
     /// What the visitor does while it is alone ends no guard of the company.
