@@ -100,7 +100,7 @@ fn a_rollback_keeps_the_rules_of_others_and_events_name_what_it_removes() {
         run(&office, "events --type policy.changed").contains("removed_rules=deny from site2 ports tcp/2")
     });
     run(&office, "compose rollback --yes");
-    assert_eq!(rules(), ["allow", "deny ports tcp/3", "deny from site2 ports tcp/2"]);
+    assert_eq!(rules(), ["allow", "deny from site2 ports tcp/2", "deny ports tcp/3"]);
 }
 
 #[test]
