@@ -46,7 +46,7 @@ pub enum Marks {
     BeforeCapture,
     /// Rules set the fwmark between Arctic's rules and the routing decision.
     AfterCapture,
-    /// A program sets the marks of all tracked connections once.
+    /// Rules set only the connection mark, after all of Arctic's rules.
     InConntrack,
 }
 
@@ -92,7 +92,9 @@ impl Kernel<'_> {
             Damage::Overwrite(Marks::AfterCapture) => {
                 self.overwrite(&["filter hook prerouting", "route hook output"], "300", "meta mark set 0x10")
             }
-            Damage::Overwrite(Marks::InConntrack) => self.overwrite_tracked_marks(),
+            Damage::Overwrite(Marks::InConntrack) => {
+                self.overwrite(&["filter hook input", "filter hook postrouting"], "400", "ct mark set 0x10")
+            }
         }
     }
 
@@ -100,7 +102,7 @@ impl Kernel<'_> {
     pub fn end(&self, damage: Damage) -> Result<()> {
         match damage {
             Damage::Flush(Flush::StopFirewall) => self.load_firewall(),
-            Damage::Overwrite(marks) if marks != Marks::InConntrack => self.nft("delete table inet marks"),
+            Damage::Overwrite(_) => self.nft("delete table inet marks"),
             _ => Ok(()),
         }
     }
@@ -158,10 +160,6 @@ impl Kernel<'_> {
     fn overwrite(&self, hooks: &[&str], priority: &str, rule: &str) -> Result<()> {
         let chain = |(number, hook)| format!("chain c{number} {{ type {hook} priority {priority}; {rule}; }};");
         self.nft(&format!("table inet marks {{ {} }}", hooks.iter().enumerate().map(chain).collect::<String>()))
-    }
-
-    fn overwrite_tracked_marks(&self) -> Result<()> {
-        self.sh("conntrack -U -f ipv4 --mark 0x10 && conntrack -U -f ipv6 --mark 0x10")
     }
 
     fn nft(&self, commands: &str) -> Result<()> {
