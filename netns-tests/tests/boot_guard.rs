@@ -158,6 +158,22 @@ fn the_database_replaces_a_damaged_guard_file_and_the_damage_is_reported() {
 }
 
 #[test]
+fn an_agent_that_is_stopped_before_its_first_pass_leaves_the_guards() {
+    require!(PRODUCT);
+    let mut world = World::new("early");
+    world.lose_power();
+    world.agent("guard").unwrap();
+    // The agent handles signals by the time that it claims the kernel state, and opens its database afterwards.
+    let script = r#""$0" agent run & until grep -q @arctic/kernel-state /proc/net/unix; do kill -0 $!; done
+        kill $! && wait $!"#;
+    let mut shell = world.branch.gateway.command("sh");
+    shell.args(["-ec", script]).arg(arctic_binary().unwrap());
+    let ran = shell.env("DATA_DIR", world.file("")).env("RECOVERY_TOKEN_PATH", world.file("token")).output().unwrap();
+    assert!(ran.status.success(), "{ran:?}");
+    world.assert_closed();
+}
+
+#[test]
 fn a_host_without_fail_closed_routes_gets_no_rules_at_boot() {
     require!(PRODUCT);
     let mut world = World::new("open");

@@ -169,9 +169,11 @@ impl Firewall {
     /// Removes all firewall state except the two locks of fail-closed services (`ON_STOP=clear`).
     /// Capture rules are removed before the policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
-        let tables = match std::mem::take(self).applied.and_then(|applied| applied.guards_alone()) {
-            Some(guards) => install_guards(kernel, &guards).await,
-            None => kernel.remove_tables().await,
+        let tables = match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
+            Some(Some(guards)) => install_guards(kernel, &guards).await,
+            Some(None) => kernel.remove_tables().await,
+            // This process has written no rules, so any guards are those of the boot or of an earlier agent.
+            None => Ok(()),
         };
         let policy = kernel.set_policy(&PolicyRouting::default()).await;
         tables.and(policy.map(drop))
