@@ -2,11 +2,14 @@
 
 use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
 use anyhow::ensure;
+use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TwoSites, at};
-use netns_tests::world::{DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, wait};
+use netns_tests::world::{
+    DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
+};
 use std::net::{IpAddr, UdpSocket};
 
 /// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
@@ -96,7 +99,9 @@ fn replies_pass_both_locks_and_those_of_ssh_pass_routing_alone() {
     london.sh("nft flush ruleset").unwrap();
     assert_eq!(seen_from(server, at(LONDON_WAN, SSH_PORT)).unwrap(), SERVER);
 
-    world.cluster.operator.ok(&["agent", "clear"]).unwrap();
+    let restarted = Agent::start(london, AgentSettings::new(world.sites.lab.scratch(), "london")).unwrap();
+    world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
+    assert!(restarted.stop().unwrap().success());
     assert_eq!(london.sh("cat /proc/sys/net/ipv4/conf/to-tokyo/rp_filter").unwrap().trim(), "1");
 }
 
@@ -193,4 +198,63 @@ fn a_shaper_that_saves_its_whole_mark_does_not_send_the_gateways_requests_in_cle
         }
         assert_eq!(plaintext.packets(), 0, "{hook}");
     }
+}
+
+#[test]
+fn under_a_default_route_the_gateways_datagrams_are_dropped_with_the_device_and_bound_sockets_leave() {
+    require!(PRODUCT);
+    let mut world = carrying("everything", "");
+    let operator = &world.cluster.operator;
+    operator.ok(&["routes", "add", "default", "--service", &world.tcp]).unwrap();
+    for route in ["1", "2"] {
+        operator.ok(&["routes", "delete", "--service", &world.tcp, "--route", route, "--yes", "--wait"]).unwrap();
+    }
+    // A more specific route of the host would come before Arctic's default route.
+    let only_defaults = "for f in -4 -6; do ip $f route | awk '/ via /{print $1, $3}' | while read net hop; do \
+                         ip $f route del $net; ip $f route replace default via $hop; done; done";
+    world.sites.london.sh(only_defaults).unwrap();
+    world.wait_until_carried(DEADLINE);
+    wait("the gateway's own traffic is carried", DEADLINE, || {
+        for to in [SERVER, SERVER_V6] {
+            ensure!(ask_udp(&world.sites.london, at(to, DNS), b"who asks", SHORT)? == exit_towards(to));
+        }
+        Ok(())
+    });
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    for to in [SERVER, SERVER_V6] {
+        let before = plaintext.packets();
+        world.sites.london.sh(&format!("ping -c 1 -W 30 -I to-tokyo {to}")).unwrap();
+        assert_eq!(plaintext.packets(), before + 1, "a socket that is bound to the uplink takes plain routing");
+    }
+    while_paused(&mut world, |TwoSites { london, .. }| {
+        london.sh("ip link set arctic-tun0 down").unwrap();
+        for to in [SERVER, SERVER_V6] {
+            assert!(ask_udp(london, at(to, DNS), b"secret", SHORT).is_err(), "to {to}");
+        }
+    });
+    assert_eq!(plaintext.packets(), 2);
+}
+
+#[test]
+fn an_icmp_error_about_a_flow_of_a_route_with_ports_does_not_leave_in_clear() {
+    require!(PRODUCT);
+    let world = carrying("quoted", "");
+    let TwoSites { client, london, tokyo, server, .. } = &world.sites;
+    let operator = &world.cluster.operator;
+    operator.ok(&["routes", "add", "--service", &world.tcp, "--dest-cidr", SERVER_NET, "--ports", "udp/7100"]).unwrap();
+    operator.ok(&["routes", "delete", "--service", &world.tcp, "--route", "1", "--yes", "--wait"]).unwrap();
+    let far = server.run(|| UdpSocket::bind(at(SERVER, 7100))).unwrap();
+    far.set_read_timeout(Some(DEADLINE)).unwrap();
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
+    for from in [client, london] {
+        let near = from.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+        near.send_to(b"x", at(SERVER, 7100)).unwrap();
+        drop(near);
+        far.send_to(b"secret", far.recv_from(&mut [0]).unwrap().1).unwrap();
+        wait("the closed port causes an error", DEADLINE, || {
+            ensure!(from.sh("nstat -asz IcmpOutDestUnreachs")?.split_whitespace().nth(2) != Some("0"));
+            Ok(())
+        });
+    }
+    assert_eq!(plaintext.packets(), 0);
 }

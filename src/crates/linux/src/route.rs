@@ -12,7 +12,7 @@ use std::net::IpAddr;
 
 pub const TABLE_MAIN: u32 = 254;
 /// The index of the loopback interface, which is the same in every network namespace.
-const LOOPBACK_INDEX: u32 = 1;
+pub const LOOPBACK_INDEX: u32 = 1;
 
 /// Returns the kernel routes of one address family that captured packets may take, each with the netlink message
 /// that `delete` needs.

@@ -9,12 +9,13 @@ use super::{
 };
 use arctic_core::{routing::is_default_route, wire::ip};
 use arctic_host::kernel::{
-    DEAD_END, Family, HostFacts, KernelError, LOCK_TABLES, Link, LockRule, POLICY_PROTOCOL, RoutingLock, TABLE_OFFLOAD,
+    DEAD_END, Family, HostFacts, KernelError, LOCK_TABLES, Link, LockAction, LockRule, POLICY_PROTOCOL, RoutingLock,
+    TABLE_INTO_TUNNEL,
 };
 use ipnet::IpNet;
 use rtnetlink::{
     LinkBridge, LinkDummy, LinkUnspec,
-    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteType},
+    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType},
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,8 +25,8 @@ use std::{
 /// Each destination has up to three routes. The first gives the host's own sockets the source address and the MTU that plain
 /// routing would. The kernel deletes it with that address, and the second with the device.
 const METRIC_LIKE_PLAIN: u32 = 1;
-const METRIC_DEAD_END: u32 = 2;
-const METRIC_BLACKHOLE: u32 = 3;
+const METRIC_DEVICE: u32 = 2;
+const METRIC_LAST: u32 = 3;
 const RTAX_MTU: u16 = 2;
 /// The value of `addr_gen_mode` with which a device gets no link-local address.
 const NO_LINK_LOCAL_ADDRESS: u32 = 1;
@@ -38,7 +39,7 @@ struct RouteKey {
     metric: u32,
 }
 
-/// Where a route leads. Without a device, it is a `blackhole` route.
+/// Where a route leads. Without a device, it is a `blackhole` route, and with loopback a `local` one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Target {
     device: Option<u32>,
@@ -179,9 +180,9 @@ impl Writer<'_> {
             for &dest in networks.iter().filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
                 let key = |metric| RouteKey { table, dest, metric };
                 let plain = self.plain_route(dest)?;
-                routes.insert(key(METRIC_BLACKHOLE), Target::default());
+                routes.insert(key(METRIC_LAST), Target::default());
                 if device.is_some() && (dest.addr().is_ipv4() || has_ipv6_device) {
-                    routes.insert(key(METRIC_DEAD_END), Target { device, ..Target::default() });
+                    routes.insert(key(METRIC_DEVICE), Target { device, ..Target::default() });
                     routes.extend(plain.source.map(|_| (key(METRIC_LIKE_PLAIN), Target { device, ..plain })));
                 }
                 let is_plain = |index: &u32| is_default_route(dest) || plain.device == Some(*index);
@@ -191,10 +192,12 @@ impl Writer<'_> {
                     .extend(links.filter(|_| dest.addr().is_ipv4()).map(|(_, link)| link.name.clone()));
             }
         }
-        // The device may have gone since the lock was planned.
-        if let Some(tunnel) = self.lock.tunnel.filter(|index| self.host.links.get(index).is_some_and(|link| link.up)) {
-            let key = RouteKey { table: TABLE_OFFLOAD, dest: Family::V6.everything(), metric: METRIC_DEAD_END };
-            routes.insert(key, Target { device: Some(tunnel), ..Target::default() });
+        // The tunnel's device may have gone since the lock was planned.
+        let tunnel = self.lock.tunnel.filter(|index| self.host.links.get(index).is_some_and(|link| link.up));
+        for rule in self.lock.rules.iter().filter(|rule| rule.action == LockAction::Lookup(TABLE_INTO_TUNNEL)) {
+            let key = |metric| RouteKey { table: TABLE_INTO_TUNNEL, dest: rule.family.everything(), metric };
+            routes.extend(tunnel.map(|_| (key(METRIC_DEVICE), Target { device: tunnel, ..Target::default() })));
+            routes.insert(key(METRIC_LAST), Target { device: Some(route::LOOPBACK_INDEX), ..Target::default() });
         }
         Ok(routes)
     }
@@ -229,11 +232,16 @@ fn has_ipv6() -> bool {
     sysctl::read("net/ipv6/conf/all/disable_ipv6").is_ok()
 }
 
-/// Builds a route with the scope `universe`. The kernel ignores such routes when it checks that the gateway of a new route is
+/// Builds a route. Those to the dead end have the scope `universe`, which the kernel ignores when it checks that the gateway of a new route is
 /// on a link, so the lock does not keep DHCP from adding one.
 fn message(RouteKey { table, dest, metric }: RouteKey, target: Target) -> RouteMessage {
-    let kind = if target.device.is_some() { RouteType::Unicast } else { RouteType::BlackHole };
-    let mut route = route::builder(Family::of(dest.addr()), table).protocol(POLICY_PROTOCOL.into()).kind(kind).build();
+    let (kind, scope) = match target.device {
+        Some(route::LOOPBACK_INDEX) => (RouteType::Local, RouteScope::Host),
+        Some(_) => (RouteType::Unicast, RouteScope::Universe),
+        None => (RouteType::BlackHole, RouteScope::Universe),
+    };
+    let mut route =
+        route::builder(Family::of(dest.addr()), table).protocol(POLICY_PROTOCOL.into()).kind(kind).scope(scope).build();
     route.header.destination_prefix_length = dest.prefix_len();
     route.attributes.extend([RouteAttribute::Destination(dest.network().into()), RouteAttribute::Priority(metric)]);
     route.attributes.extend(target.device.map(RouteAttribute::Oif));
@@ -262,7 +270,7 @@ fn target_of(route: &RouteMessage) -> Target {
         // The kernel lists an IPv6 blackhole route with the loopback device.
         device: attribute!(route.attributes, RouteAttribute::Oif)
             .copied()
-            .filter(|_| route.header.kind == RouteType::Unicast),
+            .filter(|_| route.header.kind != RouteType::BlackHole),
         source: raw_attribute(route, libc::RTA_PREFSRC).and_then(|source| ip::address(&source)),
         mtu: super::netlink::attribute(&metrics, RTAX_MTU).and_then(|mtu| mtu.try_into().ok()).map(u32::from_ne_bytes),
     }

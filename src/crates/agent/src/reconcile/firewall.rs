@@ -63,7 +63,6 @@ pub(crate) async fn install_guards(kernel: &dyn Kernel, ruleset: &Ruleset) -> Re
     tables.and(Firewall::default().lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
 
-#[allow(dead_code)]
 pub(crate) async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
     Firewall::default().lock_routing(kernel, &Ruleset::default()).await.map(drop)
 }

@@ -115,13 +115,13 @@ impl PlainFlows {
     }
 
     /// Reclaims the flows that have taken plain routing while the rules were damaged, and returns how many TCP connections
-    /// that ends.
+    /// had left unencrypted. Those of fail-closed routes had not, because the other lock stopped them.
     pub async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
         let Some(coverage) = &self.coverage else { return Ok(0) };
         let mut escaped = bypassing(kernel, coverage).await?;
         escaped.retain(|flow| !self.older.contains(&id(flow)));
         reclaim(kernel, coverage, &escaped).await?;
-        Ok(escaped.iter().filter(|flow| flow.protocol == TCP).count())
+        Ok(escaped.iter().filter(|flow| flow.protocol == TCP && !coverage.is_guarded(flow)).count())
     }
 }
 

@@ -183,7 +183,7 @@ fn condition(condition: program::Match) -> Match {
         Own::TransparentSocket => Match::TransparentSocket,
         Own::Alive => Match::Alive,
         Own::NotAlive => Match::NotAlive,
-        Own::SourceNotLocal | Own::LeavesByBridge | Own::Original | Own::DestForwarded => {
+        Own::SourceNotLocal | Own::LeavesByBridge | Own::Original | Own::Related | Own::DestForwarded => {
             unreachable!("`TcpEntry::Input` has no such rule")
         }
     }

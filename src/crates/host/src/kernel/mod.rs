@@ -34,7 +34,7 @@ pub use host_routing::{HostRoute, HostRouting, HostRule};
 pub use leak_control::{LeakControl, NewMark};
 pub use midstream::looks_like_reply;
 pub use routing_lock::{
-    DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_OFFLOAD, latest_place_of_lock,
+    DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_INTO_TUNNEL, latest_place_of_lock,
 };
 pub use ruleset::{Adaptation, DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
 

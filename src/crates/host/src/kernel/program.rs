@@ -220,6 +220,8 @@ pub enum Match {
     },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
+    /// The packet is an ICMP error about a tracked connection, or opens one that a conntrack helper expects.
+    Related,
     /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply
     /// on the connection, or it considers the packet invalid.
     FirstSeen,

@@ -8,7 +8,7 @@
 //! | +2 | The routes of service interfaces are locked. No exclusion applies to them. |
 //! | +3 | The exclusions that routing can express skip the lock. |
 //! | +4 | All other routes are locked. |
-//! | +5, +6 | Fragments, in which routing sees no ports, are locked if a route with ports might cover them. |
+//! | +5, +6 | Fragments and ICMP, in which routing sees no ports, are locked if a route with ports might cover them. |
 //! | +7 | The target of the rules that skip the lock. It looks up an empty table. |
 //!
 //! The dead end is a device that discards every packet. A `blackhole` route would make `connect` fail before the firewall
@@ -18,7 +18,7 @@ use super::{Capture, Family, ForeignRule, LOOPBACK, POLICY_PLACES, Ruleset};
 use arctic_core::{
     model::special_networks,
     routing::overlap,
-    wire::ip::{TCP, UDP},
+    wire::ip::{ICMP, ICMP_V6, TCP, UDP},
 };
 use ipnet::IpNet;
 use std::{
@@ -32,11 +32,12 @@ pub const DEAD_END: &str = "arctic-guard";
 const TABLE_DESTINATIONS: u32 = 613;
 /// Holds the destinations of the other routes. Each of those has a policy rule with its conditions.
 const TABLE_CONDITIONAL: u32 = 614;
-/// Leads IPv6 into the tunnel's device, for flow offloading.
-pub const TABLE_OFFLOAD: u32 = 615;
+/// Leads into the tunnel's device or, while that is unusable, to loopback, where the firewall rules drop the packet. It serves
+/// every route, not only those that fail closed.
+pub const TABLE_INTO_TUNNEL: u32 = 615;
 const TABLE_EMPTY: u32 = 619;
 /// The routing tables that belong to the routing lock. Release 0.4.0 empties them and deletes their rules.
-pub const LOCK_TABLES: [u32; 4] = [TABLE_DESTINATIONS, TABLE_CONDITIONAL, TABLE_OFFLOAD, TABLE_EMPTY];
+pub const LOCK_TABLES: [u32; 4] = [TABLE_DESTINATIONS, TABLE_CONDITIONAL, TABLE_INTO_TUNNEL, TABLE_EMPTY];
 
 /// The distance of each group of rules from `Ruleset::place`.
 const SKIP_MARKED: u32 = 1;
@@ -89,7 +90,7 @@ pub struct RoutingLock {
     pub rules: BTreeSet<LockRule>,
     /// The networks that each table leads to the dead end.
     pub destinations: BTreeMap<u32, BTreeSet<IpNet>>,
-    /// The index of the tunnel's device, if [`TABLE_OFFLOAD`] leads to it.
+    /// The index of the tunnel's device, if [`TABLE_INTO_TUNNEL`] leads to it.
     pub tunnel: Option<u32>,
     /// The fwmark with which a route lookup skips the lock.
     pub exempt_mark: u32,
@@ -117,16 +118,11 @@ impl RoutingLock {
             lock.exempt_mark = exempt_mark(ruleset);
             lock.own_networks.clone_from(&ruleset.own_networks);
         }
-        // To offload a flow at a reply from the tunnel, the kernel looks up the route of the requests. It names the tunnel's
-        // device, but not the fwmark. IPv4 then assumes that the destination is on that device, whereas IPv6 ignores it.
-        if let Some(tunnel) = ruleset.tunnel.as_ref().filter(|_| ruleset.intercept.v6.is_some()) {
-            let selector = LockSelector { leaves_by: Some(tunnel.device.clone()), ..LockSelector::default() };
-            Builder { ruleset, family: Family::V6, lock: &mut lock }.add(
-                0,
-                selector,
-                LockAction::Lookup(TABLE_OFFLOAD),
-            );
+        if let Some(tunnel) = &ruleset.tunnel {
             lock.tunnel = Some(tunnel.index);
+            for family in Family::BOTH.into_iter().filter(|family| ruleset.intercept.of(*family).is_some()) {
+                Builder { ruleset, family, lock: &mut lock }.lead_into_tunnel(&tunnel.device);
+            }
         }
         lock
     }
@@ -186,6 +182,27 @@ impl Builder<'_> {
 
     fn skip(&mut self, distance: u32, selector: LockSelector) {
         self.add(distance, selector, LockAction::Goto(self.ruleset.place + END));
+    }
+
+    fn lead_into_tunnel(&mut self, device: &str) {
+        let (ruleset, lookup) = (self.ruleset, LockAction::Lookup(TABLE_INTO_TUNNEL));
+        // To offload a flow at a reply from the tunnel, the kernel looks up the route of the requests. It names the tunnel's
+        // device, but not the fwmark. IPv4 then assumes that the destination is on that device, whereas IPv6 ignores it.
+        if self.family == Family::V6 {
+            self.add(0, LockSelector { leaves_by: Some(device.to_owned()), ..LockSelector::default() }, lookup);
+        }
+        // Under a route for everything, the firewall rules let the host's own marked datagrams leave by an uplink, because
+        // their socket may be bound to it. Those of other sockets must therefore never fall through to the main table.
+        if ruleset.captures.iter().any(Capture::is_for_everything) {
+            for (value, mask) in ruleset.mark_blocks() {
+                let mark = Some((value | ruleset.mask.tunnel_bit(), mask));
+                self.add(
+                    0,
+                    LockSelector { enters_by: Some(LOOPBACK.to_owned()), mark, ..LockSelector::default() },
+                    lookup,
+                );
+            }
+        }
     }
 
     fn exempt(&mut self, guards: &[&Capture], server_ports: &BTreeSet<u16>) {
@@ -250,6 +267,9 @@ impl Builder<'_> {
         if guard.ports.is_any() {
             return self.add(distance, selector.clone(), lookup);
         }
+        // An ICMP error about a carried flow has no ports either, and quotes the flow's payload.
+        let icmp = if self.family == Family::V4 { ICMP } else { ICMP_V6 };
+        self.add(LOCK_FRAGMENTS, LockSelector { protocol: Some(icmp), ..selector.clone() }, lookup);
         for (protocol, range) in guard.ports.entries() {
             let of_protocol = LockSelector { protocol: Some(protocol), ..selector.clone() };
             let Some(range) = range else {
@@ -349,6 +369,7 @@ mod tests {
         for (source, protocol, port, expected) in [
             ("10.1.0.9", UDP, 53, true),
             ("10.1.0.9", UDP, 0, true),
+            ("10.1.0.9", ICMP, 0, true),
             ("10.1.0.9", UDP, 54, false),
             ("10.1.0.9", TCP, 53, false),
             ("10.1.1.9", UDP, 53, false),

@@ -139,6 +139,11 @@ impl Capture {
         self.mark == 0
     }
 
+    /// Returns whether this route applies to the host's own packets for any destination.
+    pub(super) fn is_for_everything(&self) -> bool {
+        self.interface.is_none() && self.dest.is_none_or(arctic_core::routing::is_default_route)
+    }
+
     fn unless_blocked(&self, action: Action) -> Action {
         if self.blocks() { Action::Accept } else { action }
     }
@@ -249,6 +254,7 @@ impl Ruleset {
         let shape = Shape::default();
         let [mut tcp, mut tunnel] = self.compile(adaptation, shape);
         self.keep_connection_marks(&mut tcp);
+        self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);
         self.mark_exempt_from_lock(&mut tunnel, shape);
         [tcp, tunnel]

@@ -32,6 +32,7 @@ const CT_MARK: u32 = 3;
 const CT_INVALID: u32 = 0x01;
 const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
+const CT_RELATED: u32 = 0x04;
 const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
 const NAT_RANDOM_PORT: u32 = 16;
@@ -407,6 +408,7 @@ impl Expressions {
                 self.lookup(sets::MARKS, false);
             }
             Match::Established => self.connection_state(CT_ESTABLISHED_OR_RELATED),
+            Match::Related => self.connection_state(CT_RELATED),
             Match::FirstSeen => self.connection_state(CT_INVALID_OR_NEW),
             Match::TransparentSocket => {
                 self.socket(SOCKET_TRANSPARENT);

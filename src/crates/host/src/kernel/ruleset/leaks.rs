@@ -5,15 +5,16 @@
 
 use super::{Adaptation, LOOPBACK, Ruleset};
 use crate::kernel::{
-    Action, Chain, ChainKind, Family, Hook, Match, Rule, Shape, Table,
+    Action, Capture, Chain, ChainKind, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
     routing_lock::exempt_mark,
 };
-use arctic_core::{routing::is_default_route, wire::ip::TCP};
+use arctic_core::{model::Ports, wire::ip::TCP};
 
 /// Precedes Arctic's other chains, and those in which other programs overwrite the fwmark or offload the flow.
 const PRIORITY_FIRST: i32 = -351;
 const MISROUTED: &str = "misrouted";
+const RELATED: &str = "related_errors";
 const MISROUTED_OWN: &str = "misrouted_own";
 
 impl Ruleset {
@@ -29,8 +30,15 @@ impl Ruleset {
             let forward =
                 Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded(adaptation));
             table.chains.extend([forward, Chain::regular(MISROUTED, self.misrouted())]);
+            // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
+            postrouting.extend(self.mark_blocks().into_iter().map(|(value, mask)| {
+                discard([
+                    Match::Mark { value: value | self.mask.tunnel_bit(), mask },
+                    Match::LeavesBy(LOOPBACK.to_owned()),
+                ])
+            }));
             postrouting.extend(self.if_misrouted(MISROUTED_OWN));
-            self.add_misrouted_own(table, shape);
+            self.add_misrouted_own(table, adaptation, shape);
         }
         if !postrouting.is_empty() {
             table.chains.push(Chain::base(
@@ -41,6 +49,29 @@ impl Ruleset {
                 postrouting,
             ));
         }
+    }
+
+    /// Captures the ICMP errors about the flows of routes with ports. Such an error matches no port, but quotes the payload of
+    /// the packet that caused it.
+    pub(super) fn capture_related_errors(&self, table: &mut Table, shape: Shape) {
+        let with_ports = self.captures.iter().filter(|capture| !capture.ports.is_any());
+        let widened: Vec<_> = with_ports.map(|capture| Capture { ports: Ports::ANY, ..capture.clone() }).collect();
+        if widened.is_empty() || self.tunnel.is_none() {
+            return;
+        }
+        let marks = compile("related_", &widened, &|capture, family| self.mark_tunnel(capture, family), shape);
+        let mask = self.mask.bits();
+        let jumps =
+            [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::Captured { mask }].map(|marked| {
+                let matches = [Match::Related, Match::ProtocolIsNot(TCP), marked];
+                Rule::new(matches, Action::Jump(RELATED.to_owned()), "let an ICMP error follow its captured flow")
+            });
+        for chain in table.chains.iter_mut().filter(|chain| ["prerouting", "output"].contains(&&*chain.name)) {
+            chain.rules.extend(jumps.clone());
+        }
+        table.chains.push(Chain::regular(RELATED, [marks.by_interface, marks.rules].concat()));
+        table.chains.extend(marks.chains);
+        table.sets.extend(marks.maps);
     }
 
     fn clear_mark(&self) -> Action {
@@ -110,16 +141,16 @@ impl Ruleset {
     }
 
     /// A socket that is bound to an interface leaves by it despite the fwmark, which a route for everything allows. No rule
-    /// can tell such a socket's SYNs and datagrams from misrouted ones, so only those of narrower routes are dropped.
-    fn add_misrouted_own(&self, table: &mut Table, shape: Shape) {
-        let (wide, narrow): (Vec<_>, Vec<_>) = (self.captures.iter())
-            .filter(|capture| capture.interface.is_none())
-            .partition(|capture| capture.dest.is_none_or(is_default_route));
-        if wide.is_empty() {
+    /// can tell the first packet of such a socket from a misrouted one, so that packet is dropped only for a narrower route.
+    fn add_misrouted_own(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
+        if adaptation.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
             return table.chains.push(Chain::regular(MISROUTED_OWN, vec![discard([])]));
         }
+        let narrow = self.captures.iter().filter(|capture| capture.interface.is_none() && !capture.is_for_everything());
         let drops = compile("misrouted_", narrow, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
-        let rules = [discard([Match::Protocol(TCP), Match::NotOpening])].into_iter().chain(drops.rules).collect();
+        let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
+        let rules = [discard([Match::Protocol(TCP), Match::NotOpening]), discard([carried])];
+        let rules = rules.into_iter().chain(drops.rules).collect();
         table.chains.push(Chain::regular(MISROUTED_OWN, rules));
         table.chains.extend(drops.chains);
         table.sets.extend(drops.maps);

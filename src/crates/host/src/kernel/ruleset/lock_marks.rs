@@ -11,7 +11,10 @@ use crate::kernel::{
     own::OwnNetworks,
     routing_lock::{RULE_PORTS, exempt_mark, locked_in_own_networks},
 };
-use arctic_core::model::{Ports, special_networks};
+use arctic_core::{
+    model::{Ports, special_networks},
+    wire::ip::{ICMP, ICMP_V6},
+};
 
 /// Follows the chains that capture.
 const PRIORITY_AFTER_CAPTURE: i32 = PRIORITY_TUNNEL + 1;
@@ -30,6 +33,7 @@ impl Ruleset {
         let mut wider = vec![self.exempt([Match::LeavesBy(DEAD_END.to_owned())])];
         if self.guards.iter().any(|guard| !guard.ports.is_any()) {
             wider.push(self.exempt([Match::DestPortFrom(RULE_PORTS.end() + 1)]));
+            wider.extend([ICMP, ICMP_V6].map(|protocol| self.exempt([Match::Protocol(protocol)])));
         }
         let in_own = locked_in_own_networks(self).into_iter().map(|net| self.exempt([Match::Dest(net)]));
         let own = OwnNetworks { networks: &self.own_networks, last: wider.iter().cloned().chain(in_own).collect() };

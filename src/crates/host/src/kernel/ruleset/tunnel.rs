@@ -115,7 +115,8 @@ impl Ruleset {
         chains.extend(for_tcp.into_iter().flat_map(|tunnel| self.forwarding_chains(tunnel)));
         chains.extend(for_tcp.map(|tunnel| self.repair_saved_marks(tunnel)));
         chains.extend(marks.chains);
-        let judges_tcp = for_tcp.is_some() || !self.guards.is_empty();
+        let judges_tcp =
+            for_tcp.is_some() || !self.guards.is_empty() || self.captures.iter().any(|c| !c.ports.is_any());
         let mut sets = self.sets(if judges_tcp { &[TCP, UDP] } else { &[UDP] });
         sets.extend(marks.maps);
         self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)

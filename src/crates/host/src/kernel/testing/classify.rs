@@ -166,7 +166,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::ConnectionMarkIsNot { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask != *value),
         Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
         // These packets come from clients, and conntrack has followed their connections from the start.
-        Match::SourcePortBelow(_) | Match::Invalid => false,
+        Match::SourcePortBelow(_) | Match::Invalid | Match::Related => false,
         Match::MarkOfService { mask } => captured(table, packet.mark & mask),
         Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
         Match::Established => packet.connection_mark.is_some() && !packet.opening,
