@@ -6,7 +6,7 @@ use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
-use netns_tests::topology::{CLIENT, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TwoSites, at};
+use netns_tests::topology::{CLIENT, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
@@ -257,4 +257,46 @@ fn an_icmp_error_about_a_flow_of_a_route_with_ports_does_not_leave_in_clear() {
         });
     }
     assert_eq!(plaintext.packets(), 0);
+}
+
+#[test]
+fn the_mark_of_exempt_traffic_neither_opens_the_firewall_nor_defeats_the_hosts_policy_rules() {
+    require!(PRODUCT);
+    let rules = format!(
+        "table inet host {{
+            chain in {{ type filter hook input priority 0; meta mark & 0xfff00000 != 0 accept; tcp dport {ECHO_PORT} drop; }}
+            chain out {{ type route hook output priority mangle; tcp sport {MIRROR_PORT} meta mark set 2; }}
+        }}"
+    );
+    let world = fail_closed("exempt", &rules);
+    let TwoSites { london, server, .. } = &world.sites;
+    let _servers = [ECHO_PORT, MIRROR_PORT].map(|port| TcpService::mirror(london, at(LONDON_WAN, port)).unwrap());
+    assert!(seen_from_within(server, at(LONDON_WAN, ECHO_PORT), SHORT).is_err(), "the input chain still drops");
+
+    // Only the rule for the host's own mark leads back to the server.
+    let divert = format!(
+        "ip route add {SERVER} via {TOKYO_WAN} table 100 && ip rule add priority 20000 fwmark 2 lookup 100 && \
+         ip route add {SERVER} dev to-client src {LONDON_WAN}"
+    );
+    london.sh(&divert).unwrap();
+    wait("the reply follows the host's rule", DEADLINE, || {
+        seen_from_within(server, at(LONDON_WAN, MIRROR_PORT), SHORT).map(drop)
+    });
+}
+
+#[test]
+fn deleting_a_wide_route_leaves_the_lock_of_a_narrow_one() {
+    require!(PRODUCT);
+    let world = fail_closed("wider", "");
+    let routes = |arguments: &[&str]| {
+        world.cluster.operator.ok(&[&["routes"], arguments, &["--service", &world.tcp, "--wait"]].concat()).unwrap();
+    };
+    let add = ["add", "--source-cidr", "10.71.1.0/24", "--dest-cidr", "10.71.9.0/24"];
+    routes(&[&add[..], &["--ports", "udp"]].concat());
+    routes(&add);
+    routes(&["delete", "--route", "4", "--yes"]);
+    let rules = world.sites.london.sh("ip rule").unwrap();
+    let of_network: Vec<_> = rules.lines().filter(|rule| rule.contains("10.71.9.0/24")).collect();
+    assert!(of_network.iter().any(|rule| rule.contains("ipproto udp")), "{rules}");
+    assert!(of_network.iter().all(|rule| rule.contains("ipproto")), "{rules}");
 }

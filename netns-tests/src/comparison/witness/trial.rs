@@ -9,7 +9,7 @@ use serde_json::Value;
 use super::Offloading;
 use super::inbound::{ALL_PORTS, Inbound};
 use super::judge::{Judge, Period};
-use super::kernel::{Damage, Kernel};
+use super::kernel::{Damage, Flush, Kernel};
 use super::scenario::{AgentState, Disturbance, Exit, Scenario};
 use super::services::{Operator, Role, SPARE_PEER};
 use super::traffic::{Path, Traffic};
@@ -192,7 +192,9 @@ impl Trial<'_> {
         // The escaped connections send again before the host's firewall returns and changes their NAT.
         self.traffic.volley()?;
         self.judge.close(Period::Strict, &format!("after the repair of {}", self.step))?;
-        if period == Period::Flushed && escaped > 0 && !self.judge.has_seen_leak() {
+        // Without any rule, conntrack sees no connection that the agent could count. Its event then has no number.
+        let is_tracked = damage != Damage::Flush(Flush::StopFirewall);
+        if period == Period::Flushed && is_tracked && escaped > 0 && !self.judge.has_seen_leak() {
             poll(DEADLINE, || {
                 let events = repairs()?;
                 let is_reported = events.iter().any(|event| reports_ended_connections(event));

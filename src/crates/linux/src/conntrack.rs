@@ -108,21 +108,44 @@ fn delete_where(netlink: &Netlink, is_selected: impl Fn(&Message) -> bool) -> Re
     Ok(selected.len())
 }
 
+fn tcp_info(message: &Message, kind: u16) -> Option<u8> {
+    let info = attribute(attribute(message.payload.get(HEADER_BYTES..)?, PROTOCOL_INFO)?, INFO_TCP)?;
+    attribute(info, kind)?.first().copied()
+}
+
+/// Returns an entry's flow from the client to the server, and whether conntrack has the two the other way round. That happens
+/// if it missed the handshake, which its flags show, and saw a segment of the server first. The lower port is the server's.
+fn parse_from_client(message: &Message) -> Option<(TrackedFlow, bool)> {
+    let flow = parse(message)?;
+    let missed_handshake = FLAGS_OF_EACH_DIRECTION
+        .iter()
+        .all(|kind| tcp_info(message, *kind).is_some_and(|flags| flags & BE_LIBERAL != 0));
+    Some(match flow.ports {
+        Some((from, to)) if missed_handshake && from < to && !flow.is_masqueraded => {
+            (TrackedFlow { source: flow.dest, dest: flow.source, ports: Some((to, from)), ..flow }, true)
+        }
+        _ => (flow, false),
+    })
+}
+
 /// Returns the selected entries, except those of closed TCP connections.
 pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<Vec<TrackedFlow>, KernelError> {
-    let is_closed = |message: &Message| {
-        let info = attribute(attribute(message.payload.get(HEADER_BYTES..)?, PROTOCOL_INFO)?, INFO_TCP)?;
-        Some(TCP_CLOSED.contains(attribute(info, TCP_STATE)?.first()?))
+    let selected = |message: &Message| {
+        let is_closed = tcp_info(message, TCP_STATE).is_some_and(|state| TCP_CLOSED.contains(&state));
+        parse_from_client(message).map(|(flow, _)| flow).filter(|flow| !is_closed && is_selected(flow))
     };
-    let keep =
-        |message: &Message| is_closed(message) != Some(true) && parse(message).is_some_and(|flow| is_selected(&flow));
-    Ok(list(netlink, keep)?.iter().filter_map(parse).collect())
+    Ok(list(netlink, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
 
 /// Deletes the selected entries or gives them a new mark. This implements `kernel::LeakControl::reclaim_flows`.
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
-    for message in list(netlink, |message| parse(message).is_some_and(|flow| new_mark(&flow).is_some()))? {
-        let Some((flow, mark)) = parse(&message).and_then(|flow| Some((flow, new_mark(&flow)?))) else { continue };
+    let selected = |message: &Message| {
+        let (flow, is_reversed) = parse_from_client(message)?;
+        // Only this mark makes the rules apply to both directions.
+        new_mark(&flow).map(|mark| (flow, if is_reversed { mask.carried() } else { mark }))
+    };
+    for message in list(netlink, |message| selected(message).is_some())? {
+        let Some((flow, mark)) = selected(&message) else { continue };
         let (header, entry) = message.payload.split_at(HEADER_BYTES);
         let status = attribute(entry, STATUS).and_then(|status| status.try_into().ok()).map_or(0, u32::from_be_bytes);
         let name = |w: &mut Writer, kinds: &[u16]| {

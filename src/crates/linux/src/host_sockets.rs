@@ -16,11 +16,13 @@ use std::{
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const INET_DIAG_MARK: u16 = 15;
 const TCP_LISTEN: u8 = 10;
+/// The column of `/proc/net/tcp` that holds the user id.
+const OWNER_COLUMN: usize = 7;
 /// The sizes of `inet_diag_sockid` and `inet_diag_msg`.
 const SOCKET_ID_BYTES: usize = 48;
 const MESSAGE_BYTES: usize = 72;
 
-/// Returns the ports of the listeners that other hosts can reach, outside the ephemeral range. It reads `/proc`, because
+/// Returns the ports of the listeners that other hosts can reach, except the ephemeral ones of ordinary users. It reads `/proc`, because
 /// routers often lack `inet_diag`.
 pub fn server_ports() -> io::Result<BTreeSet<u16>> {
     let range = fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range")?;
@@ -34,9 +36,11 @@ pub fn server_ports() -> io::Result<BTreeSet<u16>> {
         };
         // The kernel lists the listeners first, so the connections, which may be many, are not read.
         for line in BufReader::new(file).lines().skip(1) {
-            let Some(listener) = parse_listener(&line?) else { break };
+            let line = line?;
+            let Some(listener) = parse_listener(&line) else { break };
+            let is_of_root = line.split_whitespace().nth(OWNER_COLUMN) == Some("0");
             let is_reachable = !listener.ip().to_canonical().is_loopback();
-            ports.extend(Some(listener.port()).filter(|port| is_reachable && !is_ephemeral(*port)));
+            ports.extend(Some(listener.port()).filter(|port| is_reachable && (is_of_root || !is_ephemeral(*port))));
         }
     }
     Ok(ports)

@@ -1,6 +1,6 @@
 //! Implements `kernel::LeakControl` for Linux.
 
-use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing_lock, sysctl::NeededBy};
+use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing_lock, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
     BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, RoutingLock, TrackedFlow,
 };
@@ -10,11 +10,18 @@ impl LeakControl for LinuxKernel {
     fn set_routing_lock<'a>(&'a self, wanted: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
         let (wanted, sysctls) = (wanted.clone(), self.sysctls.clone());
         self.exempt_mark.store(wanted.exempt_mark, Ordering::Relaxed);
-        self.run("configuring the routing lock", move |s| {
-            let outcome = routing_lock::set(&s.route, &wanted)?;
-            let loose = outcome.plain_links.into_iter().map(|link| HostSetting::LooseReversePath { link });
-            lock(&sysctls).set(NeededBy::RoutingLock, loose.collect())?;
-            Ok(outcome.has_changed)
+        Box::pin(async move {
+            let attempted = "configuring the routing lock";
+            let read_routed = run_with(self.main_table.clone(), attempted, |reader| Ok(reader.read()?.1.networks()));
+            let routed = if wanted.destinations.is_empty() { Ok(vec![]) } else { read_routed.await };
+            let networks = routed.clone().unwrap_or_default();
+            let written = self.run(attempted, move |s| {
+                let outcome = routing_lock::set(&s.route, &wanted, &networks)?;
+                let loose = outcome.plain_links.into_iter().map(|link| HostSetting::LooseReversePath { link });
+                lock(&sysctls).set(NeededBy::RoutingLock, loose.collect())?;
+                Ok(outcome.has_changed)
+            });
+            routed.and(written.await)
         })
     }
 

@@ -142,6 +142,10 @@ impl MainTable {
         best.map(|(.., route)| *route)
     }
 
+    pub fn networks(&self) -> Vec<IpNet> {
+        self.by_link.keys().flat_map(|link| self.networks_of(*link)).collect()
+    }
+
     pub fn networks_of(&self, link: u32) -> Vec<IpNet> {
         let Some(Networks { near, public }) = self.by_link.get(&link) else { return vec![] };
         near.iter().chain(public.iter().take_while(|_| public.len() <= PUBLIC_ROUTES_MAX)).copied().collect()

@@ -57,7 +57,8 @@ pub struct Outcome {
 }
 
 /// Makes the kernel's routing lock match `lock`. This implements `kernel::LeakControl::set_routing_lock`.
-pub fn set(rtnl: &Rtnl, lock: &RoutingLock) -> Result<Outcome, KernelError> {
+/// `routed` lists the networks for which the main table has routes.
+pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome, KernelError> {
     let host = link::read(rtnl)?;
     let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
     // Without a device, the blackhole routes still lock. The error is returned at the end.
@@ -65,15 +66,19 @@ pub fn set(rtnl: &Rtnl, lock: &RoutingLock) -> Result<Outcome, KernelError> {
     // The lookups of plain routes need the rules that skip the lock, and a rule that locks needs its routes.
     let mut rules = lock.rules.clone();
     writer.add_rules(rules.iter().filter(|rule| !rule.locks()))?;
-    let routes = writer.wanted_routes(device.clone().unwrap_or_default())?;
+    let routes = writer.wanted_routes(device.clone().unwrap_or_default(), routed)?;
     let found = writer.add_routes(&routes)?;
-    let for_sockets = writer.rules_for_unbound_sockets()?;
     writer.add_rules(rules.iter().filter(|rule| rule.locks()))?;
     let has_changed = writer.outcome.has_changed;
-    writer.add_rules(&for_sockets)?;
-    writer.outcome.has_changed = has_changed;
-    rules.extend(for_sockets);
+    // These rules follow the host's addresses and other programs' rules, so a change of them is no repair.
+    let mut derived = writer.rules_for_unbound_sockets()?;
+    if !lock.destinations.is_empty() {
+        derived.extend(rule::read_copyable(rtnl)?.iter().filter_map(|foreign| foreign.for_exempt_packets(lock)));
+    }
+    writer.add_rules(&derived)?;
+    rules.extend(derived);
     writer.delete_rules(&rules)?;
+    writer.outcome.has_changed = has_changed;
     for (key, message) in found.into_iter().filter(|(key, _)| !routes.contains_key(key)) {
         writer.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
         unless_gone(rtnl.change(format!("deleting route {key:?}"), |handle| handle.route().del(message).execute()))?;
@@ -139,10 +144,19 @@ impl Writer<'_> {
 
     /// Deletes the surplus rules. Those that lock go first, so that no exempt packet meets them.
     fn delete_rules(&mut self, wanted: &BTreeSet<LockRule>) -> Result<(), KernelError> {
-        self.rules.retain(|found| found.rule.as_ref().is_none_or(|rule| !wanted.contains(rule)));
-        self.rules.sort_by_key(|found| !found.rule.as_ref().is_some_and(LockRule::locks));
-        self.outcome.has_changed |= !self.rules.is_empty();
-        self.rules.iter().try_for_each(|found| unless_gone(found.delete(self.rtnl)))
+        // The kernel deletes the first rule that has at least the named conditions, which may be a narrower one. That rule is
+        // then added again, behind the surplus one, so each round brings the surplus one closer to the front.
+        for _ in 0..=wanted.len() {
+            self.rules.retain(|found| found.rule.as_ref().is_none_or(|rule| !wanted.contains(rule)));
+            if self.rules.is_empty() {
+                break;
+            }
+            self.rules.sort_by_key(|found| !found.rule.as_ref().is_some_and(LockRule::locks));
+            self.rules.iter().try_for_each(|found| unless_gone(found.delete(self.rtnl)))?;
+            self.rules = rule::read_lock(self.rtnl)?;
+            self.add_rules(wanted)?;
+        }
+        Ok(())
     }
 
     /// Returns the rules for the routes whose source covers the address that an unbound socket of this host would get.
@@ -169,21 +183,35 @@ impl Writer<'_> {
         let found = found.filter(|route| route.header.kind == RouteType::Unicast);
         let target = found.as_ref().map(target_of).unwrap_or_default();
         let link_mtu = target.device.and_then(|index| self.host.links.get(&index)).map(|link| link.mtu);
-        Ok(Target { mtu: link_mtu.map(|mtu| mtu.min(MTU_MAX)), ..target })
+        // The kernel refuses a link-local source on another device.
+        let source = target.source.filter(|source| !matches!(source, IpAddr::V6(ip) if ip.is_unicast_link_local()));
+        Ok(Target { mtu: link_mtu.map(|mtu| mtu.min(MTU_MAX)), source, ..target })
     }
 
-    fn wanted_routes(&mut self, device: Option<u32>) -> Result<BTreeMap<RouteKey, Target>, KernelError> {
+    fn wanted_routes(
+        &mut self,
+        device: Option<u32>,
+        routed: &[IpNet],
+    ) -> Result<BTreeMap<RouteKey, Target>, KernelError> {
         let mut routes = BTreeMap::new();
         let has_ipv6_device = sysctl::read(&format!("net/ipv6/conf/{DEAD_END}/disable_ipv6")) == Ok(0);
         let has_ipv6 = has_ipv6();
+        let mut routed: Vec<IpNet> =
+            routed.iter().copied().filter(|net| !self.lock.own_networks.contains(net)).collect();
+        routed.sort_by_key(IpNet::prefix_len);
         for (&table, networks) in &self.lock.destinations {
-            for &dest in networks.iter().filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
+            let is_locked = |net: &&IpNet| {
+                std::iter::successors(Some(**net), IpNet::supernet).any(|wider| networks.contains(&wider))
+            };
+            let specifics = routed.iter().filter(is_locked).take(SPECIFICS_MAX);
+            for &dest in networks.iter().chain(specifics).filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
                 let key = |metric| RouteKey { table, dest, metric };
+                let device = device.filter(|_| dest.addr().is_ipv4() || has_ipv6_device);
                 let plain = self.plain_route(dest)?;
-                routes.insert(key(METRIC_LAST), Target::default());
-                if device.is_some() && (dest.addr().is_ipv4() || has_ipv6_device) {
-                    routes.insert(key(METRIC_DEVICE), Target { device, ..Target::default() });
-                    routes.extend(plain.source.map(|_| (key(METRIC_LIKE_PLAIN), Target { device, ..plain })));
+                routes.extend(device.and(plain.source).map(|_| (key(METRIC_LIKE_PLAIN), Target { device, ..plain })));
+                if networks.contains(&dest) {
+                    routes.extend(device.map(|_| (key(METRIC_DEVICE), Target { device, ..Target::default() })));
+                    routes.insert(key(METRIC_LAST), Target::default());
                 }
                 let is_plain = |index: &u32| is_default_route(dest) || plain.device == Some(*index);
                 let links = self.host.links.iter().filter(|(index, link)| is_plain(index) && link.name != DEAD_END);
@@ -217,14 +245,22 @@ impl Writer<'_> {
         }
         for (key, target) in wanted.iter().filter(|(key, target)| found.get(key).map(target_of) != Some(**target)) {
             let route = message(*key, *target);
-            self.rtnl
-                .change(format!("adding route {key:?}"), |handle| handle.route().add(route).replace().execute())?;
+            match self
+                .rtnl
+                .change(format!("adding route {key:?}"), |handle| handle.route().add(route).replace().execute())
+            {
+                // The source address may have just gone. The other routes lock without this one.
+                Err(e) if key.metric == METRIC_LIKE_PLAIN => tracing::debug!("{e}"),
+                added => added?,
+            }
             self.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
         }
         Ok(found)
     }
 }
 
+/// How many routes of the main table within the locked networks lend their source address. The widest ones are chosen.
+const SPECIFICS_MAX: usize = 256;
 /// The kernel stores no larger MTU in a route.
 const MTU_MAX: u32 = 65_520;
 

@@ -140,6 +140,16 @@ pub fn read_lock(rtnl: &Rtnl) -> Result<Vec<FoundLockRule>, KernelError> {
     Ok(found)
 }
 
+/// Returns the rules of other programs, as far as a rule of the routing lock could express them.
+pub fn read_copyable(rtnl: &Rtnl) -> Result<Vec<LockRule>, KernelError> {
+    let mut found = vec![];
+    for family in Family::BOTH {
+        let foreign = list(rtnl, family)?.into_iter().filter(|rule| rule.protocol() != POLICY_PROTOCOL);
+        found.extend(foreign.filter_map(|rule| rule.lock_rule(family)));
+    }
+    Ok(found)
+}
+
 pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
     let LockRule { family, priority, selector, action } = rule.clone();
     rtnl.change(format!("adding {family:?} policy rule {priority} of the routing lock"), |handle| {
@@ -254,7 +264,8 @@ impl Listed {
 
     fn is_of_lock(&self) -> bool {
         let is_in_lock = self.table().is_some_and(|table| LOCK_TABLES.contains(&table));
-        self.protocol() == POLICY_PROTOCOL && (is_in_lock || self.0.header.action == RuleAction::Goto)
+        let is_copy = self.mark().is_some() && self.table().is_some_and(|table| !POLICY_TABLES.contains(&table));
+        self.protocol() == POLICY_PROTOCOL && (is_in_lock || is_copy || self.0.header.action == RuleAction::Goto)
     }
 
     fn lock_rule(&self, family: Family) -> Option<LockRule> {

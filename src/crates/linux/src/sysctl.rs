@@ -2,7 +2,7 @@
 //! below `/proc/sys`. With the suffix `:max`, it means the last number of a setting that has several.
 
 use super::{failed, sockets, tun};
-use arctic_host::kernel::{Family, HostSetting, IpForwarding, KernelError, SettingsChange};
+use arctic_host::kernel::{DEAD_END, Family, HostSetting, IpForwarding, KernelError, SettingsChange};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -211,8 +211,12 @@ impl Sysctls {
         let demux = self.forwards_tcp.then(|| EARLY_DEMUX.to_owned());
         let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).chain(demux).collect();
         // A new process keeps the tunnel's settings from its predecessor until it knows whether it needs them.
+        // The same holds for the settings of a routing lock that it finds.
+        let inherits_lock =
+            !self.needed.contains_key(&NeededBy::RoutingLock) && Path::new(V4_LINKS).join(DEAD_END).exists();
         let is_open = |key: &str| {
             !self.needed.contains_key(&NeededBy::Tunnel) && (key == EARLY_DEMUX || key.contains(tun::NAME_START))
+                || inherits_lock && key.ends_with("/rp_filter")
         };
         let unwanted: Vec<String> =
             self.changed.keys().filter(|key| !wanted.contains(*key) && !is_open(key)).cloned().collect();

@@ -56,11 +56,16 @@ fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture>
 }
 
 /// Installs both locks of the fail-closed routes, for a ruleset from [`Ruleset::guards_alone`]. If one fails, the other is
-/// still installed.
-pub(crate) async fn install_guards(kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<(), KernelError> {
+/// still installed. The replies from `server_ports` pass the routing lock even if no server listens there yet.
+pub(crate) async fn install_guards(
+    kernel: &dyn Kernel,
+    ruleset: &Ruleset,
+    server_ports: BTreeSet<u16>,
+) -> Result<(), KernelError> {
     let tables = kernel.replace_tables(ruleset).await;
     let place = kernel.read_neighbours().await.map_or(ruleset.place, |found| neighbours::place_for(ruleset, &found));
-    tables.and(Firewall::default().lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
+    let mut firewall = Firewall { server_ports, ..Firewall::default() };
+    tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
 
 pub(crate) async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
@@ -96,9 +101,15 @@ pub struct Firewall {
     fingerprint: Option<Fingerprint>,
     /// The routing lock, if the last attempt to write it succeeded.
     lock: Option<RoutingLock>,
+    /// The ports whose replies pass the routing lock, besides those on which a server listens at the moment.
+    server_ports: BTreeSet<u16>,
 }
 
 impl Firewall {
+    pub fn with_api_port(port: u16) -> Self {
+        Self { server_ports: [port].into(), ..Self::default() }
+    }
+
     pub fn applied(&self) -> Option<&Ruleset> {
         self.applied.as_ref()
     }
@@ -112,7 +123,7 @@ impl Firewall {
         let Some(control) = kernel.leak_control() else { return Ok(false) };
         let before = self.lock.take();
         let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
-        let lock = RoutingLock::needed_by(ruleset, &ports.clone().unwrap_or_default());
+        let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports));
         let has_changed = control.set_routing_lock(&lock).await?;
         // The route to the tunnel's device goes with that device, whose loss is reported by itself.
         let is_repair = has_changed && before.as_ref() == Some(&lock) && !lock.destinations.is_empty();
@@ -143,7 +154,9 @@ impl Firewall {
                 kernel.replace_tables_for(&Ruleset { guards, ..ruleset.clone() }, &adaptation).await?;
                 done.transactions += 1;
                 if (self.applied.as_ref(), &self.adaptation) != (Some(&ruleset), &adaptation) {
-                    *self = Self { applied: Some(ruleset), adaptation, fingerprint: None, lock: self.lock.take() };
+                    self.applied = Some(ruleset);
+                    self.adaptation = adaptation;
+                    self.fingerprint = None;
                 }
             }
         }
@@ -168,8 +181,9 @@ impl Firewall {
     /// Removes all firewall state except the two locks of fail-closed services (`ON_STOP=clear`).
     /// Capture rules are removed before the policy rules.
     pub async fn clear(&mut self, kernel: &dyn Kernel) -> Result<(), KernelError> {
+        let server_ports = std::mem::take(&mut self.server_ports);
         let tables = match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
-            Some(Some(guards)) => install_guards(kernel, &guards).await,
+            Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,
             Some(None) => kernel.remove_tables().await,
             // This process has written no rules, so any guards are those of the boot or of an earlier agent.
             None => Ok(()),

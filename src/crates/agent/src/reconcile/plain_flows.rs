@@ -11,7 +11,6 @@ use arctic_core::{
 };
 use arctic_host::kernel::{
     Adaptation, Family, Kernel, KernelError, LeakControl, PeerSocket, Ruleset, TcpEntry, TrackedFlow, alias_network,
-    looks_like_reply,
 };
 use ipnet::IpNet;
 use std::{
@@ -63,7 +62,6 @@ impl Coverage {
             && !to.port.is_some_and(is_to_peer)
             && !alias_network(Family::of(flow.source)).contains(&flow.source)
             && arctic_core::model::never_captured(flow.dest.into()).is_none()
-            && !(flow.protocol == TCP && flow.ports.is_some_and(|(from, to)| looks_like_reply(from, to)))
     }
 
     /// Returns the connection mark with which the rules treat a flow as one of Arctic's. The proxy has no socket for such a
@@ -166,6 +164,10 @@ async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]
 
 /// Says in a log line or an event that `count` connections were ended.
 pub(crate) fn describe_escaped(count: u64) -> String {
+    if count == 0 {
+        // Conntrack sees no packets while no table needs it. The rules reset such a connection at its next segment.
+        return "any connection that opened unencrypted in the meantime is ended".to_owned();
+    }
     let connections = if count == 1 { "connection" } else { "connections" };
     format!("ended {count} {connections} that had opened unencrypted in the meantime")
 }

@@ -224,6 +224,11 @@ impl<S: Source> Reconcile<S> {
         Self { exceptions, ..self }
     }
 
+    /// Lets the replies of the API pass the routing lock, whichever port it has.
+    pub(crate) fn with_api_port(self, port: u16) -> Self {
+        Self { firewall: Firewall::with_api_port(port), ..self }
+    }
+
     pub(crate) fn with_escaped(self, escaped: Arc<AtomicU64>) -> Self {
         Self { escaped, ..self }
     }

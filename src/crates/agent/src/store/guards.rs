@@ -73,12 +73,14 @@ pub(crate) struct Exclusions {
     pub own_networks: BTreeSet<IpNet>,
     /// The address, the IP protocol and the port of each listener of a peer.
     peers: Vec<(IpAddr, u8, u16)>,
+    /// The TCP ports of the host's servers, such as SSH, which do not listen yet at boot.
+    pub server_ports: BTreeSet<u16>,
 }
 
 impl Exclusions {
-    pub fn of(ruleset: &Ruleset) -> Self {
+    pub fn of(ruleset: &Ruleset, server_ports: BTreeSet<u16>) -> Self {
         let peers = ruleset.peers.iter().map(|peer| (peer.ip, peer.protocol, peer.port)).collect();
-        Self { own_networks: ruleset.own_networks.clone(), peers }
+        Self { own_networks: ruleset.own_networks.clone(), peers, server_ports }
     }
 
     pub fn peers(&self) -> BTreeSet<PeerSocket> {

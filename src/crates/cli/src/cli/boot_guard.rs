@@ -21,7 +21,7 @@ pub async fn guard(globals: &Globals) -> Result<(), CliError> {
     settings.warn(log);
     let not_guarded = |e: &dyn std::error::Error| {
         let text = format!(
-            "cannot install the guards, so fail-closed routes are open until the agent runs: {}",
+            "cannot install the guards, so fail-closed routes may be open until the agent runs: {}",
             with_causes(e)
         );
         CliError::new(Exit::General, "HOST_UNFIT", text).with_hint("arctic agent check")

@@ -13,8 +13,8 @@ pub trait LeakControl: Send + Sync {
     /// Returns whether anything changed, apart from the source addresses and MTUs that the lock copies from plain routing.
     fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>>;
 
-    /// Returns the ports on which TCP servers of this host listen for other hosts. Ephemeral ports are left out, because a
-    /// client may get one as soon as its server has gone.
+    /// Returns the ports on which TCP servers of this host listen for other hosts. An ephemeral port counts only if its
+    /// server belongs to root, because a client may get that port as soon as a short-lived server has gone.
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
 
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.

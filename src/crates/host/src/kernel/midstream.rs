@@ -21,10 +21,17 @@ const FIRST_EPHEMERAL_PORT: u16 = 32_768;
 /// for a server's replies.
 const NFS_PORT: u16 = 2049;
 
-/// Returns whether the ports of a segment suggest that it is a server's reply, as the rules of [`uncaptured`] judge them.
-pub fn looks_like_reply(source_port: u16, dest_port: u16) -> bool {
-    let from_below = |port| source_port < port && dest_port >= port;
-    from_below(FIRST_EPHEMERAL_PORT) || from_below(FIRST_USER_PORT) && dest_port != NFS_PORT
+/// Returns the rules that drop a server's segment if conntrack has not seen its connection before. Conntrack would take the
+/// server for the client, and the real client's segments would then be exempt as replies.
+pub(super) fn drop_first_seen_from_server() -> [Rule; 2] {
+    [FIRST_USER_PORT, FIRST_EPHEMERAL_PORT].map(|port| {
+        let from_server = [Match::SourcePortBelow(port), Match::DestPortFrom(port), Match::DestPortIsNot(NFS_PORT)];
+        Rule {
+            matches: [&[Match::Protocol(TCP), Match::FirstSeen, Match::NotOpening][..], &from_server].concat(),
+            action: Action::Drop,
+            comment: "fail closed: do not let a server revive a connection that bypasses the route".to_owned(),
+        }
+    })
 }
 
 /// Returns the nftables rule that marks a connection as captured again if conntrack first sees it midstream, in either

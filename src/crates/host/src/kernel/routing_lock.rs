@@ -94,6 +94,8 @@ pub struct RoutingLock {
     pub tunnel: Option<u32>,
     /// The fwmark with which a route lookup skips the lock.
     pub exempt_mark: u32,
+    /// Arctic's bits of the fwmark.
+    pub mark_bits: u32,
     /// The networks that stay outside the lock. A lookup of one of their addresses says nothing about a wider network.
     pub own_networks: BTreeSet<IpNet>,
 }
@@ -116,6 +118,7 @@ impl RoutingLock {
         }
         if !lock.destinations.is_empty() {
             lock.exempt_mark = exempt_mark(ruleset);
+            lock.mark_bits = ruleset.mask.bits();
             lock.own_networks.clone_from(&ruleset.own_networks);
         }
         if let Some(tunnel) = &ruleset.tunnel {
@@ -208,9 +211,12 @@ impl Builder<'_> {
     fn exempt(&mut self, guards: &[&Capture], server_ports: &BTreeSet<u16>) {
         let (ruleset, family) = (self.ruleset, self.family);
         let any = LockSelector::default;
-        self.add(END, any(), LockAction::Lookup(TABLE_EMPTY));
-        // The two marks differ only in the top bit, so one rule matches both.
-        self.skip(SKIP_MARKED, LockSelector { mark: Some((exempt_mark(ruleset), exempt_mark(ruleset))), ..any() });
+        // The kernel reads a packet's ports for a reverse-path check or a second lookup only if some rule without `iif lo` names
+        // a protocol or a port. The rules for the host's servers need that, and the condition makes no difference here.
+        self.add(END, LockSelector { protocol: Some(TCP), ..any() }, LockAction::Lookup(TABLE_EMPTY));
+        let marked = |value| LockSelector { mark: Some((value, ruleset.mask.bits())), ..any() };
+        self.skip(SKIP_MARKED, marked(exempt_mark(ruleset)));
+        self.skip(SKIP_MARKED, LockSelector { enters_by: Some(LOOPBACK.to_owned()), ..marked(ruleset.mask.own()) });
 
         let is_guarded =
             |net: &IpNet| guards.iter().any(|guard| overlap(guard.dest.unwrap_or(family.everything()), *net));
@@ -293,6 +299,16 @@ impl LockRule {
     pub fn for_unbound_sockets(&self) -> Self {
         let selector = LockSelector { source: None, enters_by: Some(LOOPBACK.to_owned()), ..self.selector.clone() };
         Self { selector, ..self.clone() }
+    }
+
+    /// Returns a copy of another program's rule for the packets that have passed `lock`, if the rule compares Arctic's bits of
+    /// the fwmark. Those bits are no longer zero, so the rule itself would miss such a packet.
+    pub fn for_exempt_packets(&self, lock: &RoutingLock) -> Option<Self> {
+        let (value, mask) =
+            self.selector.mark.filter(|(value, mask)| mask & lock.mark_bits != 0 && value & lock.mark_bits == 0)?;
+        let selector =
+            LockSelector { mark: Some((value | lock.exempt_mark, mask | lock.mark_bits)), ..self.selector.clone() };
+        matches!(self.action, LockAction::Lookup(_)).then(|| Self { selector, ..self.clone() })
     }
 
     /// Returns whether the rule leads packets to the dead end.

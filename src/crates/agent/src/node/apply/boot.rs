@@ -48,12 +48,15 @@ pub async fn install_stored_guards(kernel: &dyn Kernel, config: &Config) -> Resu
         warnings.push(format!("{e}; until the agent runs, the guards also cover this host's networks and its peers"));
         None
     });
-    let neighbours = kernel.read_neighbours().await?;
-    let Some(ruleset) = stored_ruleset(&guards, &exclusions.unwrap_or_default(), config.fwmark_mask, &neighbours)
-    else {
+    let exclusions = exclusions.unwrap_or_default();
+    let neighbours = kernel.read_neighbours().await.unwrap_or_else(|e| {
+        warnings.push(format!("{e}; the policy rules of other programs may come before the routing lock"));
+        Default::default()
+    });
+    let Some(ruleset) = stored_ruleset(&guards, &exclusions, config.fwmark_mask, &neighbours) else {
         return Ok(InstalledGuards { routes: 0, warnings });
     };
-    install_guards(kernel, &ruleset).await?;
+    install_guards(kernel, &ruleset, &exclusions.server_ports | &[config.api_bind.port()].into()).await?;
     Ok(InstalledGuards { routes: ruleset.guards.len(), warnings })
 }
 
@@ -72,13 +75,18 @@ pub async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError>
 }
 
 /// Stores the exclusions of the applied rules whenever they change. It never returns.
-pub(super) async fn keep_exclusions(file: &GuardFile, mut status: watch::Receiver<Status>) {
+pub(super) async fn keep_exclusions(kernel: &dyn Kernel, file: &GuardFile, mut status: watch::Receiver<Status>) {
     let mut saved = None;
     loop {
         let ruleset = status.borrow_and_update().ruleset.clone();
         // The status has no guards before the first pass, and a host without guards needs no exclusions.
         if !ruleset.guards.is_empty() {
-            let exclusions = Exclusions::of(&ruleset);
+            // The reconciler reads the same ports, and reports a failure.
+            let server_ports = match kernel.leak_control() {
+                Some(control) => control.read_server_ports().await.unwrap_or_default(),
+                None => Default::default(),
+            };
+            let exclusions = Exclusions::of(&ruleset, server_ports);
             if saved.as_ref() != Some(&exclusions) && file.save_exclusions(&exclusions) {
                 saved = Some(exclusions);
             }

@@ -156,6 +156,7 @@ impl Applier {
         };
         let reconcile = Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings)
             .with_capture(self.capture.clone())
+            .with_api_port(config.api_bind.port())
             .with_escaped(self.escaped.clone())
             .with_exceptions(self.exceptions.clone());
         let (forwarding, forwarded) = (reconcile.forwarding(), reconcile.forwarding());
@@ -190,7 +191,7 @@ impl Applier {
             () = self.resolve_endpoints(addresses) => {}
             () = self.paths.watch_paths(forwarded, tunnel.subscribe(), paths, cut_off) => {}
             () = engines => {}
-            () = keep_exclusions(&self.guards, self.status.subscribe()) => {}
+            () = keep_exclusions(&*env.kernel, &self.guards, self.status.subscribe()) => {}
         }
         if self.lifecycle.has_older_successor() {
             match remove_routing_lock(&*env.kernel).await {

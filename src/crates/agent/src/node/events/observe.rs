@@ -132,11 +132,12 @@ impl Snapshot {
                 news.push(NewEvent::new("service.transport", data));
             }
         }
-        let mut ended = Some(self.escaped.saturating_sub(before.escaped)).filter(|count| *count > 0);
+        let mut ended = self.escaped.saturating_sub(before.escaped);
         for (reconciler, repairs) in &self.drift_repairs {
             for _ in before.drift_repairs.get(reconciler).copied().unwrap_or(0)..*repairs {
                 let mut data = json!({"reconciler": reconciler});
-                if let Some(count) = ended.take_if(|_| *reconciler == Reconciler::Firewall) {
+                if *reconciler == Reconciler::Firewall {
+                    let count = std::mem::take(&mut ended);
                     data["ended_connections"] = json!(count);
                     data["message"] = json!(crate::reconcile::describe_escaped(count));
                 }

@@ -13,6 +13,12 @@ use arctic_core::{model::Ports, wire::ip::TCP};
 
 /// Precedes Arctic's other chains, and those in which other programs overwrite the fwmark or offload the flow.
 const PRIORITY_FIRST: i32 = -351;
+/// Follows the chains that capture.
+const PRIORITY_AFTER_CAPTURE: i32 = super::PRIORITY_TUNNEL + 2;
+/// Follows every chain of another program, and precedes the confirmation of conntrack's entry.
+pub(super) const PRIORITY_LAST: i32 = i32::MAX - 1;
+/// The packet priority that shows that Arctic has marked a packet, even if another program overwrites that mark.
+pub(super) const WAS_MARKED: u32 = 0xa7ca_0000;
 const MISROUTED: &str = "misrouted";
 const RELATED: &str = "related_errors";
 const MISROUTED_OWN: &str = "misrouted_own";
@@ -24,12 +30,29 @@ impl Ruleset {
         if !self.guards.is_empty() {
             let exempt = Match::Mark { value: exempt_mark(self), mask: self.mask.bits() };
             let comment = "remove the fwmark that has led a packet past the routing lock";
-            postrouting.push(Rule::new([exempt], self.clear_mark(), comment));
+            let clear = Rule::new([exempt], self.clear_mark(), comment);
+            // A firewall may accept whatever arrives with one of Arctic's marks, as earlier guides recommended.
+            table.chains.push(Chain::base(
+                "arrived",
+                ChainKind::Filter,
+                Hook::Input,
+                PRIORITY_FIRST,
+                vec![clear.clone()],
+            ));
+            postrouting.push(clear);
         }
         if !self.captures.is_empty() {
             let forward =
                 Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded(adaptation));
             table.chains.extend([forward, Chain::regular(MISROUTED, self.misrouted())]);
+            postrouting.extend(self.tunnel.iter().map(|tunnel| {
+                Rule::new(
+                    [Match::LeavesBy(tunnel.device.clone())],
+                    Action::Accept,
+                    "skip a packet that enters the IP tunnel",
+                )
+            }));
+            postrouting.push(self.add_overwritten(table));
             // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
             postrouting.extend(self.mark_blocks().into_iter().map(|(value, mask)| {
                 discard([
@@ -74,12 +97,39 @@ impl Ruleset {
         table.sets.extend(marks.maps);
     }
 
+    /// Adds the chains that drop a captured packet if a later chain of another program overwrites its fwmark. Returns the rule
+    /// that does so for the host's own packets.
+    fn add_overwritten(&self, table: &mut Table) -> Rule {
+        let mask = self.mask.bits();
+        let noting = self
+            .captured_marks()
+            .map(|marked| Rule::new([marked], Action::SetPriority(WAS_MARKED), "remember that the packet is captured"));
+        let unmarked = || Match::Mark { value: 0, mask };
+        let skip = Rule::new([unmarked()], Action::Accept, "skip a packet that is not captured");
+        let noting: Vec<_> = [skip].into_iter().chain(noting).collect();
+        let arriving = discard([Match::Priority(WAS_MARKED), unmarked(), Match::EnteredFromOutside]);
+        table.chains.extend([
+            Chain::base("marked", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CAPTURE, noting.clone()),
+            Chain::base("marked_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CAPTURE, noting),
+            Chain::base("overwritten", ChainKind::Filter, Hook::Prerouting, PRIORITY_LAST, vec![arriving]),
+        ]);
+        discard([Match::Priority(WAS_MARKED), unmarked()])
+    }
+
+    /// Returns a condition for each fwmark that Arctic's policy rules match. Other programs may use the remaining values.
+    fn captured_marks(&self) -> impl Iterator<Item = Match> {
+        let of_services = self.mark_blocks().into_iter().map(|(value, mask)| (value, mask & !self.mask.tunnel_bit()));
+        of_services
+            .chain([(self.mask.established(), self.mask.bits())])
+            .map(|(value, mask)| Match::Mark { value, mask })
+    }
+
     fn clear_mark(&self) -> Action {
         Action::SetMark { value: 0, mask: self.mask.bits() }
     }
 
     /// Returns the rules that jump to `chain` for a packet that has a mark of Arctic's policy rules, but goes neither to the
-    /// proxy nor into the tunnel. Other programs may use the remaining values of Arctic's bits.
+    /// proxy nor into the tunnel.
     fn if_misrouted(&self, chain: &str) -> Vec<Rule> {
         let bits = self.mask.bits();
         let mut passing = vec![
@@ -90,10 +140,12 @@ impl Ruleset {
         passing.extend(self.tunnel.iter().map(|tunnel| Match::LeavesBy(tunnel.device.clone())));
         let passing =
             passing.into_iter().map(|is| Rule::new([is], Action::Accept, "skip a packet that is on its right way"));
-        let of_services = self.mark_blocks().into_iter().map(|(value, mask)| (value, mask & !self.mask.tunnel_bit()));
-        let jumps = of_services.chain([(self.mask.established(), bits)]).map(|(value, mask)| {
-            let comment = "examine a captured packet that routing sends elsewhere";
-            Rule::new([Match::Mark { value, mask }], Action::Jump(chain.to_owned()), comment)
+        let jumps = self.captured_marks().map(|marked| {
+            Rule::new(
+                [marked],
+                Action::Jump(chain.to_owned()),
+                "examine a captured packet that routing sends elsewhere",
+            )
         });
         passing.chain(jumps).collect()
     }
@@ -133,9 +185,10 @@ impl Ruleset {
 
     fn misrouted(&self) -> Vec<Rule> {
         // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed.
-        let bridged = self.bridged.iter().map(|family| {
+        let bridged = self.bridged.iter().flat_map(|family| {
             let matches = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];
-            Rule::new(matches, self.clear_mark(), "let a frame cross its bridge")
+            [Action::SetPriority(0), self.clear_mark()]
+                .map(|action| Rule::new(matches.clone(), action, "let a frame cross its bridge"))
         });
         bridged.chain([discard([])]).collect()
     }

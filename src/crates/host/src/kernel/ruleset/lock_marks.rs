@@ -7,7 +7,7 @@ use super::{LOOPBACK, PRIORITY_TUNNEL, Ruleset};
 use crate::kernel::{
     Action, Capture, Chain, ChainKind, DEAD_END, Family, Hook, Match, Rule, Shape, Table, alias_network,
     captures::{Take, compile},
-    onward_network,
+    midstream, onward_network,
     own::OwnNetworks,
     routing_lock::{RULE_PORTS, exempt_mark, locked_in_own_networks},
 };
@@ -21,6 +21,7 @@ const PRIORITY_AFTER_CAPTURE: i32 = PRIORITY_TUNNEL + 1;
 /// Follows the chains in which other programs mark packets, and precedes the reverse-path check of firewalld at 10.
 const PRIORITY_BEFORE_REVERSE_PATH: i32 = 5;
 const LOCKED: &str = "locked";
+const ARRIVING: &str = "lock_arriving";
 const LOCK_VERDICT: &str = "lock_verdict";
 
 impl Ruleset {
@@ -45,9 +46,15 @@ impl Ruleset {
                 ChainKind::Filter,
                 Hook::Prerouting,
                 PRIORITY_AFTER_CAPTURE,
-                self.uncaptured(),
+                self.uncaptured(Hook::Prerouting),
             ),
-            Chain::base("lock_output", ChainKind::Route, Hook::Output, PRIORITY_AFTER_CAPTURE, self.uncaptured()),
+            Chain::base(
+                "lock_output",
+                ChainKind::Route,
+                Hook::Output,
+                PRIORITY_AFTER_CAPTURE,
+                self.uncaptured(Hook::Output),
+            ),
             Chain::regular(LOCKED, [routes.by_interface, routes.rules, wider].concat()),
             Chain::regular(LOCK_VERDICT, self.lock_verdict()),
         ]);
@@ -62,10 +69,11 @@ impl Ruleset {
     }
 
     /// Returns the rules that send a packet to the chain of the fail-closed routes, unless a policy rule takes it earlier.
-    fn uncaptured(&self) -> Vec<Rule> {
+    fn uncaptured(&self, hook: Hook) -> Vec<Rule> {
         let (mask, top_bit) = (self.mask.bits(), self.mask.tunnel_bit());
-        let reserved = [self.mask.established(), self.mask.own()].map(|value| Match::Mark { value, mask });
-        let skipped = reserved.into_iter().chain([Match::MarkOfService { mask: mask & !top_bit }]);
+        let own = (hook == Hook::Output).then(|| self.mask.own());
+        let reserved = own.into_iter().chain([self.mask.established()]).map(|value| Match::Mark { value, mask });
+        let skipped = reserved.chain([Match::MarkOfService { mask: mask & !top_bit }]);
         let mut rules: Vec<_> = skipped
             .map(|is| Rule::new([is], Action::Accept, "skip the packets of the agent and captured ones"))
             .collect();
@@ -86,7 +94,11 @@ impl Ruleset {
             .map(|is| Rule::new([is], Action::Accept, "skip a packet that the routing lock does not stop"))
             .collect();
         rules.push(self.exempt([Match::DestNotForwarded]));
-        rules.push(self.exempt([Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() }]));
+        // A firewall that saves and restores whole marks gives the agent's mark to the packets of its clients too.
+        let of_agent = Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() };
+        let comment = "fail closed: discard a client's packet that only looks like one of the agent";
+        rules.push(Rule::new([Match::EnteredFromOutside, of_agent.clone(), Match::Original], Action::Drop, comment));
+        rules.push(self.exempt([of_agent]));
         rules.push(Rule { action: self.exempt([]).action, comment: self.exempt([]).comment, ..self.plain_reply() });
         for family in Family::BOTH {
             rules.push(self.exempt([Match::PeerSocket(family)]));
@@ -112,10 +124,15 @@ impl Ruleset {
             .into_iter()
             .map(|is| Rule::new([is], Action::Accept, "skip a packet whose way back is open"))
             .collect();
+        // Such a reply has bypassed the tunnel. With the mark, it could offload its flow with the plain route.
+        let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
+        rules.push(Rule::new([carried, Match::Reply], Action::Accept, "skip a reply of a carried flow"));
         let reverse =
             |guard: &Capture| Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, ..guard.clone() };
         let reversed: Vec<_> = self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse).collect();
-        let mark = |_: &Capture, _| Some(Take { matches: vec![], action: self.exempt([]).action });
+        let mark = |_: &Capture, _| Some(Take { matches: vec![], action: Action::Jump(ARRIVING.to_owned()) });
+        let arriving = midstream::drop_first_seen_from_server().into_iter().chain([self.exempt([])]);
+        table.chains.push(Chain::regular(ARRIVING, arriving.collect()));
         let routes = compile("from_locked_", &reversed, &mark, Shape { list_max_rules: 0, ..Shape::default() });
         rules.extend(routes.rules);
         table.chains.push(Chain::base(

@@ -1,17 +1,20 @@
 //! Keeps traffic flowing beside a firewall that saves the whole fwmark in the connection and restores it, as `CONNMARK`
 //! does without a mask. Most of Arctic's marks choose a route, so they are wrong for the other direction of a connection.
 
-use super::{LOOPBACK, PRIORITY_SRCNAT, Ruleset, Tunnel, VOUCHING_PRIORITY, forward::REINJECTED};
+use super::{
+    LOOPBACK, PRIORITY_SRCNAT, Ruleset, Tunnel, VOUCHING_PRIORITY,
+    forward::REINJECTED,
+    leaks::{PRIORITY_LAST, WAS_MARKED},
+};
 use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table};
 use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
 const WAS_CAPTURED: u32 = 0xa7c9_0000;
 const PRIORITY_AFTER_CONNTRACK: i32 = -199;
-const PRIORITY_LAST: i32 = 350;
 
 impl Ruleset {
-    /// Adds the rules that restore the mark of a captured connection after another program has erased it in `output` or
+    /// Adds the rules that restore the mark of a captured connection after another program has erased it in `input`, `output` or
     /// `postrouting`, as a shaper does that saves its own fwmark. Only that mark keeps the host's own segments from plain routing.
     pub(super) fn keep_connection_marks(&self, table: &mut Table) {
         if self.captures.is_empty() || self.tcp_lacks().is_some() {
@@ -35,21 +38,23 @@ impl Ruleset {
         if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
             output.rules.insert(1, request);
         }
-        // A shaper may also replace the priority. A connection that is routed to loopback for another host is captured too.
-        let looped = |foreign_end| Rule {
-            matches: vec![Match::LeavesBy(LOOPBACK.to_owned()), foreign_end],
-            ..self.restore_erased_mark()
+        // A shaper may also replace the priority. A connection that crosses loopback for another host is captured too.
+        let restoring = |by_loopback: Match| {
+            let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
+            vec![
+                skip(Match::ProtocolIsNot(TCP)),
+                skip(Match::ConnectionMarkIsNot { value: 0, mask }),
+                restore(&[Match::Priority(WAS_CAPTURED)]),
+                restore(&[Match::Priority(WAS_MARKED), Match::NotOpening]),
+                restore(&[by_loopback.clone(), Match::SourceNotLocal]),
+                restore(&[by_loopback, Match::DestForwarded]),
+            ]
         };
-        let restoring = vec![
-            skip(Match::ProtocolIsNot(TCP)),
-            skip(Match::ConnectionMarkIsNot { value: 0, mask }),
-            self.restore_erased_mark(),
-            looped(Match::SourceNotLocal),
-            looped(Match::DestForwarded),
-        ];
+        let [arriving, leaving] = [Match::EnteredBy, Match::LeavesBy].map(|by| restoring(by(LOOPBACK.to_owned())));
         table.chains.extend([
             Chain::base("captured_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CONNTRACK, noting),
-            Chain::base("erased_marks", ChainKind::Filter, Hook::Postrouting, PRIORITY_LAST, restoring),
+            Chain::base("erased_input", ChainKind::Filter, Hook::Input, PRIORITY_LAST, arriving),
+            Chain::base("erased_postrouting", ChainKind::Filter, Hook::Postrouting, PRIORITY_LAST, leaving),
         ]);
     }
 
