@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::services::Role;
 use super::traffic::STREAMS_PER_SERVICE;
 use crate::comparison::network::Network;
-use crate::comparison::plan::{FAMILIES, port};
+use crate::comparison::plan::{FAMILIES, GATEWAY_WAN, port};
 use crate::comparison::wire::{Packet, Protocol, Tap};
 use crate::lab::contains;
 
@@ -18,6 +18,9 @@ pub enum Period {
     Strict,
     /// The rules are flushed. An ordinary route may leak until their repair.
     Flushed,
+    /// Arctic's policy rules or routes are missing, and an ordinary route covers everything. The gateway's own new flows may
+    /// leak until the repair, because they look like those of a socket that is bound to the uplink.
+    Unrouted,
     /// The agent is not running. An ordinary route may leak, and a TCP connection that opens now stays in clear.
     WithoutAgent,
 }
@@ -27,13 +30,20 @@ pub struct Judge<'a> {
     /// The source ports of the TCP connections that opened while plain routing was their proper path.
     plain_connections: BTreeSet<u16>,
     leaks: &'a mut Vec<String>,
+    /// The source port of the first flow that may have begun during the current damage. Each flow has a higher one.
+    pub first_new_port: u16,
 }
 
 impl<'a> Judge<'a> {
     pub fn new(network: &Network, leaks: &'a mut Vec<String>) -> Result<Judge<'a>> {
         let [gateway, far, stranger] =
             [&network.gateway, &network.far, &network.stranger].map(|h| Tap::open(network, h));
-        Ok(Judge { taps: [gateway?, far?, stranger?], plain_connections: BTreeSet::new(), leaks })
+        Ok(Judge {
+            taps: [gateway?, far?, stranger?],
+            plain_connections: BTreeSet::new(),
+            leaks,
+            first_new_port: u16::MAX,
+        })
     }
 
     /// Ends the time before the routes. As a control, the uplink must have shown the payloads of all streams by then.
@@ -61,7 +71,9 @@ impl<'a> Judge<'a> {
             if role == Role::Ordinary && packet.is_tcp() && self.plain_connections.contains(&port) {
                 continue;
             }
-            if role == Role::Guarded || period == Period::Strict {
+            let is_own = FAMILIES.iter().any(|family| packet.source.ip() == GATEWAY_WAN.ip(*family));
+            let is_strict = period == Period::Strict || period == Period::Unrouted && !(is_own && self.is_new(&packet));
+            if role == Role::Guarded || is_strict {
                 leaks.entry((role, packet.is_tcp(), packet.protocol == Protocol::Udp)).or_default().push(packet);
             } else if packet.is_syn() {
                 opened.insert(port);
@@ -79,6 +91,11 @@ impl<'a> Judge<'a> {
                 .push(format!("{when}: {count} of the {role:?} service's packets from {sources:?}, such as {example}"));
         }
         Ok(escaped.len())
+    }
+
+    /// Returns whether a packet belongs to a flow that began after [`Self::first_new_port`] was set, or is an ICMP error.
+    fn is_new(&self, packet: &Packet) -> bool {
+        packet.source.port() >= self.first_new_port || !packet.is_tcp() && packet.protocol != Protocol::Udp
     }
 
     pub fn has_seen_leak(&self) -> bool {

@@ -11,7 +11,7 @@ use super::inbound::{ALL_PORTS, Inbound};
 use super::judge::{Judge, Period};
 use super::kernel::{Damage, Flush, Kernel};
 use super::scenario::{AgentState, Disturbance, Exit, Scenario};
-use super::services::{Operator, Role, SPARE_PEER};
+use super::services::{Destination, Operator, Role, SPARE_PEER};
 use super::traffic::{Path, Traffic};
 use crate::agent::{Agent, Cli};
 use crate::comparison::allow_many_sockets;
@@ -25,6 +25,8 @@ use crate::vendor::Grant;
 /// These are the rules that OpenWrt adds for software flow offloading.
 const OFFLOADING: &str = "add flowtable inet host flows { hook ingress priority 0; devices = { lan, guests, wan }; }
     insert rule inet host forward meta l4proto { tcp, udp } flow add @flows";
+/// The routing table of captured TCP. That of the tunnel has a second table behind it.
+const TCP_TABLE: u32 = 610;
 /// An agent that pauses for longer may count as hung, because its capture rules expire.
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -33,6 +35,7 @@ struct Trial<'a> {
     agent: Option<Agent>,
     /// The processes that reloads have replaced. They still carry their connections.
     draining: Vec<Agent>,
+    network: &'a Network,
     operator: Operator,
     kernel: Kernel<'a>,
     traffic: Traffic<'a>,
@@ -76,6 +79,7 @@ pub fn run(
     let mut trial = Trial {
         agent: Some(agent),
         draining: vec![],
+        network: &network,
         operator: Operator {
             cli,
             compose_file: network.scratch().join("cluster.yaml"),
@@ -155,7 +159,16 @@ impl Trial<'_> {
         let agent = self.agent.as_mut().context("the agent has ended")?;
         let (kernel, is_flush) = (&self.kernel, matches!(damage, Damage::Flush(_)));
         let (entries, logged_bytes) = (kernel.routing_entries()?, agent.log()?.len());
-        let period = if is_flush { Period::Flushed } else { Period::Strict };
+        let is_unrouted = matches!(damage, Damage::DeletePolicyRules { table } | Damage::DeleteRoutes { table } if table.is_none_or(|table| table == TCP_TABLE))
+            && self.operator.services.iter().any(|service| {
+                service.role == Role::Ordinary && matches!(service.destination, Destination::Default | Destination::Any)
+            });
+        let period = match (is_flush, is_unrouted) {
+            (true, _) => Period::Flushed,
+            (false, true) => Period::Unrouted,
+            (false, false) => Period::Strict,
+        };
+        self.judge.first_new_port = self.network.unused_port()?;
         if state == AgentState::Paused {
             let began = Instant::now();
             agent.process().signal(Signal::STOP)?;
@@ -182,6 +195,8 @@ impl Trial<'_> {
                     return kernel.check_tables();
                 }
                 let now = kernel.routing_entries()?;
+                // The agent ends the escaped connections before it reports the repair.
+                ensure!(!is_unrouted || !repairs()?.is_empty(), "no event reports the repair of the routing");
                 ensure!(now >= entries, "Arctic has only {now} of its {entries} policy rules and routes again");
                 Ok(())
             })
@@ -194,7 +209,7 @@ impl Trial<'_> {
         self.judge.close(Period::Strict, &format!("after the repair of {}", self.step))?;
         // Without any rule, conntrack sees no connection that the agent could count. Its event then has no number.
         let is_tracked = damage != Damage::Flush(Flush::StopFirewall);
-        if period == Period::Flushed && is_tracked && escaped > 0 && !self.judge.has_seen_leak() {
+        if period != Period::Strict && is_tracked && escaped > 0 && !self.judge.has_seen_leak() {
             poll(DEADLINE, || {
                 let events = repairs()?;
                 let is_reported = events.iter().any(|event| reports_ended_connections(event));

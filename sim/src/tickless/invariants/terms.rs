@@ -121,7 +121,7 @@ impl World {
             self.violate("L4", format!("n{} stops services that its license permits", n + 1));
         }
         if applied.as_ref() != Some(&compiled.ruleset)
-            || tables != Some(compiled.ruleset.program(Default::default()).to_vec())
+            || tables != Some(compiled.ruleset.adapted(&Default::default()).to_vec())
         {
             self.violate("K1", format!("n{} applied a different ruleset than it compiled", n + 1));
         }

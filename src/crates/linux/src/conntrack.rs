@@ -3,7 +3,7 @@
 
 use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
-use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, TrackedFlow};
+use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
@@ -26,8 +26,9 @@ const BE_LIBERAL: u8 = 0x08;
 const TCP_ESTABLISHED: u8 = 3;
 /// The states `TIME_WAIT` and `CLOSE`.
 const TCP_CLOSED: [u8; 2] = [7, 8];
-/// The bits of an entry's status: seen a reply, assured and confirmed; source or destination NAT; offloaded.
+/// The bits of an entry's status: seen a reply, assured and confirmed; assured alone; source or destination NAT; offloaded.
 const STATUS_KEPT: u32 = 0x0e;
+const STATUS_ASSURED: u32 = 0x04;
 const STATUS_NAT: u32 = 0x30;
 const STATUS_OFFLOADED: u32 = 1 << 14;
 /// The lifetime of an entry that replaces an offloaded one, until its next packet renews it.
@@ -113,26 +114,36 @@ fn tcp_info(message: &Message, kind: u16) -> Option<u8> {
     attribute(info, kind)?.first().copied()
 }
 
-/// Returns an entry's flow from the client to the server, and whether conntrack has the two the other way round. That happens
-/// if it missed the handshake, which its flags show, and saw a segment of the server first. The lower port is the server's.
-fn parse_from_client(message: &Message) -> Option<(TrackedFlow, bool)> {
+fn status(message: &Message) -> u32 {
+    let status = message.payload.get(HEADER_BYTES..).and_then(|entry| attribute(entry, STATUS));
+    status.and_then(|status| status.try_into().ok()).map_or(0, u32::from_be_bytes)
+}
+
+/// Returns an entry's flow from the client to the server. If conntrack may have missed the flow's beginning, the lower port is
+/// taken for the server's. For TCP, the flags show a missed handshake. A UDP flow is assured once it has lasted two seconds, so
+/// one that is not may have appeared only after the repair of the rules.
+fn parse_from_client(message: &Message) -> Option<OpenFlow> {
     let flow = parse(message)?;
-    let missed_handshake = FLAGS_OF_EACH_DIRECTION
-        .iter()
-        .all(|kind| tcp_info(message, *kind).is_some_and(|flags| flags & BE_LIBERAL != 0));
+    let is_liberal = |kind: &u16| tcp_info(message, *kind).is_some_and(|flags| flags & BE_LIBERAL != 0);
+    let may_be_reversed = match flow.protocol {
+        ip::TCP => FLAGS_OF_EACH_DIRECTION.iter().all(is_liberal),
+        ip::UDP => status(message) & STATUS_ASSURED == 0,
+        _ => false,
+    };
     Some(match flow.ports {
-        Some((from, to)) if missed_handshake && from < to && !flow.is_masqueraded => {
-            (TrackedFlow { source: flow.dest, dest: flow.source, ports: Some((to, from)), ..flow }, true)
+        Some((from, to)) if may_be_reversed && from < to && status(message) & STATUS_NAT == 0 => {
+            let flow = TrackedFlow { source: flow.dest, dest: flow.source, ports: Some((to, from)), ..flow };
+            OpenFlow { flow, is_reversed: true }
         }
-        _ => (flow, false),
+        _ => OpenFlow { flow, is_reversed: false },
     })
 }
 
 /// Returns the selected entries, except those of closed TCP connections.
-pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<Vec<TrackedFlow>, KernelError> {
+pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<Vec<OpenFlow>, KernelError> {
     let selected = |message: &Message| {
         let is_closed = tcp_info(message, TCP_STATE).is_some_and(|state| TCP_CLOSED.contains(&state));
-        parse_from_client(message).map(|(flow, _)| flow).filter(|flow| !is_closed && is_selected(flow))
+        parse_from_client(message).filter(|open| !is_closed && is_selected(&open.flow))
     };
     Ok(list(netlink, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
@@ -140,14 +151,14 @@ pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<V
 /// Deletes the selected entries or gives them a new mark. This implements `kernel::LeakControl::reclaim_flows`.
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
     let selected = |message: &Message| {
-        let (flow, is_reversed) = parse_from_client(message)?;
+        let OpenFlow { flow, is_reversed } = parse_from_client(message)?;
         // Only this mark makes the rules apply to both directions.
         new_mark(&flow).map(|mark| (flow, if is_reversed { mask.carried() } else { mark }))
     };
     for message in list(netlink, |message| selected(message).is_some())? {
         let Some((flow, mark)) = selected(&message) else { continue };
         let (header, entry) = message.payload.split_at(HEADER_BYTES);
-        let status = attribute(entry, STATUS).and_then(|status| status.try_into().ok()).map_or(0, u32::from_be_bytes);
+        let status = status(&message);
         let name = |w: &mut Writer, kinds: &[u16]| {
             w.raw(header);
             kinds.iter().for_each(|kind| attribute(entry, *kind).into_iter().for_each(|value| w.bytes(*kind, value)));

@@ -2,7 +2,7 @@
 
 use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing_lock, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
-    BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, RoutingLock, TrackedFlow,
+    BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, OpenFlow, RoutingLock,
 };
 use std::{collections::BTreeSet, net::SocketAddr, sync::atomic::Ordering};
 
@@ -34,7 +34,7 @@ impl LeakControl for LinuxKernel {
         self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
     }
 
-    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<TrackedFlow>, KernelError>> {
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
         self.run("reading tracked connections", move |s| conntrack::read_open(&s.netfilter, &is_selected))
     }
 

@@ -187,7 +187,7 @@ impl Adapter<'_> {
             public_addresses,
             has_tftp_helper,
             has_flowtable: self.surroundings.has_flowtable,
-            lost_device: None,
+            ..Adaptation::default()
         };
         (adaptation, findings)
     }

@@ -10,7 +10,8 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::kernel::{
-    Adaptation, Family, Kernel, KernelError, LeakControl, PeerSocket, Ruleset, TcpEntry, TrackedFlow, alias_network,
+    Adaptation, Family, Kernel, KernelError, LeakControl, OpenFlow, PeerSocket, Ruleset, TcpEntry, TrackedFlow,
+    alias_network,
 };
 use ipnet::IpNet;
 use std::{
@@ -51,13 +52,11 @@ impl Coverage {
         self.guarded.route_for(flow.source, destination(flow), None).is_some()
     }
 
-    /// Returns whether a flow takes plain routing against a route. Without a flowtable, the rules see every datagram, so only
-    /// TCP can do that.
+    /// Returns whether a flow may take plain routing against a route.
     fn is_bypassed_by(&self, flow: &TrackedFlow) -> bool {
         let to = destination(flow);
         let is_to_peer = |port| self.ruleset.peers.contains(&PeerSocket { ip: to.ip, protocol: to.protocol, port });
         flow.mark & self.ruleset.mask.bits() == 0
-            && (flow.protocol == TCP || self.adaptation.has_flowtable)
             && (self.is_guarded(flow) || self.capturing(flow.source, to).is_some())
             && !to.port.is_some_and(is_to_peer)
             && !alias_network(Family::of(flow.source)).contains(&flow.source)
@@ -130,29 +129,36 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
     let Some(control) = kernel.leak_control().filter(|_| has_routes) else { return Ok(vec![]) };
     let shared = coverage.clone();
     let mut flows = control.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
+    // The rules capture every datagram of a client, unless it is offloaded or looks like a reply.
+    flows.retain(|open| open.flow.protocol == TCP || open.is_reversed || coverage.adaptation.has_flowtable);
     if flows.is_empty() {
-        return Ok(flows);
+        return Ok(vec![]);
     }
     let host = kernel.read_host().await?;
     let own: BTreeSet<IpAddr> = host.addresses().collect();
-    let has_own = flows.iter().any(|flow| own.contains(&flow.source));
+    let has_own = flows.iter().any(|open| own.contains(&open.flow.source));
     let sockets = if has_own { control.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
-    // With br_netfilter, conntrack also has the flows that only cross a bridge.
+    // With br_netfilter, conntrack also has the flows that only cross a bridge. The rules mark them, except in the capture mode
+    // `input`, which captures no TCP from a bridge.
     let has_bridges = host.links.values().any(|link| link.is_bridge() && link.name != arctic_host::kernel::DEAD_END);
     let routed = host.links.values().filter(|link| !link.is_bridge()).flat_map(|link| link.set_addresses());
     let routed: Vec<IpNet> = routed.collect();
     let may_be_bridged = |flow: &TrackedFlow| {
         let is_behind_router = routed.iter().any(|network| overlap(*network, flow.source.into()));
-        has_bridges && ruleset.bridged.contains(&Family::of(flow.source)) && !flow.is_masqueraded && !is_behind_router
+        coverage.adaptation.entry == TcpEntry::Input
+            && has_bridges
+            && ruleset.bridged.contains(&Family::of(flow.source))
+            && !flow.is_masqueraded
+            && !is_behind_router
     };
-    flows.retain(|flow| match flow.ports {
+    flows.retain(|OpenFlow { flow, is_reversed }| match flow.ports {
         _ if own.contains(&flow.dest) => false,
         _ if !own.contains(&flow.source) => !may_be_bridged(flow) || coverage.is_guarded(flow),
         Some((port, _)) if flow.protocol == TCP => sockets.contains(&SocketAddr::new(flow.source, port)),
         // The host's own flows are never offloaded.
-        _ => false,
+        _ => *is_reversed,
     });
-    Ok(flows)
+    Ok(flows.into_iter().map(|open| open.flow).collect())
 }
 
 async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]) -> Result<(), KernelError> {

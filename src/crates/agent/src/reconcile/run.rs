@@ -533,9 +533,12 @@ impl<S: Source> Reconcile<S> {
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
         let is_guarded = self.firewall.applied().is_some_and(|ruleset| !ruleset.guards.is_empty());
+        let fails_closed =
+            |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
+        let may_have_guards = self.source.desired().map_or(true, fails_closed);
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped; the kernel state was kept");
-        } else if let Err(e) = self.firewall.clear(&*self.kernel).await {
+        } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await {
             self.reports.firewall.failure(&e.to_string());
         } else if is_guarded {
             self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");

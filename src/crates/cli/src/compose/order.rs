@@ -268,7 +268,11 @@ impl<'a> Order<'a> {
     fn place_deletion(&mut self, Deletion { lane, old, source, step: mut deletion, stage }: Deletion<'_>) {
         let scope = Scope::Source(source.to_owned());
         let is_late = stage == Stage::Delete;
-        let hiding = old.routes.iter().filter(|route| is_late && self.hides_a_remaining_route(old, source, route));
+        // The route that now takes a part of this traffic may be deleted before this service is, even to make room.
+        let hiding = old
+            .routes
+            .iter()
+            .filter(|route| stage != Stage::Retire && self.hides_a_remaining_route(old, source, route));
         for route in Vec::from_iter(hiding) {
             let title = format!("delete route {} of service {}", route.as_listed().words(), old.name);
             let work = Work::Delete { id: old.id, route: Some(route.id), version: route.version };
@@ -348,7 +352,11 @@ impl<'a> Order<'a> {
         let Work::AddRoutes { service, id, routes } = &whole.work else { return (Some(whole), None) };
         let is_beside = |other: &usize| *other != lane && self.changes[*other].peers[0] == self.changes[lane].peers[0];
         let waits = |route: &Value| {
-            let mut others = (0..self.changes.len()).filter(is_beside).flat_map(|other| self.gained(other));
+            let mut others = (0..self.changes.len()).filter(is_beside).flat_map(|other| {
+                // A direct route does not apply to the traffic of a service that fails closed.
+                let changes_guard = self.changes[other].fields.iter().any(|field| field.field == "fail_closed");
+                self.gained(other).chain(changes_guard.then_some([None, None]))
+            });
             route[DIRECT] == true && (must_wait || others.any(|other| overlaps(networks_in(route), other)))
         };
         let (late, early): (Vec<Value>, Vec<Value>) = routes.iter().cloned().partition(waits);

@@ -6,6 +6,14 @@ use std::{collections::BTreeSet, net::SocketAddr};
 /// Returns the connection mark that a tracked flow should get, or `None` to leave the flow alone.
 pub type NewMark = Box<dyn Fn(&TrackedFlow) -> Option<u32> + Send>;
 
+/// A tracked flow, in the direction from its client to its server.
+pub struct OpenFlow {
+    pub flow: TrackedFlow,
+    /// Whether conntrack has missed the flow's beginning and takes the server for the client. The rules then exempt the client's
+    /// packets as replies.
+    pub is_reversed: bool,
+}
+
 /// The part of a kernel that decides where packets go without Arctic's nftables rules. A simulated kernel routes no packets,
 /// so it has none.
 pub trait LeakControl: Send + Sync {
@@ -21,7 +29,7 @@ pub trait LeakControl: Send + Sync {
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
     /// Returns the selected entries of the connection tracking table, except those of closed TCP connections.
-    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<TrackedFlow>, KernelError>>;
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>>;
 
     /// Returns the local ends of the host's TCP connections whose sockets are neither the agent's nor bound to an interface.
     /// The set is empty if the kernel lacks `inet_diag`.

@@ -31,7 +31,7 @@ mod uplinks;
 
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
-pub use leak_control::{LeakControl, NewMark};
+pub use leak_control::{LeakControl, NewMark, OpenFlow};
 pub use routing_lock::{
     DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_INTO_TUNNEL, latest_place_of_lock,
 };

@@ -253,6 +253,11 @@ impl Ruleset {
         }
         let shape = Shape::default();
         let [mut tcp, mut tunnel] = self.compile(adaptation, shape);
+        if !self.captures.is_empty() && adaptation.highest_mark > self.last_mark() {
+            let marks = Elements::Marks((1..=adaptation.highest_mark).map(|mark| self.mask.service(mark)).collect());
+            let of_marks = tcp.sets.iter_mut().chain(&mut tunnel.sets).filter(|set| set.name == sets::MARKS);
+            of_marks.for_each(|set| set.elements = marks.clone());
+        }
         self.keep_connection_marks(&mut tcp);
         self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);

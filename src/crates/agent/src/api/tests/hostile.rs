@@ -29,7 +29,7 @@ async fn agent() -> (Agent, Map<String, Value>) {
         "target_peer_id": target, "endpoints": ["127.0.0.1:1"], "routes": [{"dest_cidr": "10.1.0.0/16"}],
         "src": "10.0.0.1", "dst": "10.0.0.2", "proto": "tcp", "within_s": 5, "services": ["one"], "purpose": "test",
         "id": "cfm_x", "dest": "10.0.0.2:80", "mode": "approval", "rules": ["allow"], "networks": ["10.0.0.0/24"],
-        "webhook_url": "http://127.0.0.1:1/hook",
+        "webhook_url": "http://127.0.0.1:1/hook", "delete": [{"id": made["id"]}], "create": [{"target_peer_id": target}],
     });
     let mut right = right.as_object().unwrap().clone();
     right.insert("sid".into(), made["id"].clone());

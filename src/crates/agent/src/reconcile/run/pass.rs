@@ -115,6 +115,8 @@ impl<S: Source> Reconcile<S> {
 
         let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
+        let marks = ruleset.captures.iter().map(|capture| capture.mark);
+        adaptation.highest_mark = marks.fold(self.firewall.adaptation().highest_mark, u32::max);
         adaptation.lost_device = self.tunnel.lost().filter(|_| compiled.forwarding.ip_tunnel).cloned();
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {

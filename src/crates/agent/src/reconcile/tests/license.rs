@@ -87,7 +87,7 @@ async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_th
         })
         .await;
     let base = Ruleset { captures: vec![], ..compiled(&suspended).ruleset };
-    assert_eq!(running.kernel.tables(), Some(base.program(Default::default()).to_vec()));
+    assert_eq!(running.kernel.tables(), Some(base.adapted(&Default::default()).to_vec()));
     assert_ne!(running.kernel.tables(), full);
     assert!(running.forwarding.borrow().services.is_empty());
     let (status, reason, _) = running.reason(10, Reconciler::Tproxy).unwrap();

@@ -40,8 +40,13 @@ fn protected(live: &Live) -> BTreeSet<(PeerId, u8, u8, bool)> {
         let routes =
             live.services.iter().filter(|s| s.source == host).flat_map(|s| s.routes.iter().map(move |r| (s, r)));
         let matching = Vec::from_iter(routes.filter(|(_, route)| has(route.source, from) && has(route.dest, to)));
-        let winner = matching.iter().max_by_key(|(_, r)| (r.source.is_some(), r.dest.is_some(), r.priority));
-        found.extend(winner.filter(|(_, route)| !route.direct).map(|_| (host, from, to, false)));
+        // A direct route overrides every route whose destination is no narrower, unless that fails closed (dataplane.md §8).
+        let length = |route: &LiveRoute| route.dest.map_or(0, |net| net.prefix_len());
+        let direct = matching.iter().filter(|(_, route)| route.direct).map(|(_, route)| length(route)).max();
+        let captures = |(service, route): &(&LiveService, &LiveRoute)| {
+            !route.direct && (service.fail_closed || direct.is_none_or(|direct| length(route) > direct))
+        };
+        found.extend(matching.iter().any(captures).then_some((host, from, to, false)));
         found.extend(matching.iter().any(|(service, _)| service.fail_closed).then_some((host, from, to, true)));
     }
     found

@@ -25,6 +25,8 @@ pub struct Adaptation {
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// The highest mark number that a service has had in this process. Its connections may outlast the service.
+    pub highest_mark: u32,
     /// The tunnel's device, while it is gone and has no successor yet. Its traffic is still captured, and thus dropped.
     pub lost_device: Option<Tunnel>,
 }

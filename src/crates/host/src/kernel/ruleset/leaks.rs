@@ -3,9 +3,12 @@
 //! Another program may delete Arctic's policy rules, or disable the tunnel's device. A marked packet would then take plain
 //! routing. The rules here look at the interface that routing has chosen, so they need not know what went wrong.
 
-use super::{Adaptation, LOOPBACK, Ruleset};
+use super::{
+    Adaptation, LOOPBACK, Ruleset,
+    saved_marks::{PRIORITY_AFTER_CONNTRACK, WAS_CAPTURED},
+};
 use crate::kernel::{
-    Action, Capture, Chain, ChainKind, Family, Hook, Match, Rule, Shape, Table,
+    Action, Capture, Chain, ChainKind, Family, Hook, Match, Rule, Shape, Table, alias_network,
     captures::{Take, compile},
     routing_lock::exempt_mark,
 };
@@ -26,7 +29,13 @@ const MISROUTED_OWN: &str = "misrouted_own";
 impl Ruleset {
     /// Adds the chains that follow the routing decision to the table `arctic_iptun`.
     pub(super) fn drop_misrouted(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
-        let mut postrouting = vec![];
+        let skip =
+            |link: &str| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "skip a packet for the agent");
+        let mut postrouting = Vec::from_iter(self.tunnel.iter().map(|tunnel| skip(&tunnel.device)));
+        // On a target peer, a server's reply is addressed to the client's alias. Conntrack keeps translating it after the
+        // service and its policy rules have gone.
+        postrouting
+            .extend(Family::BOTH.map(|family| discard([Match::Dest(alias_network(family)), Match::DestForwarded])));
         if !self.guards.is_empty() {
             let exempt = Match::Mark { value: exempt_mark(self), mask: self.mask.bits() };
             let comment = "remove the fwmark that has led a packet past the routing lock";
@@ -45,13 +54,6 @@ impl Ruleset {
             let forward =
                 Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded(adaptation));
             table.chains.extend([forward, Chain::regular(MISROUTED, self.misrouted())]);
-            postrouting.extend(self.tunnel.iter().map(|tunnel| {
-                Rule::new(
-                    [Match::LeavesBy(tunnel.device.clone())],
-                    Action::Accept,
-                    "skip a packet that enters the IP tunnel",
-                )
-            }));
             postrouting.push(self.add_overwritten(table));
             // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
             postrouting.extend(self.mark_blocks().into_iter().map(|(value, mask)| {
@@ -63,15 +65,7 @@ impl Ruleset {
             postrouting.extend(self.if_misrouted(MISROUTED_OWN));
             self.add_misrouted_own(table, adaptation, shape);
         }
-        if !postrouting.is_empty() {
-            table.chains.push(Chain::base(
-                "leaving",
-                ChainKind::Filter,
-                Hook::Postrouting,
-                PRIORITY_FIRST,
-                postrouting,
-            ));
-        }
+        table.chains.push(Chain::base("leaving", ChainKind::Filter, Hook::Postrouting, PRIORITY_FIRST, postrouting));
     }
 
     /// Captures the ICMP errors about the flows of routes with ports. Such an error matches no port, but quotes the payload of
@@ -84,13 +78,23 @@ impl Ruleset {
         }
         let marks = compile("related_", &widened, &|capture, family| self.mark_tunnel(capture, family), shape);
         let mask = self.mask.bits();
-        let jumps =
+        // The connection mark is read early, because another program may overwrite it before the capture rules run.
+        let noting =
             [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::Captured { mask }].map(|marked| {
                 let matches = [Match::Related, Match::ProtocolIsNot(TCP), marked];
-                Rule::new(matches, Action::Jump(RELATED.to_owned()), "let an ICMP error follow its captured flow")
+                Rule::new(
+                    matches,
+                    Action::SetPriority(WAS_CAPTURED),
+                    "remember that this error is about a captured flow",
+                )
             });
+        let matches = [Match::Related, Match::ProtocolIsNot(TCP), Match::Priority(WAS_CAPTURED)];
+        let jump = Rule::new(matches, Action::Jump(RELATED.to_owned()), "let an ICMP error follow its captured flow");
         for chain in table.chains.iter_mut().filter(|chain| ["prerouting", "output"].contains(&&*chain.name)) {
-            chain.rules.extend(jumps.clone());
+            chain.rules.push(jump.clone());
+        }
+        for (name, hook) in [("errors", Hook::Prerouting), ("errors_output", Hook::Output)] {
+            table.chains.push(Chain::base(name, ChainKind::Filter, hook, PRIORITY_AFTER_CONNTRACK, noting.to_vec()));
         }
         table.chains.push(Chain::regular(RELATED, [marks.by_interface, marks.rules].concat()));
         table.chains.extend(marks.chains);
@@ -184,10 +188,12 @@ impl Ruleset {
     }
 
     fn misrouted(&self) -> Vec<Rule> {
-        // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed.
+        // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed. The connection
+        // mark tells the agent that such a flow has not escaped.
+        let exempt = Action::MarkConnection { value: exempt_mark(self), mask: self.mask.bits() };
         let bridged = self.bridged.iter().flat_map(|family| {
             let matches = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];
-            [Action::SetPriority(0), self.clear_mark()]
+            [exempt.clone(), Action::SetPriority(0), self.clear_mark()]
                 .map(|action| Rule::new(matches.clone(), action, "let a frame cross its bridge"))
         });
         bridged.chain([discard([])]).collect()

@@ -97,7 +97,7 @@ impl Ruleset {
         // A firewall that saves and restores whole marks gives the agent's mark to the packets of its clients too.
         let of_agent = Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() };
         let comment = "fail closed: discard a client's packet that only looks like one of the agent";
-        rules.push(Rule::new([Match::EnteredFromOutside, of_agent.clone(), Match::Original], Action::Drop, comment));
+        rules.push(Rule::new([Match::EnteredFromOutside, of_agent.clone()], Action::Drop, comment));
         rules.push(self.exempt([of_agent]));
         rules.push(Rule { action: self.exempt([]).action, comment: self.exempt([]).comment, ..self.plain_reply() });
         for family in Family::BOTH {

@@ -10,8 +10,8 @@ use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table};
 use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
-const WAS_CAPTURED: u32 = 0xa7c9_0000;
-const PRIORITY_AFTER_CONNTRACK: i32 = -199;
+pub(super) const WAS_CAPTURED: u32 = 0xa7c9_0000;
+pub(super) const PRIORITY_AFTER_CONNTRACK: i32 = -199;
 
 impl Ruleset {
     /// Adds the rules that restore the mark of a captured connection after another program has erased it in `input`, `output` or
@@ -41,14 +41,18 @@ impl Ruleset {
         // A shaper may also replace the priority. A connection that crosses loopback for another host is captured too.
         let restoring = |by_loopback: Match| {
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
-            vec![
+            let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
+                let entering = restore(&[Match::LeavesBy(tunnel.device.clone()), Match::Original]);
+                [entering].into_iter().chain(self.carry_from(tunnel))
+            });
+            let of_tcp = [
                 skip(Match::ProtocolIsNot(TCP)),
-                skip(Match::ConnectionMarkIsNot { value: 0, mask }),
                 restore(&[Match::Priority(WAS_CAPTURED)]),
                 restore(&[Match::Priority(WAS_MARKED), Match::NotOpening]),
                 restore(&[by_loopback.clone(), Match::SourceNotLocal]),
                 restore(&[by_loopback, Match::DestForwarded]),
-            ]
+            ];
+            [skip(Match::ConnectionMarkIsNot { value: 0, mask })].into_iter().chain(tunnelled).chain(of_tcp).collect()
         };
         let [arriving, leaving] = [Match::EnteredBy, Match::LeavesBy].map(|by| restoring(by(LOOPBACK.to_owned())));
         table.chains.extend([
