@@ -10,7 +10,7 @@ use super::{
 use arctic_core::{routing::is_default_route, wire::ip};
 use arctic_host::kernel::{
     DEAD_END, Family, HostFacts, KernelError, LOCK_TABLES, Link, LockAction, LockRule, POLICY_PROTOCOL, RoutingLock,
-    TABLE_INTO_TUNNEL,
+    TABLE_EMPTY, TABLE_INTO_TUNNEL,
 };
 use ipnet::IpNet;
 use rtnetlink::{
@@ -76,6 +76,7 @@ pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome,
         derived.extend(rule::read_copyable(rtnl)?.iter().filter_map(|foreign| foreign.for_exempt_packets(lock)));
     }
     writer.add_rules(&derived)?;
+    writer.renew_cached_routes(routes.keys().filter(|key| !found.contains_key(key)))?;
     rules.extend(derived);
     writer.delete_rules(&rules)?;
     writer.outcome.has_changed = has_changed;
@@ -156,6 +157,18 @@ impl Writer<'_> {
             self.rules = rule::read_lock(self.rtnl)?;
             self.add_rules(wanted)?;
         }
+        Ok(())
+    }
+
+    /// A connected IPv6 socket keeps its route when another table gains one, but looks it up again when the policy rules
+    /// change. This adds a rule without effect, which `delete_rules` then finds and deletes.
+    fn renew_cached_routes<'a>(&mut self, mut added: impl Iterator<Item = &'a RouteKey>) -> Result<(), KernelError> {
+        let is_lookup = |rule: &&LockRule| rule.family == Family::V6 && rule.action == LockAction::Lookup(TABLE_EMPTY);
+        let last = self.lock.rules.iter().find(is_lookup).filter(|_| added.any(|key| key.dest.addr().is_ipv6()));
+        let Some(mut spare) = last.cloned() else { return Ok(()) };
+        spare.selector.protocol = Some(ip::UDP);
+        self.add_rules([&spare])?;
+        self.rules = rule::read_lock(self.rtnl)?;
         Ok(())
     }
 

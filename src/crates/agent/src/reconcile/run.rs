@@ -251,7 +251,8 @@ impl<S: Source> Reconcile<S> {
             self.addresses = network::addresses(&host);
         }
         if self.settings.awaits_engines {
-            self.awaits_tunnel_rules = self.kernel.read_owned().await.is_ok_and(|owned| owned.policy.is_empty());
+            let owned = self.kernel.read_owned().await;
+            self.awaits_tunnel_rules = owned.is_ok_and(|owned| owned.policy.is_empty() || owned.tables.is_none());
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok((desired, sites)) = self.read_source() {
                 // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of

@@ -33,7 +33,8 @@ pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
 pub use leak_control::{LeakControl, NewMark, OpenFlow};
 pub use routing_lock::{
-    DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_INTO_TUNNEL, latest_place_of_lock,
+    DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_EMPTY, TABLE_INTO_TUNNEL,
+    latest_place_of_lock,
 };
 pub use ruleset::{Adaptation, DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
 

@@ -35,7 +35,7 @@ const TABLE_CONDITIONAL: u32 = 614;
 /// Leads into the tunnel's device or, while that is unusable, to loopback, where the firewall rules drop the packet. It serves
 /// every route, not only those that fail closed.
 pub const TABLE_INTO_TUNNEL: u32 = 615;
-const TABLE_EMPTY: u32 = 619;
+pub const TABLE_EMPTY: u32 = 619;
 /// The routing tables that belong to the routing lock. Release 0.4.0 empties them and deletes their rules.
 pub const LOCK_TABLES: [u32; 4] = [TABLE_DESTINATIONS, TABLE_CONDITIONAL, TABLE_INTO_TUNNEL, TABLE_EMPTY];
 

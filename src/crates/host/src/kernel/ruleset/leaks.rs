@@ -8,7 +8,7 @@ use super::{
     saved_marks::{PRIORITY_AFTER_CONNTRACK, WAS_CAPTURED},
 };
 use crate::kernel::{
-    Action, Capture, Chain, ChainKind, Family, Hook, Match, Rule, Shape, Table, alias_network,
+    Action, Capture, Chain, ChainKind, DEAD_END, Family, Hook, Match, Rule, Shape, Table, alias_network,
     captures::{Take, compile},
     routing_lock::exempt_mark,
 };
@@ -189,14 +189,15 @@ impl Ruleset {
 
     fn misrouted(&self) -> Vec<Rule> {
         // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed. The connection
-        // mark tells the agent that such a flow has not escaped.
-        let exempt = Action::MarkConnection { value: exempt_mark(self), mask: self.mask.bits() };
+        // mark tells the agent that such a flow has not escaped. No policy rule matches it, in case a firewall restores it.
+        let exempt = Action::MarkConnection { value: self.mask.tunnel_bit(), mask: self.mask.bits() };
         let bridged = self.bridged.iter().flat_map(|family| {
             let matches = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];
             [exempt.clone(), Action::SetPriority(0), self.clear_mark()]
                 .map(|action| Rule::new(matches.clone(), action, "let a frame cross its bridge"))
         });
-        bridged.chain([discard([])]).collect()
+        // The dead end may be a bridge too.
+        [discard([Match::LeavesBy(DEAD_END.to_owned())])].into_iter().chain(bridged).chain([discard([])]).collect()
     }
 
     /// A socket that is bound to an interface leaves by it despite the fwmark, which a route for everything allows. No rule
@@ -208,7 +209,9 @@ impl Ruleset {
         let narrow = self.captures.iter().filter(|capture| capture.interface.is_none() && !capture.is_for_everything());
         let drops = compile("misrouted_", narrow, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
-        let rules = [discard([Match::Protocol(TCP), Match::NotOpening]), discard([carried])];
+        // A client's SYN that the agent reinjects has that client's address.
+        let rules =
+            [discard([Match::Protocol(TCP), Match::NotOpening]), discard([carried]), discard([Match::SourceNotLocal])];
         let rules = rules.into_iter().chain(drops.rules).collect();
         table.chains.push(Chain::regular(MISROUTED_OWN, rules));
         table.chains.extend(drops.chains);

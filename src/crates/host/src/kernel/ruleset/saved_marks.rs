@@ -6,7 +6,7 @@ use super::{
     forward::REINJECTED,
     leaks::{PRIORITY_LAST, WAS_MARKED},
 };
-use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table};
+use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table, midstream};
 use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
@@ -37,6 +37,15 @@ impl Ruleset {
         request.matches.push(Match::Original);
         if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
             output.rules.insert(1, request);
+            // The rules cannot read the mark of a socket that the proxy has not accepted yet. Its segment would be delivered to
+            // this host, and answered with a reset from the client's address that takes plain routing.
+            let to_client = Rule::new(
+                [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::SourceNotLocal],
+                Action::SetMark { value: self.mask.own(), mask },
+                "route a segment of the proxy to its client, even if its fwmark was overwritten",
+            );
+            let delivering = output.rules.iter().position(|rule| *rule == midstream::deliver_adopted(self.mask));
+            output.rules.insert(delivering.unwrap_or(output.rules.len()), to_client);
         }
         // A shaper may also replace the priority. A connection that crosses loopback for another host is captured too.
         let restoring = |by_loopback: Match| {
@@ -48,6 +57,7 @@ impl Ruleset {
             let of_tcp = [
                 skip(Match::ProtocolIsNot(TCP)),
                 restore(&[Match::Priority(WAS_CAPTURED)]),
+                restore(&[Match::Priority(VOUCHING_PRIORITY)]),
                 restore(&[Match::Priority(WAS_MARKED), Match::NotOpening]),
                 restore(&[by_loopback.clone(), Match::SourceNotLocal]),
                 restore(&[by_loopback, Match::DestForwarded]),
