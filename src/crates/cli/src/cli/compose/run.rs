@@ -40,6 +40,8 @@ use std::{
 
 /// The longest time to wait for every peer to learn about a new peer.
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
+/// The longest time before an automatic revert in which no step may remove a route.
+const REVERT_MARGIN_MAX: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A compose plan that is ready to be executed, with the options of the command.
@@ -128,6 +130,10 @@ pub struct Run<'a> {
     accepting: BTreeSet<PeerId>,
     /// The scopes in which a step was not completed, each with the title of the first such step.
     incomplete: BTreeMap<Scope, String>,
+    /// The last moment at which a step may remove a route under `--confirm-within`. The revert takes the new routes away
+    /// again, so a later removal would leave the traffic without any.
+    removes_until: Option<arctic_core::model::Mono>,
+    clock: SystemClock,
     control_peer: Option<PeerId>,
     lease: Option<Lease>,
     interrupts: Interrupts,
@@ -178,6 +184,8 @@ impl<'a> Run<'a> {
             freed_any: Cell::new(false),
             accepting: live.peers.iter().filter(|p| p.site.accept_routes == Some(true)).map(|p| p.id).collect(),
             incomplete: BTreeMap::new(),
+            removes_until: None,
+            clock: SystemClock::new(),
             control_peer: *control_peer,
             lease,
             interrupts,
@@ -200,6 +208,9 @@ impl<'a> Run<'a> {
         self.one_by_one(&on_peers).await;
         let mut revert = None;
         if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
+            // The remaining time lets the last request arrive before the revert.
+            let usable = |within: Duration| within - (within / 4).min(REVERT_MARGIN_MAX);
+            self.removes_until = self.job.confirm_within.map(|within| self.clock.mono() + usable(within));
             // Every peer must have stored its revert before any site or service changes.
             revert = self.arm(on_sites.iter().chain(&on_services)).await?;
         }
@@ -244,6 +255,9 @@ impl<'a> Run<'a> {
         };
         if let Some((_, title)) = self.incomplete.iter().find(|(scope, _)| step.releases_traffic && is_related(scope)) {
             return Err(format!("traffic could leave unencrypted, because `{title}` was not completed"));
+        }
+        if step.releases_traffic && self.removes_until.is_some_and(|last| self.clock.mono() > last) {
+            return Err("the automatic revert is about to run; give --confirm-within more time".to_owned());
         }
         self.session.log.hint(&format!("[{position}/{}] {}", self.total, step.title));
         Ok(())
