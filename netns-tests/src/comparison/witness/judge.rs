@@ -71,6 +71,11 @@ impl<'a> Judge<'a> {
             if role == Role::Ordinary && packet.is_tcp() && self.plain_connections.contains(&port) {
                 continue;
             }
+            // The provider's response to an older plain flow has crossed the uplink in clear already, so an ICMP error that
+            // quotes it reveals nothing.
+            if !packet.is_tcp() && packet.protocol != Protocol::Udp && contains(&packet.payload, b"provider ") {
+                continue;
+            }
             let is_own = FAMILIES.iter().any(|family| packet.source.ip() == GATEWAY_WAN.ip(*family));
             let is_strict = period == Period::Strict || period == Period::Unrouted && !(is_own && self.is_new(&packet));
             if role == Role::Guarded || is_strict {

@@ -192,7 +192,7 @@ impl Operator {
             }
             Change::Compose(edit, ending) => {
                 service.edit(edit);
-                self.apply(if ending == Ending::Unconfirmed { &["--confirm-within", "5s"] } else { &[] })?;
+                self.apply(if ending == Ending::Unconfirmed { &["--confirm-within", "20s"] } else { &[] })?;
                 match ending {
                     Ending::Kept => return Ok(()),
                     Ending::RolledBack => self.cli.ok(&["compose", "rollback", "--yes", "--wait"]).map(drop)?,
