@@ -52,7 +52,12 @@ impl Ruleset {
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
             let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
                 let entering = restore(&[Match::LeavesBy(tunnel.device.clone()), Match::Original]);
-                [entering].into_iter().chain(self.carry_from(tunnel))
+                // These chains follow NAT, which has replaced an alias with an address of this host.
+                let with_real_source = self.carry_from(tunnel).map(|mut rule| {
+                    rule.matches.push(Match::SourceNotLocal);
+                    rule
+                });
+                [entering].into_iter().chain(with_real_source)
             });
             let of_tcp = [
                 skip(Match::ProtocolIsNot(TCP)),
