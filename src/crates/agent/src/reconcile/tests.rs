@@ -645,6 +645,8 @@ async fn any_sequence_of_faults_ends_in_sync() {
         let mut rng = rng(seed);
         let first = at_revision(1, vec![]);
         let mut running = Running::start(first.clone(), Duration::from_millis(100), true);
+        // The rules keep the marks of removed services, whose connections may outlast them.
+        let mut adaptation = arctic_host::kernel::Adaptation::default();
         for revision in 2..6 {
             for _ in 0..rng.below(4) {
                 running.kernel.push_fault(all[rng.below(all.len() as u64) as usize]);
@@ -652,13 +654,16 @@ async fn any_sequence_of_faults_ends_in_sync() {
             let services =
                 (0..rng.below(4)).map(|n| outgoing(10 + n as u8, &format!("10.{revision}.0.0/16"))).collect();
             let next = at_revision(revision, services);
+            let marks = compiled(&next).ruleset.captures.into_iter().map(|capture| capture.mark);
+            adaptation.highest_mark = marks.fold(adaptation.highest_mark, u32::max);
             running.set(&next);
             running.wait("applied", |s| s.applied_revision == revision).await;
         }
         let last = running.input.borrow().clone().unwrap();
         timeout(Duration::from_secs(5), async {
             let ruleset = compiled(&last).ruleset;
-            let (expected, policy) = (running.kernel.fingerprint(&ruleset), PolicyRouting::needed_by(&ruleset).items);
+            let expected = running.kernel.fingerprint_for(&ruleset, &adaptation);
+            let policy = PolicyRouting::needed_by(&ruleset).items;
             loop {
                 let owned = running.kernel.read_owned().await.unwrap();
                 if owned.tables == Some(expected) && owned.policy == policy {
