@@ -101,15 +101,6 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "A rule that overwrites the whole connection mark can reset the gateway's own TCP.",
-        explains: |d| {
-            d.settings.saves_marks
-                && d.probe.from == GATEWAY_WAN
-                && d.is_tcp()
-                && matches!(d.arctic, OpenedThenReset | Failed(_))
-        },
-    },
-    Known {
         row: "Arctic's routes come before the host's static and policy routes.",
         explains: |d| {
             (!d.settings.routes_everything || d.settings.fails_closed)
