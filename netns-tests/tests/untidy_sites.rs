@@ -220,7 +220,8 @@ fn compose_sets_and_undoes_offers_their_options_and_the_policy_of_the_cluster() 
     options_are(json!(["kcp", 5, "background", true]));
     run(&office, "compose rollback --yes");
     matches(&good);
-    assert!(run(&office, &format!("compose apply {bad} --yes --confirm-within 10s")).contains("2 of 2 steps"));
+    // The steps change the policy, add the new offer and withdraw the old one.
+    assert!(run(&office, &format!("compose apply {bad} --yes --confirm-within 10s")).contains("3 of 3 steps"));
     matches(&good);
     reaches(&office.host, 2, address(2, 1));
 
