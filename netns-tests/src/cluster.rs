@@ -93,11 +93,8 @@ pub fn shorten_confirm_deadlines(operator: &Cli) -> Result<()> {
     let pending = shown["pending"].as_array().filter(|pending| !pending.is_empty());
     for one in pending.with_context(|| format!("no change is waiting for confirmation: {shown}"))? {
         let owner = one["peer_id"].as_str().context("a pending change has no peer_id")?;
-        // The request cannot name a service that the change has deleted. Its revert stays stored.
-        let existing = operator.ok(&["api", "GET", "/v1/services", "--peer", owner])?;
-        let named = one["services"].as_array().into_iter().flatten().filter_map(serde_json::Value::as_str);
-        let services: Vec<_> = named.filter(|named| !named.starts_with("svc_") || existing.contains(named)).collect();
-        let sooner = serde_json::json!({"id": one["id"], "services": services, "within_s": 5});
+        // The saved states stay. The request must name a service, and the change may have deleted its own.
+        let sooner = serde_json::json!({"id": one["id"], "services": ["unused-name"], "within_s": 5});
         operator.ok(&["api", "POST", PATH, "--data", &sooner.to_string(), "--peer", owner])?;
     }
     Ok(())
