@@ -62,7 +62,7 @@ struct Stream {
 
 struct Flow {
     socket: Socket,
-    /// The server's address, if the socket is not connected. The kernel then routes each datagram anew.
+    /// The server's address, if the socket is not connected. The kernel then looks up a route for each datagram.
     send_to: Option<SocketAddr>,
     /// The request that the socket has not taken yet.
     unsent: Vec<u8>,
@@ -113,6 +113,7 @@ impl<'a> Traffic<'a> {
             let worker = scope.spawn(work);
             for index in (0..self.streams.len()).cycle().take_while(|_| !worker.is_finished()) {
                 self.streams[index].take_paced_turn(self.network, BACKGROUND_TURNS)?;
+                // This pause limits the rate of the traffic. Only the end of the work ends the loop.
                 thread::sleep(TURN_INTERVAL);
             }
             worker.join().unwrap_or_else(|panic| resume_unwind(panic))
