@@ -12,18 +12,18 @@ use super::{
     audit,
     caller::Caller,
     endpoint::{Access, Endpoint},
-    lock, proxy,
+    proxy,
     query::Query,
     rate::{RateClass, retry_after_s},
     request::{
         Connected, HEADER_LICENSE_STATE, HEADER_RECOVERY, HEADER_TARGET_PEER, HEADER_VIA, Handler, Request, connected,
-        missing_scope, not_bootstrapped, wait_of,
+        lock_token, missing_scope, not_bootstrapped, wait_of,
     },
     signed::{self, Claim, Signed},
     token,
 };
 use arctic_core::{
-    model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet},
+    model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet, lock},
     wire::request::{REVOCATIONS, check_clock},
 };
 use axum::{body::Body, response::Response};
@@ -443,7 +443,7 @@ impl Request {
         if !self.endpoint.is_blocked_by_lock() || self.target.is_some() {
             return Ok(());
         }
-        self.node().check_lock(lock::token_of(&self.headers)?.as_ref())
+        self.node().check_lock(lock_token(&self.headers)?.as_ref())
     }
 
     /// Rejects `If-Match` on an API write request whose object has no version to compare, instead of silently ignoring

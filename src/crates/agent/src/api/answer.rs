@@ -2,7 +2,7 @@
 
 use super::responses::{Applied, ErrorBody, ErrorView, key};
 use crate::node::{PeerAnswer, SWITCHED_PROTOCOL};
-use arctic_core::model::{Code, Refused, RequestId};
+use arctic_core::model::{Code, Refused, RequestId, Scope, ScopeSet};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
 use hyper::{
@@ -236,4 +236,12 @@ fn plain(text: &str) -> String {
 pub(super) fn clip(input: &str) -> String {
     const SHOWN_MAX_CHARS: usize = 64;
     input.chars().filter(|c| !c.is_control()).take(SHOWN_MAX_CHARS).collect()
+}
+
+/// Removes the license signature from an API response unless the caller has the admin scope, because a signed license
+/// lets any host join the cluster (cluster.md §13).
+pub(super) fn hide_license_signature(scopes: &ScopeSet, license: &mut Value) {
+    if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
+        fields.remove("signature");
+    }
 }

@@ -4,7 +4,7 @@
 use super::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
-    lock,
+    lock::shown,
     peers::approval,
     request::Request,
     responses::{
@@ -12,7 +12,7 @@ use super::{
         RegistryView, SyncedView, sorted,
     },
 };
-use arctic_core::model::{Finding, VERSION, build};
+use arctic_core::model::{Finding, VERSION, build, lock};
 
 /// Returns this agent's identity. Ids that do not exist yet are empty strings.
 pub(super) async fn identity(r: Request) -> ApiResult {
@@ -65,7 +65,7 @@ pub(super) async fn status(r: Request) -> ApiResult {
         peers: lines,
         license_state: entitlement.state,
         admission_mode,
-        lock: r.node().lock_view()?.map(|view| lock::shown(&view, None)),
+        lock: r.node().lock_view()?.map(|view| shown(&view, None)),
         warnings,
         findings: findings.map(|Finding { id, cause, fix }| FindingView { id, cause, fix }).collect(),
     }))
@@ -80,7 +80,7 @@ pub(super) async fn doctor(r: Request) -> ApiResult {
     };
     let others = async { if r.prefers("probe-others") { r.node().probe_others().await } else { Ok(vec![]) } };
     let mut found = tokio::join!(targets, others).1?;
-    found.extend(super::lock(&r.api.old_secrets).findings(r.now()));
+    found.extend(lock(&r.api.old_secrets).findings(r.now()));
     let checks = r.node().examine(found).await?.into_iter().map(CheckView::from).collect();
     ApiAnswer::ok(&sorted(&CheckListView { checks }))
 }

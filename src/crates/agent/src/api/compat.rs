@@ -2,7 +2,7 @@
 //! second release (commit 867fc11).
 
 use super::{
-    license::hide_signature,
+    answer::hide_license_signature,
     responses::{LicenseState, key},
 };
 use arctic_cluster::membership::PeerRow;
@@ -17,7 +17,7 @@ use serde_json::Value;
 pub(super) fn filter_proxied_license(scopes: &ScopeSet, body: Bytes) -> Bytes {
     let Ok(mut answer) = serde_json::from_slice::<Value>(&body) else { return body };
     let Some(license) = answer.get_mut(key!(LicenseState.license)) else { return body };
-    hide_signature(scopes, license);
+    hide_license_signature(scopes, license);
     answer.to_string().into()
 }
 

@@ -14,7 +14,7 @@ use super::{
 use crate::store::{Author, Tx, View};
 use arctic_cluster::membership::{self, Credential, NewCredential, ROTATION_OVERLAP};
 use arctic_core::{
-    model::{ClientId, Code, Finding, PeerId, Refused, ScopeSet, Secret, UnixTime},
+    model::{ClientId, Code, Finding, PeerId, Refused, ScopeSet, Secret, UnixTime, lock},
     wire::record::{CredentialBody, kind},
 };
 use serde_json::json;
@@ -69,7 +69,7 @@ impl OldSecrets {
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let credentials = r.node().store().read(|v| v.credentials_at(r.node().peer_id()))?;
-    let uses = super::lock(&r.api.used);
+    let uses = lock(&r.api.used);
     let credentials = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
     ApiAnswer::ok(&sorted(&CredentialListView { credentials }))
 }

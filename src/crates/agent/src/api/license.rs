@@ -1,14 +1,14 @@
 //! `GET` and `PUT /v1/license` (api.md §8).
 
 use super::{
-    answer::{ApiAnswer, ApiResult},
+    answer::{ApiAnswer, ApiResult, hide_license_signature},
     bootstrap::license_of,
     fields::Fields,
     request::Request,
     responses::{LicenseStateView, UsageView, sorted},
 };
 use arctic_cluster::license::Entitlement;
-use arctic_core::model::{Refused, Scope, ScopeSet};
+use arctic_core::model::Refused;
 use serde_json::Value;
 
 pub(super) async fn get(r: Request) -> ApiResult {
@@ -38,7 +38,7 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     warnings.extend(over_limit("peers", nodes, e.document.max_nodes()));
     warnings.extend(over_limit("services", services, e.document.max_services()));
     let mut license = e.document.as_value().clone();
-    hide_signature(&r.caller.scopes(), &mut license);
+    hide_license_signature(&r.caller.scopes(), &mut license);
     let answer = ApiAnswer::ok(&sorted(&LicenseStateView {
         license,
         state: e.state,
@@ -55,14 +55,6 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
         warnings,
     }))?;
     Ok(answer.uncached())
-}
-
-/// Removes the license signature from an API response unless the caller has the admin scope, because a signed license
-/// lets any host join the cluster (cluster.md §13).
-pub(super) fn hide_signature(scopes: &ScopeSet, license: &mut Value) {
-    if let Some(fields) = license.as_object_mut().filter(|_| !scopes.grants(Scope::Admin)) {
-        fields.remove("signature");
-    }
 }
 
 /// Returns a warning if the cluster's usage exceeds a license limit, which can happen after a license update lowers the

@@ -8,7 +8,7 @@ use super::{
     request::{HEADER_LAST_EVENT_ID, Request},
 };
 use arctic_cluster::license::EndpointGroup;
-use arctic_core::model::{Code, Refused};
+use arctic_core::model::{Code, Refused, lock};
 use bytes::Bytes;
 use hyper::header::{CACHE_CONTROL, HeaderValue};
 use std::{sync::Arc, time::Duration};
@@ -150,7 +150,7 @@ impl<T: Feed> Listener<T> {
         match timeout(SEND_TIMEOUT, self.chunks.send(text.into())).await {
             Ok(sent) => sent.is_ok(),
             Err(_) => {
-                super::lock(&self.api.counts).event_dropped();
+                lock(&self.api.counts).event_dropped();
                 false
             }
         }

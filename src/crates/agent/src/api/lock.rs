@@ -5,7 +5,7 @@ use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     fields::Fields,
     forward,
-    request::{HEADER_LOCK, Request, missing_scope},
+    request::{Request, lock_token, missing_scope},
     responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
 };
 use crate::node::{LockOptions, LockView};
@@ -17,17 +17,8 @@ use arctic_core::{
         record::kind,
     },
 };
-use hyper::HeaderMap;
 use serde_json::Value;
 use std::time::Duration;
-
-/// Returns the cluster lock's token from the request headers, if there is one.
-pub(super) fn token_of(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
-    let Some(value) = headers.get(HEADER_LOCK) else { return Ok(None) };
-    let text =
-        value.to_str().map_err(|_| invalid("the X-Arctic-Lock header must contain only printable ASCII characters"))?;
-    Ok(Some(Secret::from_input(text.trim())))
-}
 
 /// Builds the description of the cluster lock for an API response. Pass `token` only if the caller holds the lock.
 pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLockView {
@@ -147,7 +138,7 @@ pub(super) async fn clear(r: Request) -> ApiResult {
 /// the lock. Callers that use the recovery token have no client id, so all such callers of one agent count as the same
 /// client.
 fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
-    let by_token = token_of(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
+    let by_token = lock_token(&r.headers)?.is_some_and(|token| token.matches(&view.lease.token.0));
     let same_client = match (r.caller.client_id(), view.lease.client_id) {
         (Some(caller), Some(holder)) => caller == holder,
         (None, None) => view.lease.holder_peer == r.identity()?.peer_id,

@@ -15,7 +15,7 @@ use crate::{
     reconcile::Reconciler,
 };
 use arctic_cluster::license::{IP_TUNNEL, State};
-use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION};
+use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION, lock};
 use hyper::StatusCode;
 use rows::{Row, labels};
 use std::{
@@ -102,7 +102,7 @@ fn own_page(r: &Request) -> Result<String, Refused> {
     uplinks::add(&mut page, &r.node().uplinks());
     reconcilers(&mut page, r.node());
     license(&mut page, r.node());
-    let mut counts = super::lock(&r.api.counts);
+    let mut counts = lock(&r.api.counts);
     for status in COUNTED_FROM_THE_START {
         counts.by_status.entry(status.as_u16()).or_default();
     }

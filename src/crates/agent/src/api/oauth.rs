@@ -8,7 +8,7 @@ use super::{
     token::{self, TOKEN_LIFETIME},
 };
 use arctic_core::{
-    model::{ClientId, Code, Endpoint, Refused, Scope, ScopeSet, Secret, UnixTime},
+    model::{ClientId, Code, Endpoint, Refused, Scope, ScopeSet, Secret, UnixTime, lock},
     wire::record::{CredentialBody, SecretDigest},
 };
 use base64::{
@@ -79,7 +79,7 @@ fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
     let (client_id, secret) = offered(&r.headers, &form)?;
     let credential = authenticate(r, &client_id, &secret)?;
     let scopes = granted(&credential.scopes, form.get("scope")).map_err(|e| Denied("invalid_scope", e))?;
-    super::lock(&r.api.used).note(credential.client_id, r.now());
+    lock(&r.api.used).note(credential.client_id, r.now());
     let (identity, cluster) = (r.identity()?, r.cluster()?);
     let mut rng = r.api.fork_rng();
     let token = token::issue(&identity, cluster.cluster_id, credential.client_id, &scopes, r.now(), &mut rng)?;
@@ -139,7 +139,7 @@ fn authenticate(r: &Request, client_id: &str, secret: &Secret) -> Result<Credent
     let digests = found.as_ref().map_or(&nothing[..], |c| &c.secrets);
     let right = matching(secret, digests, r.now());
     if let (Some(credential), Some(digest)) = (&found, right) {
-        super::lock(&r.api.old_secrets).note(credential.client_id, r.source, digest.not_after);
+        lock(&r.api.old_secrets).note(credential.client_id, r.source, digest.not_after);
     }
     let is_right = right.is_some();
     found.filter(|_| is_right).ok_or_else(|| unauthorized("unknown client_id or wrong client_secret"))

@@ -13,7 +13,7 @@ use crate::{
 };
 use arctic_cluster::license::Entitlement;
 use arctic_core::{
-    model::{Code, PeerId, PublicKey, Refused, RequestId, Scope, UnixTime},
+    model::{Code, PeerId, PublicKey, Refused, RequestId, Scope, Secret, UnixTime},
     wire::applied::WAIT_MAX_S,
 };
 use axum::body::Body;
@@ -148,4 +148,12 @@ pub(super) fn restricted(peer: PeerId) -> Refused {
         format!("{peer} is a restricted member, which manages only itself and its own services"),
     )
     .with_hint("send this request to a member that is not restricted")
+}
+
+/// Returns the cluster lock's token from the request headers, if there is one.
+pub(super) fn lock_token(headers: &HeaderMap) -> Result<Option<Secret>, Refused> {
+    let Some(value) = headers.get(HEADER_LOCK) else { return Ok(None) };
+    let text =
+        value.to_str().map_err(|_| invalid("the X-Arctic-Lock header must contain only printable ASCII characters"))?;
+    Ok(Some(Secret::from_input(text.trim())))
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::node::{Inbound, Prefixed};
 use arctic_core::{
-    model::{Code, PublicKey, Refused, UnixTime},
+    model::{Code, PublicKey, Refused, UnixTime, lock},
     wire::{channel::HEADER_UNCHANGED, detour::HEADER_CALL_BACK, request::HEADER_PEER},
 };
 use arctic_host::env::{BoxListener, BoxStream};
@@ -215,7 +215,7 @@ async fn answer(
     let caller = request.headers().get(HEADER_PEER).and_then(|id| id.to_str().ok()?.parse().ok());
     let is_short_heartbeat = channel_key.is_some() && request.headers().contains_key(HEADER_UNCHANGED);
     let Ok(mut response) = router.oneshot(request.map(Body::new)).await;
-    super::lock(&api.counts).request(response.status());
+    lock(&api.counts).request(response.status());
     // An idle link carries little else, so this response goes without the headers that change each time.
     let is_brief = is_short_heartbeat && response.status() == StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
