@@ -19,7 +19,8 @@ const SANS_IO: &[&str] = &[
 ];
 /// Modules whose children must not import each other in a cycle, each with the path prefix that its children use for
 /// their siblings.
-const ACYCLIC: &[(&str, &str)] = &[("agent/src/api", "api::"), ("dataplane/src", "crate::")];
+const ACYCLIC: &[(&str, &str)] =
+    &[("agent/src/api", "api::"), ("agent/src/api/handlers", "handlers::"), ("dataplane/src", "crate::")];
 const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
 /// The most lines that a Rust file may have. A longer file is too much for one reader to keep in mind.
 const FILE_MAX_LINES: usize = 700;

@@ -2,7 +2,7 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult},
-    applied, audit, bootstrap, capture, cluster, confirm, connectivity, credentials,
+    applied, audit,
     endpoint::{
         Access::{Client, Login, Peer, Public, PublicUnlessInternal, Scoped, ScopedOrForwarded, WriterOrForwarded},
         Content::{Json, Nothing, Text},
@@ -10,14 +10,15 @@ use super::{
         Failover::{Always, Never, UnlessLocal, WithSourcePeer},
         GOSSIP_BODY_MAX_BYTES, JOINING_BODY_MAX_BYTES, LONG_DEADLINE, WAITING_DEADLINE,
     },
-    events, explain, flows, gossip, health, hosts, invitations, license, lock, logs, metrics, notifications, oauth,
+    handlers::{
+        bootstrap, capture, cluster, confirm, connectivity, credentials, events, explain, flows, gossip, health, hosts,
+        invitations, license, lock, logs, metrics, notifications, oauth,
+        peers::{self, approval},
+        perf, policy, replace, routes, services, sites, ui, uplinks, usage,
+    },
     openapi,
-    peers::{self, approval},
-    perf, policy,
     rate::RateClass,
-    replace,
     request::{Handler, Request},
-    routes, services, sites, ui, uplinks, usage,
 };
 use crate::node::{Notifier, Reports};
 use arctic_cluster::license::EndpointGroup;

@@ -15,82 +15,53 @@
 //! | `compat` | Code that is needed only for peers that run an earlier release. |
 //! | `forward`, `proxy` | Requests that are passed to the owner of an object, or to the peer that the operator named. |
 //! | `applied` | `?wait=applied`, which delays a response until both peers have applied a change. |
-//! | `audit`, `events`, `logs`, `metrics` | The audit log, the event stream, the log stream and Prometheus metrics. |
+//! | `transaction` | A request's write to the store, for real or as a dry run. |
+//! | `audit` | The audit log. |
 //! | `listener` | Server-sent event streams. |
 //! | `openapi` | The OpenAPI document, and the schemas that no Rust type describes yet. |
-//! | `ui` | The dashboard's files. |
-//! | the others | The handlers for one resource each. |
+//! | `handlers` | The handlers, with one module for each resource. |
 
 mod admission;
 mod answer;
 mod applied;
 mod audit;
-mod bootstrap;
-mod bypass;
 mod caller;
 mod calls;
-mod capture;
-mod cluster;
 mod compat;
-mod confirm;
-mod connectivity;
-mod credentials;
-mod decisions;
 mod endpoint;
 mod endpoints;
-mod events;
-mod explain;
 mod failover;
 mod fields;
-mod flows;
 mod forward;
-mod gossip;
-mod health;
-mod hosts;
-mod invitations;
-mod license;
+mod handlers;
 mod listener;
-mod lock;
-mod logs;
-mod metrics;
-mod notifications;
-mod oauth;
 mod openapi;
-mod peers;
-mod perf;
-mod policy;
 mod proxy;
 mod query;
 mod rate;
-mod replace;
 mod request;
 mod requests;
 pub mod responses;
-mod routes;
 mod schema;
 mod server;
-mod services;
 mod signed;
-mod sites;
 mod slots;
 mod sniff;
 pub mod tls;
 mod token;
 mod transaction;
-mod ui;
-mod uplinks;
-mod usage;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
 pub use failover::may_fail_over;
-pub use health::{DATABASE_LOST, NO_PASS_YET};
+pub use handlers::health::{DATABASE_LOST, NO_PASS_YET};
 pub use responses::{CredentialView, FlowView, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView};
 
 use crate::node::{Node, RecoveryToken};
 use arctic_core::model::{Mono, RequestId, Rng, lock};
 use arctic_host::env::BoxListener;
+use handlers::{credentials, metrics};
 use std::sync::{Arc, Mutex};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
@@ -159,8 +130,8 @@ impl Api {
 #[cfg(feature = "test-support")]
 pub fn read_request(operation: &str, body: &[u8]) -> Result<(), arctic_core::model::Refused> {
     match operation {
-        "createService" => services::ServiceRequest::read(body).map(drop),
-        "addRoutes" => routes::RouteRequest::read_all(body).map(drop),
-        _ => peers::read_new(body).map(drop),
+        "createService" => handlers::services::ServiceRequest::read(body).map(drop),
+        "addRoutes" => handlers::routes::RouteRequest::read_all(body).map(drop),
+        _ => handlers::peers::read_new(body).map(drop),
     }
 }

@@ -3,10 +3,10 @@
 
 use super::{
     args::Globals,
+    client::exchange::mask_secrets,
     errors::CliError,
-    exchange::mask_secrets,
     files::{self, FileLock},
-    log::Log,
+    output::log::Log,
     values::{agent_url, parse_agent_url, parse_duration},
 };
 use arctic_core::model::{Endpoint, PeerId, same_name, shell_word};

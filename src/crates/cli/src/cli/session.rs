@@ -6,17 +6,12 @@ mod joining;
 use super::{
     Boxed,
     args::{Format, Globals},
-    client::{ApiCall, Auth, Client, read},
-    compat,
+    client::{ApiCall, Auth, Client, compat, exchange::is_of_this_host, read, tokens::TokenCache, trust::Trust},
     config::{self, ClusterEntry, Config, Preferences},
     errors::{CliError, Exit},
-    exchange::is_of_this_host,
     files,
-    log::Log,
     names::{self, Named},
-    output::{self, Noun, View},
-    tokens::TokenCache,
-    trust::Trust,
+    output::{self, Noun, View, log::Log},
     values::{agent_url, parse_typed_agent_url},
 };
 use arctic_agent::api::responses::{
@@ -153,7 +148,7 @@ impl CliSession {
                 session.client.call_at(entry.addresses(), entry.addresses_of_first());
                 session.cluster = Some(key);
             } else {
-                session.client.call_at(vec![super::this_host::agent().await?], 1);
+                session.client.call_at(vec![super::client::this_host::agent().await?], 1);
                 session.guessed = true;
             }
             session.client.auth = match operator_auth(globals)? {

@@ -3,7 +3,8 @@
 
 use super::{
     args::{Cli, Command, PeersCommand, RoutesCommand, ServicesCommand},
-    peers, routes, services, usage_error,
+    commands::{peers, routes, services},
+    usage_error,
 };
 use crate::compose::{Rules, parse, read, text_scalar};
 use arctic_agent::api;

@@ -1,19 +1,21 @@
 //! `POST /v1/bootstrap` (api.md §3).
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    caller::Caller,
-    fields::Fields,
-    request::Request,
-    requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
-    responses::{BootstrappedView, sorted},
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        caller::Caller,
+        fields::Fields,
+        request::Request,
+        requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
+        responses::{BootstrappedView, sorted},
+    },
+    node::BootstrapRequest,
 };
-use crate::node::BootstrapRequest;
 use arctic_core::model::{ApiAccess, Code, Endpoint, Invitation, Refused};
 use hyper::header::HOST;
 use serde_json::json;
 
-pub(super) async fn bootstrap(r: Request) -> ApiResult {
+pub(in crate::api) async fn bootstrap(r: Request) -> ApiResult {
     check_caller(&r)?;
     r.query.only(&["dry_run"])?;
     let (mut request, invitation) = read(&r.body)?;

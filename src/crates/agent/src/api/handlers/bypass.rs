@@ -1,7 +1,7 @@
 //! Warnings for `routes add` and `routes explain` about traffic that would leave a hub unencrypted. A hub is a target
 //! peer that passes traffic on through services of its own.
 
-use super::request::Request;
+use crate::api::request::Request;
 use arctic_core::{
     model::{Refused, ServiceBody},
     routing::bypasses,

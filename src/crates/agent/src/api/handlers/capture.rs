@@ -1,6 +1,6 @@
 //! `/v1/capture` (api.md §4): the hook at which this host's firewall judges the TCP connections of clients.
 
-use super::{
+use crate::api::{
     answer::{ApiAnswer, ApiResult},
     applied::wait_until_applied_locally,
     fields::Fields,
@@ -10,11 +10,11 @@ use super::{
 };
 use arctic_core::model::TcpCapture;
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     shown(&r, r.node().doctor().tcp_capture()?).await
 }
 
-pub(super) async fn put(r: Request) -> ApiResult {
+pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["mode"])?;
     let mode = TcpCapture::from_text(fields.required_text("mode")?);
     let mode = mode.ok_or_else(|| fields.wrong("mode", "forward or input"))?;

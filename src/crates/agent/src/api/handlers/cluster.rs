@@ -1,11 +1,10 @@
 //! The API handlers for this agent's identity, the cluster status, `doctor`, `cluster sync` and `cluster init`
 //! (api.md §3, §8).
 
-use super::{
+use super::{lock, peers::approval};
+use crate::api::{
     answer::{ApiAnswer, ApiResult},
     fields::Fields,
-    lock::shown,
-    peers::approval,
     request::Request,
     responses::{
         CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView, PeerSummaryView,
@@ -15,7 +14,7 @@ use super::{
 use arctic_core::model::{Finding, VERSION, build, lock};
 
 /// Returns this agent's identity. Ids that do not exist yet are empty strings.
-pub(super) async fn identity(r: Request) -> ApiResult {
+pub(in crate::api) async fn identity(r: Request) -> ApiResult {
     let text = |id: Option<String>| id.unwrap_or_default();
     let identity = r.node().identity();
     let cluster = r.node().store().read(|v| v.cluster())?;
@@ -30,7 +29,7 @@ pub(super) async fn identity(r: Request) -> ApiResult {
     }))
 }
 
-pub(super) async fn status(r: Request) -> ApiResult {
+pub(in crate::api) async fn status(r: Request) -> ApiResult {
     let (cluster, own, entitlement) = (r.cluster()?, r.identity()?, r.entitlement()?);
     let own_id = own.peer_id;
     let view = r.node().cluster_view();
@@ -65,14 +64,14 @@ pub(super) async fn status(r: Request) -> ApiResult {
         peers: lines,
         license_state: entitlement.state,
         admission_mode,
-        lock: r.node().lock_view()?.map(|view| shown(&view, None)),
+        lock: r.node().lock_view()?.map(|view| lock::shown(&view, None)),
         warnings,
         findings: findings.map(|Finding { id, cause, fix }| FindingView { id, cause, fix }).collect(),
     }))
 }
 
 /// Runs the `doctor` checks and returns their results, worst first.
-pub(super) async fn doctor(r: Request) -> ApiResult {
+pub(in crate::api) async fn doctor(r: Request) -> ApiResult {
     let targets = async {
         if r.prefers("probe") {
             r.node().probe_targets().await;
@@ -85,14 +84,14 @@ pub(super) async fn doctor(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&CheckListView { checks }))
 }
 
-pub(super) async fn sync(r: Request) -> ApiResult {
+pub(in crate::api) async fn sync(r: Request) -> ApiResult {
     let outcome = r.node().sync().await;
     ApiAnswer::ok(&sorted(&SyncedView { triggered: true, peers: outcome.peers, reached: outcome.reached }))
 }
 
 /// Handles `POST /v1/cluster/init`. With `force`, this agent creates a new cluster and drops all state from other
 /// peers. Without `force`, the response only describes the cluster that the agent has had since its bootstrap.
-pub(super) async fn init(r: Request) -> ApiResult {
+pub(in crate::api) async fn init(r: Request) -> ApiResult {
     let force = Fields::parse(&r.body)?.only(&["force"])?.flag("force")?.unwrap_or(false);
     let init = r.node().init_cluster(force, r.dry_run).await?;
     let message = match init.was_created {

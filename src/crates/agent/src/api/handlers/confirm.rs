@@ -1,16 +1,18 @@
 //! `/v1/cluster/pending-confirm` (api.md §8): changes to services that are reverted unless they are confirmed in time.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    fields::Fields,
-    request::Request,
-    responses::{
-        Confirmed, ConfirmedView, FromJson, NewPendingChangeView, PendingChange, PendingChangeView, PendingList,
-        PendingListView, received, sorted,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        fields::Fields,
+        request::Request,
+        responses::{
+            Confirmed, ConfirmedView, FromJson, NewPendingChangeView, PendingChange, PendingChangeView, PendingList,
+            PendingListView, received, sorted,
+        },
+        transaction,
     },
-    transaction,
+    node::{CONFIRM_MAX, CONFIRM_MIN, PeerCall},
 };
-use crate::node::{CONFIRM_MAX, CONFIRM_MIN, PeerCall};
 use arctic_cluster::membership::{self, PendingConfirm};
 use arctic_core::{
     model::{Code, PeerId, Refused},
@@ -35,7 +37,7 @@ fn shown(owner: PeerId, pending: &PendingConfirm) -> PendingChangeView {
     }
 }
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let (pending, unreached) = everywhere(&r).await?;
     ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
 }
@@ -92,7 +94,7 @@ async fn call_other_peers<T: FromJson>(
     Ok((answers, silent))
 }
 
-pub(super) async fn begin(r: Request) -> ApiResult {
+pub(in crate::api) async fn begin(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["within_s", "services", "site", "cluster_policy", "id"])?;
     let within_s =
         fields.integer::<u64>("within_s", CONFIRM_MAX.as_secs())?.ok_or_else(|| fields.missing("within_s"))?;
@@ -155,7 +157,7 @@ fn already_pending(other: &PendingChange) -> Refused {
 }
 
 /// Confirms pending changes to services (`DELETE`), so that they are not reverted.
-pub(super) async fn confirm(r: Request) -> ApiResult {
+pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     if wanted.as_ref().is_some_and(|id| id.len() > ID_MAX_BYTES || !plain(id)) {

@@ -1,14 +1,15 @@
 //! `GET /v1/peers/{id}/ping` and `POST /v1/test` (api.md §4, §6), which probe the transports that services use.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    explain,
-    fields::Fields,
-    peers,
-    request::Request,
-    responses::{ConnectionTestView, ExplanationView, PingView, PlaneView, sorted},
+use super::{explain, peers};
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        fields::Fields,
+        request::Request,
+        responses::{ConnectionTestView, ExplanationView, PingView, PlaneView, sorted},
+    },
+    reconcile::FirstPacket,
 };
-use crate::reconcile::FirstPacket;
 use arctic_core::{
     model::Endpoint,
     wire::{ip::TCP, stream::StreamRefusal},
@@ -18,7 +19,7 @@ use std::net::{IpAddr, SocketAddr};
 const COUNT_DEFAULT: u32 = 5;
 const COUNT_MAX: u32 = 100;
 
-pub(super) async fn ping(r: Request) -> ApiResult {
+pub(in crate::api) async fn ping(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let count = r.query.get("count").map_or(Some(COUNT_DEFAULT), |text| text.parse().ok());
     let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
@@ -50,7 +51,7 @@ fn with_name(message: &str, route: &ExplanationView) -> String {
 
 /// Handles `POST /v1/test`, which opens a TCP connection to `dest` as if a client at `src` had opened it. Without
 /// `src`, the client is the agent's own host. No connection is opened unless a route would capture it.
-pub(super) async fn test(r: Request) -> ApiResult {
+pub(in crate::api) async fn test(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["dest", "src"])?;
     let dest = fields.required_text("dest")?;
     // The port is required here, although other endpoint strings have a default port.

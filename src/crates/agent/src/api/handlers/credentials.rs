@@ -1,17 +1,19 @@
 //! API client credentials, including the cluster's shared credential (api.md §7).
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    fields::Fields,
-    forward,
-    request::Request,
-    requests::{CredentialRequest, Settable},
-    responses::{
-        CredentialListView, CredentialView, NewCredentialView, RotatedCredentialView, SharedCredentialView, sorted,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        fields::Fields,
+        forward,
+        request::Request,
+        requests::{CredentialRequest, Settable},
+        responses::{
+            CredentialListView, CredentialView, NewCredentialView, RotatedCredentialView, SharedCredentialView, sorted,
+        },
+        transaction,
     },
-    transaction,
+    store::{Author, Tx, View},
 };
-use crate::store::{Author, Tx, View};
 use arctic_cluster::membership::{self, Credential, NewCredential, ROTATION_OVERLAP};
 use arctic_core::{
     model::{ClientId, Code, Finding, PeerId, Refused, ScopeSet, Secret, UnixTime, lock},
@@ -27,10 +29,10 @@ const USES_MAX: usize = 4096;
 
 /// The time at which each credential was last used since the agent started.
 #[derive(Debug, Default)]
-pub(super) struct LastUses(BTreeMap<ClientId, UnixTime>);
+pub(in crate::api) struct LastUses(BTreeMap<ClientId, UnixTime>);
 
 impl LastUses {
-    pub(super) fn note(&mut self, client: ClientId, now: UnixTime) {
+    pub(in crate::api) fn note(&mut self, client: ClientId, now: UnixTime) {
         if !self.0.contains_key(&client) && self.0.len() >= USES_MAX {
             let oldest = self.0.iter().min_by_key(|(_, at)| **at).map(|(id, _)| *id);
             oldest.map(|id| self.0.remove(&id));
@@ -42,10 +44,10 @@ impl LastUses {
 /// The clients whose last login used the old secret of a rotated credential, so that `doctor` can warn about them. Each
 /// is keyed by client id and IP address, with the time at which the old secret expires.
 #[derive(Debug, Default)]
-pub(super) struct OldSecrets(BTreeMap<(ClientId, IpAddr), UnixTime>);
+pub(in crate::api) struct OldSecrets(BTreeMap<(ClientId, IpAddr), UnixTime>);
 
 impl OldSecrets {
-    pub(super) fn note(&mut self, client: ClientId, source: IpAddr, ends: Option<UnixTime>) {
+    pub(in crate::api) fn note(&mut self, client: ClientId, source: IpAddr, ends: Option<UnixTime>) {
         match ends {
             Some(ends) if self.0.len() < USES_MAX => drop(self.0.insert((client, source), ends)),
             Some(_) => {}
@@ -67,7 +69,7 @@ impl OldSecrets {
     }
 }
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let credentials = r.node().store().read(|v| v.credentials_at(r.node().peer_id()))?;
     let uses = lock(&r.api.used);
     let credentials = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
@@ -86,7 +88,7 @@ fn view(issuer_peer_id: PeerId, body: &CredentialBody, uses: &LastUses) -> Crede
     }
 }
 
-pub(super) async fn create(r: Request) -> ApiResult {
+pub(in crate::api) async fn create(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(CredentialRequest::KEYS)?.without_nulls();
     let CredentialRequest { scopes, description } = CredentialRequest::read(&fields)?;
     let (scopes, description) = (scopes.unwrap_or_else(|| r.caller.scopes()), description.unwrap_or_default());
@@ -124,7 +126,7 @@ fn scope_exceeded(wanted: &ScopeSet, held: &ScopeSet) -> Refused {
     Refused::new(Code::Forbidden, text)
 }
 
-pub(super) async fn revoke(r: Request) -> ApiResult {
+pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
     let text = r.param("cid");
     let unknown = || not_found(format!("credential `{}` not found", clip(text)));
     let client_id: ClientId = text.parse().map_err(|_| unknown())?;
@@ -138,7 +140,7 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
     if issuer != author.peer_id {
         r.check_unrestricted()?;
     }
-    if issuer != author.peer_id && !matches!(r.caller, super::caller::Caller::Recovery) {
+    if issuer != author.peer_id && !matches!(r.caller, crate::api::caller::Caller::Recovery) {
         match forward::to_owner(&r, issuer).await {
             Err(e) if e.code == Code::PeerUnreachable => {}
             answered => return answered,
@@ -149,7 +151,7 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
     forward::name_written(&r, answer, kind::CREDENTIAL, &client_id.to_string())
 }
 
-pub(super) async fn shared(r: Request) -> ApiResult {
+pub(in crate::api) async fn shared(r: Request) -> ApiResult {
     let shared = r.node().store().read(find_shared)?;
     ApiAnswer::ok(&sorted(&shown(&shared)))
 }
@@ -173,7 +175,7 @@ fn shown(shared: &Credential) -> SharedCredentialView {
     }
 }
 
-pub(super) async fn rotate(r: Request) -> ApiResult {
+pub(in crate::api) async fn rotate(r: Request) -> ApiResult {
     let (author, now) = (r.identity()?, r.now());
     let held = r.caller.scopes();
     let current = r.node().store().read(find_shared)?;
@@ -200,7 +202,7 @@ pub(super) async fn rotate(r: Request) -> ApiResult {
 /// Replaces the secret of the cluster's shared credential. Fails unless this peer issued the credential and the
 /// caller's scopes, `held`, cover the credential's scopes. Both checks are repeated inside the transaction, because the
 /// credential may have changed since the handler read it.
-pub(super) fn rotate_own(
+pub(in crate::api) fn rotate_own(
     tx: &Tx<'_>,
     author: &Author,
     held: &ScopeSet,

@@ -1,7 +1,6 @@
 //! Explains what the policies do with a flow, from the copies that the peers publish (sites.md §2).
 
-use super::request::Request;
-use crate::store::StoreError;
+use crate::{api::request::Request, store::StoreError};
 use arctic_cluster::membership::{offerers, published_policy};
 use arctic_core::{
     model::{Destination, PeerId, Policy, PolicyPeer, Refused},

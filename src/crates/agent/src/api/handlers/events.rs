@@ -1,13 +1,15 @@
 //! `GET /v1/events` (api.md §8), which streams the agent's events as server-sent events.
 
-use super::{
-    answer::{ApiResult, clip, invalid},
-    fields::suggestion,
-    listener::{self, Feed},
-    request::Request,
-    responses::{EventView, sorted},
+use crate::{
+    api::{
+        answer::{ApiResult, clip, invalid},
+        fields::suggestion,
+        listener::{self, Feed},
+        request::Request,
+        responses::{EventView, sorted},
+    },
+    node::{Event, Node, Numbered, event_types},
 };
-use crate::node::{Event, Node, Numbered, event_types};
 use arctic_core::model::Refused;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -54,7 +56,7 @@ impl Feed for Events {
     }
 }
 
-pub(super) async fn listen(r: Request) -> ApiResult {
+pub(in crate::api) async fn listen(r: Request) -> ApiResult {
     let wanted = r.query.get("type").map(read_patterns).transpose()?.unwrap_or_default();
     listener::listen(&r, Events { node: r.node().clone(), wanted })
 }

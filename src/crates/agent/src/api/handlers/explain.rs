@@ -1,14 +1,18 @@
 //! `POST /v1/routes/explain` (api.md §6).
 
 use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid},
     bypass::bypass_warnings,
     decisions::{Crossing, Policies},
-    fields::Fields,
-    request::Request,
-    responses::{CandidateView, DecisionsView, ExplanationView, sorted},
 };
-use crate::reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain};
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid},
+        fields::Fields,
+        request::Request,
+        responses::{CandidateView, DecisionsView, ExplanationView, sorted},
+    },
+    reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain},
+};
 use arctic_core::{
     model::{PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
@@ -23,7 +27,7 @@ const EXCLUDED: &str = "EXCLUDED";
 const INTERFACE_NAME_MAX_BYTES: usize = 15;
 pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
-pub(super) async fn explain_route(r: Request) -> ApiResult {
+pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
     let (mut explained, policies) = (explanation(&r, &flow).await?, Policies::read(&r)?);
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;

@@ -2,13 +2,17 @@
 //! service.
 
 use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
     decisions::{Crossing, Policies},
     explain::PROTOCOLS,
-    request::Request,
-    responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView},
 };
-use crate::store::StoreError;
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        request::Request,
+        responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView},
+    },
+    store::StoreError,
+};
 use arctic_core::{
     model::{Destination, FlowState, PeerId, ServiceId},
     wire::stream::StreamRefusal,
@@ -35,7 +39,7 @@ impl TrafficView {
 }
 
 /// Returns the traffic counters of the services for which this agent is the source peer or a target peer.
-pub(super) async fn traffic(r: Request) -> ApiResult {
+pub(in crate::api) async fn traffic(r: Request) -> ApiResult {
     let (own_id, traffic) = (r.identity()?.peer_id, r.node().traffic());
     let services = r.node().store().read(|v| v.services())?;
     let shown: Vec<_> = services
@@ -51,7 +55,7 @@ pub(super) async fn traffic(r: Request) -> ApiResult {
     ApiAnswer::ok(&TrafficListView { services: shown })
 }
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let service = r.query.get("service_id").map(str::parse::<ServiceId>).transpose();
     let state = r.query.get("state").map(|text| {
         let unknown = || invalid("parameter `state` must be open, ended or refused");

@@ -1,12 +1,14 @@
 //! The handshake and gossip API endpoints that agents call on each other (cluster.md §4, §6). `Node` interprets the
 //! bodies.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    request::Request,
-    signed::Claim,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        request::Request,
+        signed::Claim,
+    },
+    node::Switched,
 };
-use crate::node::Switched;
 use arctic_core::{
     model::Refused,
     wire::{
@@ -19,15 +21,15 @@ use arctic_core::{
 };
 use hyper::header::{HeaderName, HeaderValue};
 
-pub(super) async fn handshake_init(r: Request) -> ApiResult {
+pub(in crate::api) async fn handshake_init(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
 }
 
-pub(super) async fn handshake_finish(r: Request) -> ApiResult {
+pub(in crate::api) async fn handshake_finish(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().handshake_finish(r.source, &r.body).await?)
 }
 
-pub(super) async fn heartbeat(r: Request) -> ApiResult {
+pub(in crate::api) async fn heartbeat(r: Request) -> ApiResult {
     let caller = r.peer()?;
     if r.channel_key.is_some() {
         let gossip = r.node().gossip();
@@ -50,19 +52,19 @@ pub(super) async fn heartbeat(r: Request) -> ApiResult {
     Ok(ApiAnswer::encoded(answer).with(HeaderName::from_static(HEADER_SIGNATURE), signature))
 }
 
-pub(super) async fn roster(r: Request) -> ApiResult {
+pub(in crate::api) async fn roster(r: Request) -> ApiResult {
     Ok(ApiAnswer::encoded(r.node().gossip().serve_roster(r.peer()?, &r.body)?))
 }
 
-pub(super) async fn reconcile(r: Request) -> ApiResult {
+pub(in crate::api) async fn reconcile(r: Request) -> ApiResult {
     gossip(r, Op::Reconcile).await
 }
 
-pub(super) async fn push(r: Request) -> ApiResult {
+pub(in crate::api) async fn push(r: Request) -> ApiResult {
     gossip(r, Op::Push).await
 }
 
-pub(super) async fn reverse(mut r: Request) -> ApiResult {
+pub(in crate::api) async fn reverse(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     r.node().reachability().check_released(from)?;
     let (switched, answer) = switch(&mut r)?;
@@ -70,14 +72,14 @@ pub(super) async fn reverse(mut r: Request) -> ApiResult {
     Ok(answer)
 }
 
-pub(super) async fn handshake_reverse(mut r: Request) -> ApiResult {
+pub(in crate::api) async fn handshake_reverse(mut r: Request) -> ApiResult {
     let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
     r.node().hold_call_back(session, switched)?;
     Ok(answer)
 }
 
-pub(super) async fn relay(mut r: Request) -> ApiResult {
+pub(in crate::api) async fn relay(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
@@ -88,7 +90,7 @@ pub(super) async fn relay(mut r: Request) -> ApiResult {
     Ok(answer)
 }
 
-pub(super) async fn datagrams(mut r: Request) -> ApiResult {
+pub(in crate::api) async fn datagrams(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Datagrams { port } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;

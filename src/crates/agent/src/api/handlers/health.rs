@@ -1,11 +1,14 @@
 //! `/livez` and `/readyz` (api.md §3).
 
-use super::{
-    answer::{ApiAnswer, ApiResult},
-    request::Request,
-    responses::{LivenessView, ReadinessCheckView, ReadinessView},
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult},
+        request::Request,
+        responses::{LivenessView, ReadinessCheckView, ReadinessView},
+    },
+    node::Node,
+    reconcile::ReconcilerStatus,
 };
-use crate::{node::Node, reconcile::ReconcilerStatus};
 use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
 use arctic_core::model::Refused;
 use hyper::StatusCode;
@@ -22,12 +25,12 @@ fn http_status(is_healthy: bool) -> StatusCode {
     if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }
 }
 
-pub(super) async fn live(r: Request) -> ApiResult {
+pub(in crate::api) async fn live(r: Request) -> ApiResult {
     let is_healthy = database(r.node()).is_ok();
     ApiAnswer::json(http_status(is_healthy), &LivenessView { status: word(is_healthy), timestamp: r.now() })
 }
 
-pub(super) async fn ready(r: Request) -> ApiResult {
+pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     r.query.only(&["verbose", "exclude"])?;
     let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
     let node = r.node();

@@ -1,13 +1,15 @@
 //! `/v1/cluster/hosts` (api.md §8): the problems and the uplinks of every member.
 
-use super::{
-    answer::{ApiAnswer, ApiResult},
-    request::Request,
-    responses::{HostListView, HostUplinkView, HostView, ProblemView},
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult},
+        request::Request,
+        responses::{HostListView, HostUplinkView, HostView, ProblemView},
+    },
+    node::Host,
 };
-use crate::node::Host;
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
     let view = |Host { id, name, is_reachable, as_of, report }| {
         let problems = report.problems.into_iter().map(|p| ProblemView {
@@ -40,7 +42,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&HostListView { hosts })
 }
 
-pub(super) async fn serve_peer(r: Request) -> ApiResult {
+pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     r.node().reports().receive(r.peer()?, &r.body)?;
     Ok(ApiAnswer::no_content())
 }

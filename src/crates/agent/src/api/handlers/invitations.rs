@@ -1,8 +1,8 @@
 //! Invitations (api.md §4), which are tokens that let hosts join the cluster.
 
-use super::{
+use super::bootstrap::called_at;
+use crate::api::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    bootstrap::called_at,
     fields::Fields,
     request::Request,
     requests::{InvitationRequest, Settable},
@@ -17,16 +17,16 @@ use arctic_core::model::Refused;
 use serde_json::Value;
 use std::time::Duration;
 
-pub(super) async fn create(r: Request) -> ApiResult {
+pub(in crate::api) async fn create(r: Request) -> ApiResult {
     invite(r, false, InvitationTerms::default()).await
 }
 
-pub(super) async fn create_restricted(r: Request) -> ApiResult {
+pub(in crate::api) async fn create_restricted(r: Request) -> ApiResult {
     invite(r, true, InvitationTerms::default()).await
 }
 
 /// This has a path of its own, because earlier releases ignore the body on the others.
-pub(super) async fn create_custom(r: Request) -> ApiResult {
+pub(in crate::api) async fn create_custom(r: Request) -> ApiResult {
     let request = InvitationRequest::read(&Fields::parse(&r.body)?.only(InvitationRequest::KEYS)?)?;
     let is_restricted = request.restricted.unwrap_or(false);
     if request.networks.is_some() && !is_restricted {
@@ -50,7 +50,7 @@ async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiR
     Ok(ApiAnswer::created(&sorted(&view))?.about(&id).with_fields(sorted(&InvitationIdView { id })).uncached())
 }
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let (book, members) = r.node().store().read::<_, Refused>(|v| Ok((v.invitations()?, v.trusted_peers()?)))?;
     let shown = |issued: IssuedInvitation| IssuedView {
         id: issued.name(),
@@ -74,7 +74,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&InvitationListView { invitations: book.0.into_iter().map(shown).collect() }))
 }
 
-pub(super) async fn revoke(r: Request) -> ApiResult {
+pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
     let (id, author) = (r.param("id").to_ascii_lowercase(), r.identity()?);
     let revoked = transaction::write(&r, move |tx| {
         let mut book = tx.invitations()?;
@@ -91,7 +91,7 @@ pub(super) async fn revoke(r: Request) -> ApiResult {
 }
 
 /// Redeems an invitation. The caller is not a peer yet, so the invitation itself authenticates the request.
-pub(super) async fn redeem(r: Request) -> ApiResult {
+pub(in crate::api) async fn redeem(r: Request) -> ApiResult {
     let answer: Value = r.node().redeem(&r.body).await?;
     Ok(ApiAnswer::ok(&answer)?.uncached())
 }

@@ -1,8 +1,8 @@
 //! `GET` and `PUT /v1/license` (api.md §8).
 
-use super::{
+use super::bootstrap::license_of;
+use crate::api::{
     answer::{ApiAnswer, ApiResult, hide_license_signature},
-    bootstrap::license_of,
     fields::Fields,
     request::Request,
     responses::{LicenseStateView, UsageView, sorted},
@@ -11,12 +11,12 @@ use arctic_cluster::license::Entitlement;
 use arctic_core::model::Refused;
 use serde_json::Value;
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     shown(&r, &*r.entitlement()?)
 }
 
 /// Replaces the license and returns the new license state. A dry run returns the state that would result.
-pub(super) async fn put(r: Request) -> ApiResult {
+pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let offered = offered(&r.body)?;
     let entitlement = r.node().update_license(&offered, r.dry_run).await?;
     shown(&r, &entitlement)

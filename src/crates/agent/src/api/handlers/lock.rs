@@ -1,14 +1,16 @@
 //! The cluster lock API endpoints (api.md §8, cluster.md §9), including the request that a peer sends to the others
 //! before it takes the lock.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    fields::Fields,
-    forward,
-    request::{Request, lock_token, missing_scope},
-    responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        fields::Fields,
+        forward,
+        request::{Request, lock_token, missing_scope},
+        responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
+    },
+    node::{LockOptions, LockView},
 };
-use crate::node::{LockOptions, LockView};
 use arctic_core::{
     model::{Code, Refused, Scope, Secret},
     wire::{
@@ -38,12 +40,12 @@ fn held(lock: ClusterLockView) -> Value {
     sorted(&LockStateView { lock: Some(lock) })
 }
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let lock = r.node().lock_view()?.map(|view| shown(&view, None));
     ApiAnswer::ok(&sorted(&LockStateView { lock }))
 }
 
-pub(super) async fn take(r: Request) -> ApiResult {
+pub(in crate::api) async fn take(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["purpose", "ttl_s", "token"])?;
     let ttl_s: Option<u32> = fields.integer("ttl_s", TTL_MAX_S.into())?;
     if ttl_s.is_some_and(|ttl| ttl < TTL_MIN_S) {
@@ -105,7 +107,7 @@ async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     forward::name_written(r, answer, kind::LOCK, LEASE_ID)
 }
 
-pub(super) async fn clear(r: Request) -> ApiResult {
+pub(in crate::api) async fn clear(r: Request) -> ApiResult {
     let force = r.query.flag("force")?.unwrap_or(false);
     if force && !r.caller.scopes().grants(Scope::Admin) {
         return Err(missing_scope(Scope::Admin));
@@ -148,6 +150,6 @@ fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
 }
 
 /// Handles `POST /v1/gossip/lock`, which a peer sends before it takes the cluster lock.
-pub(super) async fn serve_peer(r: Request) -> ApiResult {
+pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().lock_message(r.peer()?, &r.body)?)
 }

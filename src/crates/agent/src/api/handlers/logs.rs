@@ -1,6 +1,6 @@
 //! `GET /v1/logs` (api.md §8), which streams the agent's log as server-sent events.
 
-use super::{
+use crate::api::{
     answer::{ApiResult, invalid},
     listener::{self, Feed},
     request::Request,
@@ -38,7 +38,7 @@ impl Feed for Logs {
     }
 }
 
-pub(super) async fn listen(r: Request) -> ApiResult {
+pub(in crate::api) async fn listen(r: Request) -> ApiResult {
     let recent = recent();
     let level = match r.query.get("level") {
         None => recent.level(),

@@ -1,6 +1,6 @@
 //! `POST /v1/oauth/token` (RFC 6749 §4.4) and the discovery documents for OAuth and OpenID clients (api.md §2).
 
-use super::{
+use crate::api::{
     answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
     query::Query,
     request::Request,
@@ -37,7 +37,7 @@ impl From<Refused> for Denied {
     }
 }
 
-pub(super) async fn token(r: Request) -> ApiResult {
+pub(in crate::api) async fn token(r: Request) -> ApiResult {
     let request_id = r.request_id;
     let answer = match issue(&r) {
         Ok(answer) => answer,
@@ -178,7 +178,7 @@ fn called_at(headers: &HeaderMap, is_tls: bool) -> Result<String, Refused> {
 
 /// Returns the OAuth authorization server metadata (RFC 8414). Its `issuer` is this agent's URL, whereas the `iss`
 /// claim of an access token is the id of the peer that signed the token.
-pub(super) async fn server(r: Request) -> ApiResult {
+pub(in crate::api) async fn server(r: Request) -> ApiResult {
     let agent = called_at(&r.headers, r.is_tls)?;
     ApiAnswer::ok(&json!({
         "issuer": agent,
@@ -191,7 +191,7 @@ pub(super) async fn server(r: Request) -> ApiResult {
     }))
 }
 
-pub(super) async fn configuration(r: Request) -> ApiResult {
+pub(in crate::api) async fn configuration(r: Request) -> ApiResult {
     let agent = called_at(&r.headers, r.is_tls)?;
     ApiAnswer::ok(&json!({
         "issuer": r.identity()?.peer_id,
@@ -206,7 +206,7 @@ pub(super) async fn configuration(r: Request) -> ApiResult {
 
 /// Returns the JSON Web Key Set with which access tokens can be verified. It has the public key of every trusted peer,
 /// because each peer signs the tokens that it issues.
-pub(super) async fn keys(r: Request) -> ApiResult {
+pub(in crate::api) async fn keys(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let keys: Vec<_> = peers
         .iter()

@@ -1,23 +1,25 @@
 //! `POST /v1/services/replace` (api.md §5), which deletes and creates services of one source peer in one transaction.
 
 use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    fields::Fields,
-    forward,
-    request::Request,
-    responses::{ServiceList, key},
     routes::{RouteRequest, append_with_options},
     services::{
         ServiceRequest, check_is_manual, check_mark_is_left, check_version, draft, finish, forwarded, trusted, unknown,
         whole, with_notices,
     },
+};
+use crate::api::{
+    answer::{ApiAnswer, ApiResult, invalid},
+    fields::Fields,
+    forward,
+    request::Request,
+    responses::{ServiceList, key},
     transaction,
 };
 use arctic_core::model::{Refused, ServiceId};
 use serde_json::{Value, json};
 
 /// The most services that one request may delete, and the most that it may create.
-pub(super) const SERVICES_MAX: usize = 2048;
+pub(in crate::api) const SERVICES_MAX: usize = 2048;
 
 struct Replacement {
     source: Option<String>,
@@ -50,7 +52,7 @@ impl Replacement {
     }
 }
 
-pub(super) async fn replace(r: Request) -> ApiResult {
+pub(in crate::api) async fn replace(r: Request) -> ApiResult {
     let (Replacement { source, delete, create }, author) = (Replacement::read(&r.body)?, r.identity()?);
     let last = create.len() - 1;
     if let Some(text) = &source {

@@ -2,19 +2,23 @@
 //! them.
 
 use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     bypass::bypass_warnings,
-    fields::Fields,
-    request::Request,
-    requests::{RouteOptionsRequest, Settable},
-    responses::{AddedRoutesView, RouteList, key, sorted},
     services::{
         check_options, check_version, class_notice, find, finish, if_match, in_order, shown_route, to_source,
         with_notices,
     },
-    transaction,
 };
-use crate::store::{PeerRow, Tx};
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        fields::Fields,
+        request::Request,
+        requests::{RouteOptionsRequest, Settable},
+        responses::{AddedRoutesView, RouteList, key, sorted},
+        transaction,
+    },
+    store::{PeerRow, Tx},
+};
 use arctic_core::{
     model::{
         Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings, Service,
@@ -29,7 +33,7 @@ use std::collections::BTreeSet;
 /// A route from an API request whose CIDRs and priority are valid. It has not yet been compared with the service's
 /// existing routes.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct RouteRequest {
+pub(in crate::api) struct RouteRequest {
     source: Option<IpNet>,
     dest: Option<IpNet>,
     ports: Ports,
@@ -40,7 +44,7 @@ pub(super) struct RouteRequest {
 }
 
 impl RouteRequest {
-    pub(super) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
+    pub(in crate::api) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
         Self::listed_in(&Fields::parse(body)?.only(&["routes"])?)
     }
 
@@ -112,13 +116,13 @@ fn only_known(fields: Fields) -> Result<Fields, Refused> {
     fields.only(&[RouteSettings::KEYS, RouteOptionsRequest::KEYS].concat())
 }
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let service = find(&r)?;
     let options = r.node().store().read(|v| v.options_of(&service))?;
     ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&service, &options) }))
 }
 
-pub(super) async fn add(r: Request) -> ApiResult {
+pub(in crate::api) async fn add(r: Request) -> ApiResult {
     let requests = RouteRequest::read_all(&r.body)?;
     let (service, author, now) = (find(&r)?, r.identity()?, r.now());
     if service.body.source_peer_id != author.peer_id {
@@ -236,7 +240,7 @@ fn append(
     Ok(ids)
 }
 
-pub(super) async fn update(r: Request) -> ApiResult {
+pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
     let (settings, RouteOptionsRequest { class, direct }) = read_change(&r.body)?;
     let (service, id) = find_route(&r)?;
@@ -301,7 +305,7 @@ fn change(
     Ok(true)
 }
 
-pub(super) async fn delete(r: Request) -> ApiResult {
+pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
     let (service, id) = find_route(&r)?;
     let (author, now) = (r.identity()?, r.now());

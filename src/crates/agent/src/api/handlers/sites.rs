@@ -1,15 +1,17 @@
 //! The networks that peers offer, how this agent accepts them, and the grants of restricted members (sites.md).
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    fields::Fields,
-    policy::annotate_sites,
-    request::Request,
-    requests::{GrantRequest, Settable, SiteRequest},
-    responses::{OfferView, SiteLimitsView, SiteListView, SiteView, sorted},
-    transaction,
+use super::policy::annotate_sites;
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        fields::Fields,
+        request::Request,
+        requests::{GrantRequest, Settable, SiteRequest},
+        responses::{OfferView, SiteLimitsView, SiteListView, SiteView, sorted},
+        transaction,
+    },
+    store::{PeerRow, StoreError, View},
 };
-use crate::store::{PeerRow, StoreError, View};
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
     model::{Code, Refused, ServiceBody, SiteOptions, SiteSettings, Transport},
@@ -19,7 +21,7 @@ use arctic_core::{
 use ipnet::IpNet;
 use serde_json::Value;
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let mut sites: Vec<Value> = r.node().store().read::<_, StoreError>(|v| {
         let grants = membership::grants(v)?;
         v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
@@ -37,7 +39,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&list)
 }
 
-pub(super) async fn update(r: Request) -> ApiResult {
+pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteRequest::KEYS].concat())?;
     let (settings, options) = (SiteSettings::read(&fields)?, SiteRequest::read(&fields)?);
     let author = r.identity()?;
@@ -111,11 +113,11 @@ fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
     GrantRequest::read(&fields)?.networks.ok_or_else(|| fields.missing("networks"))
 }
 
-pub(super) async fn set_grant(r: Request) -> ApiResult {
+pub(in crate::api) async fn set_grant(r: Request) -> ApiResult {
     write_grant(&r, Some(read_grant(&r.body)?)).await
 }
 
-pub(super) async fn delete_grant(r: Request) -> ApiResult {
+pub(in crate::api) async fn delete_grant(r: Request) -> ApiResult {
     write_grant(&r, None).await
 }
 

@@ -1,11 +1,13 @@
 //! Serves the dashboard under `/ui/` (api.md §9). Its files contain no cluster data, so they need no authentication. The
 //! dashboard fetches all data from the API with the access token of the user who signs in.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, not_found},
-    request::Request,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, not_found},
+        request::Request,
+    },
+    ui::{self, INDEX},
 };
-use crate::ui::{self, INDEX};
 use arctic_core::model::hex;
 use hyper::{
     StatusCode,
@@ -29,7 +31,7 @@ const HEADERS: [(HeaderName, &str); 5] = [
     (X_FRAME_OPTIONS, "DENY"),
 ];
 
-pub(super) async fn serve(r: Request) -> ApiResult {
+pub(in crate::api) async fn serve(r: Request) -> ApiResult {
     let name = if r.params.is_empty() { INDEX } else { r.param("file") };
     let file = ui::file(name).ok_or_else(|| not_found(format!("the dashboard has no file named {}", clip(name))))?;
     let tag = format!("\"{}\"", hex(&Sha256::digest(file.text)[..16]));
@@ -48,6 +50,6 @@ pub(super) async fn serve(r: Request) -> ApiResult {
 /// Redirects `/` and `/ui` to `/ui/`, because the dashboard's files refer to each other by relative URLs.
 ///
 /// The relative location `ui/` resolves to `/ui/` from both paths, and keeps any path prefix that a reverse proxy adds.
-pub(super) async fn find(_: Request) -> ApiResult {
+pub(in crate::api) async fn find(_: Request) -> ApiResult {
     Ok(ApiAnswer::empty(StatusCode::PERMANENT_REDIRECT).with(LOCATION, HeaderValue::from_static("ui/")))
 }

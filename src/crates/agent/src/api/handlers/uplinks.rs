@@ -1,23 +1,25 @@
 //! `/v1/uplinks` (api.md §4): the interfaces that this host uses for the traffic between peers.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    fields::Fields,
-    request::Request,
-    responses::{UplinkView, sorted},
-    transaction,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        fields::Fields,
+        request::Request,
+        responses::{UplinkView, sorted},
+        transaction,
+    },
+    node::{UplinkState, UplinkStatus},
 };
-use crate::node::{UplinkState, UplinkStatus};
 use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
 use arctic_host::kernel::UplinkFacts;
 use serde_json::{Value, json};
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&json!({"uplinks": r.node().uplinks().iter().map(|status| view(status, None)).collect::<Value>()}))
 }
 
 /// Adds an uplink, or changes the settings that the body names.
-pub(super) async fn put(r: Request) -> ApiResult {
+pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&["role", "metered", "allowance", "renewal_day"])?;
     let role = |text| UplinkRole::from_text(text).ok_or_else(|| fields.wrong("role", "primary, overflow or backup"));
     let (role, metered) = (fields.text("role")?.map(role).transpose()?, fields.flag("metered")?);
@@ -106,7 +108,7 @@ fn check_new(new: &UplinkStatus, known: &[UplinkStatus], interfaces: &[UplinkFac
     }
 }
 
-pub(super) async fn delete(r: Request) -> ApiResult {
+pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     let name = r.param("name").to_owned();
     let deleted = transaction::configure(&r, move |tx| {
         let mut all = tx.uplinks()?;

@@ -1,11 +1,11 @@
 //! `GET /v1/usage` (api.md §5): who used this host's links.
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid},
-    request::Request,
-    responses::{UsageReportView, UsageRowView},
-};
 use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid},
+        request::Request,
+        responses::{UsageReportView, UsageRowView},
+    },
     node::usage::{Dimension, Group, RowKind, UsageQuery},
     store::allowed_to_block,
 };
@@ -15,7 +15,7 @@ use std::{fmt::Display, str::FromStr};
 const HOUR_S: u64 = 3600;
 const SHOWN_DEFAULT: usize = 20;
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let query = read(&r)?;
     let (record, peers) = (r.node().usage_record(), r.node().store().read(|v| v.peers())?);
     let show = |Group { time, kind, account, bytes }| {

@@ -2,7 +2,7 @@
 
 use crate::{
     api::{
-        replace::SERVICES_MAX,
+        handlers::replace::SERVICES_MAX,
         requests::{
             CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
             RouteOptionsRequest, ServiceEnds, ServiceOptionsRequest, Settable, SiteRequest,
@@ -201,7 +201,7 @@ fn services() -> Schemas {
 }
 
 fn sites() -> Schemas {
-    let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::policy::LINES_MAX});
+    let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::handlers::policy::LINES_MAX});
     let mut policy =
         extended::<NoticesView>(extended::<AppliedView>(extended::<PolicyVersionView>(PolicyView::schema())));
     policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());

@@ -6,7 +6,7 @@ use super::{
     peer_requests::until,
 };
 use crate::{
-    api::credentials::rotate_own,
+    api::handlers::credentials::rotate_own,
     store::{Author, StoreError},
 };
 use arctic_cluster::membership;

@@ -3,12 +3,11 @@
 //!
 //! A field that a release does not send needs no code here, because it is parsed as its default value.
 
-use super::{
-    client::ApiCall,
+use super::{ApiCall, together::together};
+use crate::cli::{
+    commands::agent::systemd::property,
     errors::{CliError, Exit},
     session::CliSession,
-    systemd::property,
-    together::together,
     values::agent_url,
 };
 use arctic_agent::api::responses::{Admission, Identity, Service, ServiceTraffic};

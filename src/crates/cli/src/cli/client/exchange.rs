@@ -1,6 +1,6 @@
 //! Sends one HTTP request to one agent, and formats requests and responses for `--trace` with their secrets masked.
 
-use super::errors::CliError;
+use crate::cli::errors::CliError;
 use arctic_core::model::Endpoint;
 use arctic_host::race;
 use arctic_linux::names::look_up;

@@ -1,12 +1,17 @@
 //! The CLI's HTTP client, which chooses the agent to connect to and authenticates each request (cli.md §5, api.md §2).
 
+pub mod compat;
+pub mod exchange;
+pub mod subscription;
+pub mod this_host;
+pub mod together;
+pub mod tokens;
+pub mod trust;
+
 use super::{
     Boxed,
     errors::{CliError, Exit},
-    exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response},
-    log::Log,
-    tokens::TokenCache,
-    trust::{AGENT_RESTRICTED, Purpose, Trust},
+    output::log::Log,
     values::agent_url,
 };
 use arctic_agent::api::{
@@ -16,6 +21,7 @@ use arctic_agent::api::{
 use arctic_core::model::{Endpoint, PeerId, PublicKey, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};
 use bytes::Bytes;
+use exchange::{Connection, ExchangeError, HttpResponse, PreparedRequest, exchange, trace_request, trace_response};
 use hyper::{
     Method,
     body::Incoming,
@@ -27,6 +33,8 @@ use std::{
     fmt::Display,
     time::Duration,
 };
+use tokens::TokenCache;
+use trust::{AGENT_RESTRICTED, Purpose, Trust};
 
 const FORM: &str = "application/x-www-form-urlencoded";
 pub const RECOVERY_HEADER: &str = "x-arctic-recovery";

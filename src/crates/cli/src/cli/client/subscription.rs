@@ -1,9 +1,8 @@
 //! Reads an agent's stream of events or log lines (api.md §8): either the past entries that it has stored, or new
 //! entries as they arrive.
 
-use super::{
-    client::{ApiCall, read},
-    compat::BACKLOG_SILENCE,
+use super::{ApiCall, compat::BACKLOG_SILENCE, read};
+use crate::cli::{
     errors::{CliError, Exit},
     output::Noun,
     session::CliSession,

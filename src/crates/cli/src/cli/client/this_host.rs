@@ -1,6 +1,6 @@
 //! Finds the API address and the recovery token of the agent on the host where the CLI runs.
 
-use super::{errors::CliError, files, install::settings_in_force};
+use crate::cli::{commands::agent::install::settings_in_force, errors::CliError, files};
 use arctic_agent::node::{
     Config,
     handover::{Other, agent_processes},

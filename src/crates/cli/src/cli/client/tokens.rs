@@ -1,9 +1,9 @@
 //! Caches access tokens between commands in `tokens.json` (mode 0600) in the cache directory, until 60 s before they
 //! expire (cli.md §4).
 
-use super::{
+use crate::cli::{
     files::{self, FileLock},
-    log::Log,
+    output::log::Log,
 };
 use base64::{Engine, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde::{Deserialize, Serialize};

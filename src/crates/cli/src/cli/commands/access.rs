@@ -4,19 +4,18 @@
 //! A credential becomes invalid when its issuer leaves the cluster (cluster.md §3), so every command that removes a
 //! peer calls this module first.
 
-use super::{
+use crate::cli::{
     args::{Globals, LoginArgs},
-    client::{ApiCall, Auth},
+    client::{ApiCall, Auth, exchange::is_of_this_host, this_host, tokens::claim_of, trust::is_member},
     config::{ClusterEntry, Config, PeerEntry, peer_entry, restricted_id},
     errors::{CliError, Exit},
-    exchange::is_of_this_host,
     names::Named,
-    output,
-    prompt::{confirm, must_ask},
+    output::{
+        self,
+        prompt::{confirm, must_ask},
+    },
     session::{CliSession, given, secret_in},
-    sorting, this_host,
-    tokens::claim_of,
-    trust::is_member,
+    sorting,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{PeerId, Secret};
@@ -146,7 +145,7 @@ pub async fn keep_login(
         ..ClusterEntry::default()
     };
     entry.set_restricted_issuer(issuer);
-    let path = super::config::path_or_default(globals.config.as_ref())?;
+    let path = crate::cli::config::path_or_default(globals.config.as_ref())?;
     let entry = Config::update(&path, |config| config.log_in(entry))
         .map_err(|e| e.with_fact("made", made.client_id.clone()))?;
     if entry != cluster_id {

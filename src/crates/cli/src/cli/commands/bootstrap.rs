@@ -1,16 +1,18 @@
 //! `arctic bootstrap` (api.md §3, cli.md §5).
 
-use super::{
+use crate::cli::{
     args::{BootstrapArgs, Globals},
-    client::{ApiCall, Client},
+    client::{
+        ApiCall, Client,
+        exchange::{is_loopback, is_of_this_host},
+        this_host,
+    },
     config::{ClusterEntry, Config, peer_entry, restricted_id},
     errors::{CliError, Exit},
-    exchange::{is_loopback, is_of_this_host},
     files,
     names::check_name,
     output,
     session::{CliSession, agent_address, given, print, secret_in},
-    this_host,
 };
 use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
 use arctic_core::model::{Endpoint, check_peer_name, shell_word};

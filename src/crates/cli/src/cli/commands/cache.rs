@@ -1,6 +1,6 @@
 //! The shell completion cache (cli.md §4): one file with the peers and services of every cluster.
 
-use super::{
+use crate::cli::{
     args::{CacheCommand, Globals},
     config::{self, Config, Preferences},
     errors::{CliError, Exit},

@@ -1,9 +1,8 @@
 //! `arctic capture` (cli.md §3), which shows and sets how a host captures the TCP connections of its clients.
 
-use super::{
+use crate::cli::{
     args::{CaptureCommand, Globals},
-    client::ApiCall,
-    compat,
+    client::{ApiCall, compat},
     errors::CliError,
     session::CliSession,
 };

@@ -1,14 +1,15 @@
 //! `arctic cluster …` (api.md §3 and §8).
 
-use super::{
-    access,
+use super::{access, peers::approval};
+use crate::cli::{
     args::{ClusterCommand, Globals, LockCommand},
     client::ApiCall,
     errors::CliError,
     names::Named,
-    output::{self, Noun, or_empty},
-    peers::approval,
-    prompt::{confirm, must_ask},
+    output::{
+        self, Noun, or_empty,
+        prompt::{confirm, must_ask},
+    },
     session::CliSession,
 };
 use arctic_agent::api::responses::{
@@ -107,7 +108,7 @@ async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
     let others = peers.iter().filter(|p| !p.is_local);
     let mut removals = vec![format!("membership in cluster {}", status.cluster_id)];
     removals.extend(others.map(|p| format!("peer {} ({})", p.name, p.id)));
-    removals.extend(session.services().await?.iter().map(super::names::service_line));
+    removals.extend(session.services().await?.iter().map(crate::cli::names::service_line));
     removals.push("credentials issued by other peers, whose users lose access to this agent".to_owned());
     Ok(removals)
 }

@@ -1,16 +1,20 @@
 //! `arctic config …`: shows and edits the config file (cli.md §4).
 
-use super::{
-    args::{ColorWhen, ConfigCommand, Globals},
-    client::ApiCall,
-    config::{self, ClusterEntry, Config, peer_entry},
-    errors::{CliError, Exit},
-    fields::CONFIG,
-    output::{self, Column, Noun, cell_plain},
-    prompt::{confirm, must_ask},
-    session::{CliSession, agent_address, given, output_of, print_list, say},
+use super::fields::CONFIG;
+use crate::{
+    cli::{
+        args::{ColorWhen, ConfigCommand, Globals},
+        client::ApiCall,
+        config::{self, ClusterEntry, Config, peer_entry},
+        errors::{CliError, Exit},
+        output::{
+            self, Column, Noun, cell_plain,
+            prompt::{confirm, must_ask},
+        },
+        session::{CliSession, agent_address, given, output_of, print_list, say},
+    },
+    compose::text_scalar,
 };
-use crate::compose::text_scalar;
 use arctic_agent::api::responses::Identity;
 use arctic_core::model::{Endpoint, PeerId, looks_like_id, shell_word};
 use serde_json::json;
@@ -234,7 +238,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
 
 /// Returns the id of the peer in the config file whose id, id without its prefix, or name is `wanted`.
 fn listed_peer(cluster: &ClusterEntry, wanted: &str) -> Result<String, CliError> {
-    super::names::pick("peer", PeerId::PREFIX, wanted, &cluster.peers)
+    crate::cli::names::pick("peer", PeerId::PREFIX, wanted, &cluster.peers)
 }
 
 fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {
@@ -269,7 +273,7 @@ fn change(config: &mut Config, globals: &Globals, key: &str, value: &str) -> Res
             let cluster = config.choose_cluster(given(&globals.cluster))?.to_owned();
             let peer = listed_peer(&config.clusters[&cluster], value)?;
             let entry = config.clusters.entry(cluster).or_default();
-            if super::config::restricted_id(&peer) != entry.restricted_issuer() {
+            if crate::cli::config::restricted_id(&peer) != entry.restricted_issuer() {
                 return Err(wrong("a peer that may get your credential")
                     .with_hint("a restricted member gets only its own credentials; reach it with --peer NAME"));
             }

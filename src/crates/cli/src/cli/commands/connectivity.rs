@@ -1,9 +1,8 @@
 //! `arctic ping`, `arctic perf` and `arctic test` (cli.md §3).
 
-use super::{
+use crate::cli::{
     args::{Globals, PerfArgs, PingArgs, TestArgs},
-    client::ApiCall,
-    compat::explain_missing_endpoint,
+    client::{ApiCall, compat::explain_missing_endpoint},
     errors::{CliError, Exit},
     output::{self, Column, Noun, View, cell_plain, or_else, or_empty},
     session::CliSession,

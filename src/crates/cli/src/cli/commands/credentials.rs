@@ -1,14 +1,16 @@
 //! `arctic credentials …` (api.md §7).
 
-use super::{
-    access,
+use super::access;
+use crate::cli::{
     args::{CredentialsCommand, Globals},
     client::ApiCall,
     config::Config,
     errors::CliError,
     names,
-    output::{self, Column, Noun, cell_plain, cell_time, named},
-    prompt::{confirm, must_ask},
+    output::{
+        self, Column, Noun, cell_plain, cell_time, named,
+        prompt::{confirm, must_ask},
+    },
     session::CliSession,
     sorting,
 };

@@ -1,9 +1,9 @@
 //! `arctic dashboard` prints a link that opens the dashboard signed in, and opens it if there is a browser.
 
-use super::{
+use crate::cli::{
     args::Globals,
+    client::exchange::{is_loopback, is_of_this_host},
     errors::CliError,
-    exchange::{is_loopback, is_of_this_host},
     files,
     session::{CliSession, given},
     values::{agent_url, is_https},

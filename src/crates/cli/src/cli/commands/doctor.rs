@@ -2,14 +2,13 @@
 //! host can run one.
 
 use super::{
-    args::Globals,
-    check,
-    client::ApiCall,
-    compat,
-    errors::{CliError, Exit},
-    exchange::is_of_this_host,
+    agent::{check, install::command_to_start},
     hosts,
-    install::command_to_start,
+};
+use crate::cli::{
+    args::Globals,
+    client::{ApiCall, compat, exchange::is_of_this_host},
+    errors::{CliError, Exit},
     output::{self, Column, Noun, cell_plain, or_else, or_empty},
     session::{CliSession, print},
     sorting,
@@ -40,7 +39,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     let total = checks.len();
     if session.view.is_structured()
         || !session.view.columns.is_empty()
-        || session.view.format == super::args::Format::Wide
+        || session.view.format == crate::cli::args::Format::Wide
     {
         session.print_list(&CHECK, checks, "")?;
     } else {
@@ -77,7 +76,7 @@ pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
     let text = format!("checks failed on {failed} of {} hosts", hosts.len());
     if session.view.is_structured()
         || !session.view.columns.is_empty()
-        || session.view.format == super::args::Format::Wide
+        || session.view.format == crate::cli::args::Format::Wide
     {
         session.print_list(&HOST, hosts, "")?;
     } else {

@@ -1,12 +1,11 @@
 //! `arctic events` and `arctic audit` (api.md §8).
 
-use super::{
+use crate::cli::{
     args::{AuditCommand, EventsArgs, Globals},
-    client::ApiCall,
+    client::{ApiCall, subscription::Subscription},
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain, cell_time, named, or_else},
     session::CliSession,
-    subscription::Subscription,
 };
 use arctic_agent::api::responses::{AuditEntry, AuditEntryView, AuditList, Event, EventView, key};
 

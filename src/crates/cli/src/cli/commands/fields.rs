@@ -1,12 +1,14 @@
 //! `arctic explain FIELD`: describes a field of the API, the compose file or the config file.
 
-use super::{
-    args::Globals,
-    errors::CliError,
-    output::{Column, Noun, cell_plain},
-    session::{output_of, print_list},
+use crate::{
+    cli::{
+        args::Globals,
+        errors::CliError,
+        output::{Column, Noun, cell_plain},
+        session::{output_of, print_list},
+    },
+    compose::Table,
 };
-use crate::compose::Table;
 use arctic_agent::api::{
     FlowView, PeerView, RouteView, ServiceView, TrafficView,
     responses::{ClassView, PeerDelayView},

@@ -1,11 +1,14 @@
 //! `arctic flows` (api.md §5): lists the flows of each service, including refused ones.
 
-use super::{
-    amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
+use crate::cli::{
     args::{FlowsArgs, Format, Globals},
     client::ApiCall,
     errors::CliError,
-    output::{self, Column, Noun, View, cell_plain, cell_time, or_else, or_empty},
+    output::{
+        self, Column, Noun, View,
+        amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
+        cell_plain, cell_time, or_else, or_empty,
+    },
     session::{CliSession, print},
 };
 use arctic_agent::api::responses::{Flow, FlowList, FlowView, Service, key};

@@ -1,6 +1,6 @@
 //! `arctic health` and `arctic version`.
 
-use super::{
+use crate::cli::{
     args::Globals,
     client::{ApiCall, read},
     errors::{CliError, Exit},

@@ -1,6 +1,6 @@
 //! `arctic help TOPIC`: help for commands, general topics and every error code.
 
-use super::{
+use crate::cli::{
     args::{command, global_options_help},
     errors::CliError,
 };

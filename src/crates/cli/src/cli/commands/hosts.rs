@@ -1,6 +1,6 @@
 //! Describes what the hosts have reported, for `arctic status` and `arctic doctor --all`.
 
-use super::{
+use crate::cli::{
     client::ApiCall,
     errors::CliError,
     output::{age_text, visible},

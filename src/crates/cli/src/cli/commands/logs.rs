@@ -1,12 +1,11 @@
 //! `arctic logs` (cli.md §3): fetches the agent's recent log lines through its API.
 
-use super::{
+use crate::cli::{
     args::{Globals, LogsArgs},
-    compat::explain_missing_endpoint,
+    client::{compat::explain_missing_endpoint, subscription::Subscription},
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
     session::CliSession,
-    subscription::Subscription,
 };
 use serde_json::Value;
 

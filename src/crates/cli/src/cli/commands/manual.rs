@@ -1,6 +1,6 @@
 //! `arctic man` generates manual pages in man(7) format from the command tree.
 
-use super::{
+use crate::cli::{
     args::{Globals, command},
     errors::{CliError, Exit},
     files,

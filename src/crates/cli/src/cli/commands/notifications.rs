@@ -1,9 +1,8 @@
 //! `arctic notifications` (cli.md §3), which manages the webhooks to which the cluster posts its problems.
 
-use super::{
+use crate::cli::{
     args::{Globals, NotificationsCommand},
-    client::{ApiCall, percent_encoded},
-    compat,
+    client::{ApiCall, compat, percent_encoded},
     errors::{CliError, Exit},
     files,
     output::{Column, Noun, cell_plain, or_else},

@@ -1,19 +1,21 @@
 //! `arctic policy …` (sites.md §2).
 
-use super::{
-    access,
-    args::{Globals, PolicyCommand, RuleArgs},
-    client::{ApiCall, read},
-    compat,
-    errors::CliError,
-    files,
-    output::{Column, Noun, View, cell_plain},
-    prompt::{confirm, must_ask},
-    session::{CliSession, given},
-    this_host,
-    values::agent_url,
+use super::access;
+use crate::{
+    cli::{
+        args::{Globals, PolicyCommand, RuleArgs},
+        client::{ApiCall, compat, read, this_host},
+        errors::CliError,
+        files,
+        output::{
+            Column, Noun, View, cell_plain,
+            prompt::{confirm, must_ask},
+        },
+        session::{CliSession, given},
+        values::agent_url,
+    },
+    compose::{Live, allows_nothing, rule_key},
 };
-use crate::compose::{Live, allows_nothing, rule_key};
 use arctic_agent::api::responses::{
     FromJson, Policy, PolicyRule, PolicyRuleView, PolicyVersion, RuleNotes, Site, SiteList, SiteNotes, key,
 };

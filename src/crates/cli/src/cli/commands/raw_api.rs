@@ -1,7 +1,7 @@
 //! `arctic api METHOD PATH`: sends any API request, with the same authentication and error format as the other
 //! commands.
 
-use super::{
+use crate::cli::{
     args::{ApiArgs, Globals},
     client::ApiCall,
     errors::{CliError, Exit},

@@ -1,17 +1,19 @@
 //! `arctic services …` (api.md §5).
 
-use super::{
-    amounts::traffic_text,
+use crate::cli::{
     args::{
         Globals, ServiceFields, ServicesCommand, ServicesCreateArgs, ServicesDeleteArgs, ServicesListArgs,
         ServicesUpdateArgs,
     },
-    client::ApiCall,
-    compat::explain_refused_field,
+    client::{ApiCall, compat::explain_refused_field},
     errors::{CliError, Exit},
     names::{check_name, service_line, sort_by_name},
-    output::{self, Column, Noun, View, cell_plain, or_else},
-    prompt::{confirm, must_ask},
+    output::{
+        self, Column, Noun, View,
+        amounts::traffic_text,
+        cell_plain, or_else,
+        prompt::{confirm, must_ask},
+    },
     session::{CliSession, print},
     values::cleared_or,
 };
@@ -201,7 +203,7 @@ async fn add_fallbacks(session: &CliSession, args: &ServiceFields, body: &mut Va
 /// Builds the settings for a request that creates or updates a service from the command-line flags. Source and target
 /// peers are not included. Settings without a flag are left out, so the agent uses the default or keeps the current
 /// value.
-pub(super) fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
+pub fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
     if let Some(name) = &args.name {
         check_name(name, check_service_name)?;
     }

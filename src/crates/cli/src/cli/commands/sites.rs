@@ -1,9 +1,8 @@
 //! `arctic sites …` (sites.md §1).
 
-use super::{
+use crate::cli::{
     args::{Globals, SitesCommand},
-    client::ApiCall,
-    compat,
+    client::{ApiCall, compat},
     errors::CliError,
     output::{self, Column, Noun, cell_plain},
     session::CliSession,

@@ -1,10 +1,10 @@
 //! `arctic status`: summarizes the agent and its cluster on one screen of 80 columns and 24 lines.
 
-use super::{
+use super::hosts;
+use crate::cli::{
     args::Globals,
     client::{ApiCall, failover_warning},
     errors::{CliError, Exit},
-    hosts,
     names::Named,
     output::{self, or_empty},
     session::CliSession,
@@ -139,7 +139,7 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
             return Some(CliError { exit: Exit::Degraded, ..e });
         }
     };
-    report.url = session.client.agent().map(super::values::agent_url);
+    report.url = session.client.agent().map(crate::cli::values::agent_url);
     if let Some((intended, other)) = session.client.failover() {
         report.warn(failover_warning(intended, other));
     }

@@ -2,15 +2,16 @@
 //! is the output of one command, so the bundle still works if some commands fail, and it records how each part was
 //! produced.
 
-use super::{
-    amounts::bytes_text,
+use super::agent::install::{settings_in_force, settings_shown};
+use crate::cli::{
     args::{Globals, SupportCommand},
-    client::Auth,
+    client::{
+        Auth,
+        exchange::{is_of_this_host, mask_secrets},
+    },
     errors::{CliError, Exit},
-    exchange::{is_of_this_host, mask_secrets},
     files,
-    install::{settings_in_force, settings_shown},
-    output::lines,
+    output::{amounts::bytes_text, lines},
     session::{CliSession, output_of, print_result},
 };
 use arctic_agent::api::responses::{ErrorBody, key};

@@ -1,14 +1,16 @@
 //! `arctic top`: shows the services and their busiest flows on one screen, refreshed every second.
 
-use super::{
-    amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
+use super::flows::address_of;
+use crate::cli::{
     args::Globals,
-    client::ApiCall,
-    compat,
+    client::{ApiCall, compat},
     errors::{CliError, Exit},
-    flows::address_of,
-    output::{or_empty, visible},
-    screen::{self, Input, Screen},
+    output::{
+        amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
+        or_empty,
+        screen::{self, Input, Screen},
+        visible,
+    },
     session::CliSession,
     sorting,
 };

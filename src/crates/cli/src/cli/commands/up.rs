@@ -2,16 +2,22 @@
 
 use super::{
     access::{self, IssuedCredential},
-    args::{Globals, UpArgs},
+    agent::install::command_to_start,
     bootstrap::{self, BootstrapRequest, given_recovery_token, read_license},
-    client::{ApiCall, Auth},
-    compat, config,
+    license::self_signed,
+    peers::{
+        self,
+        invitations::{self, NEXT_HOST},
+    },
+    sites,
+};
+use crate::cli::{
+    args::{Globals, UpArgs},
+    client::{ApiCall, Auth, compat, this_host},
+    config,
     errors::{CliError, Exit},
-    install::command_to_start,
-    invitations::{self, NEXT_HOST},
-    license_create, names, peers,
+    names,
     session::{CliSession, agent_address, given},
-    sites, this_host,
     values::agent_url,
 };
 use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
@@ -46,7 +52,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     let identity = new.identity().await.map_err(not_running)?;
     let is_new = identity.cluster_id.is_empty();
     let session = if is_new {
-        super::check::require_clock()?;
+        super::agent::check::require_clock()?;
         let made = bootstrap(&new, globals, args).await?;
         check_role(invitation.as_ref(), &made)?;
         enter(globals, new, made).await?
@@ -158,7 +164,7 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
 fn license_for(file: Option<&Path>, roots: &TrustRoots, beside: &Path) -> Result<Box<RawValue>, CliError> {
     match file {
         Some(file) => read_license(file),
-        None if roots.is_open() => read_license(&license_create::own(beside)?),
+        None if roots.is_open() => read_license(&self_signed::own(beside)?),
         None => Err(CliError::missing("--license-file")
             .with_fact("reason", "this build accepts only licenses from its vendor")
             .with_hint(

@@ -1,11 +1,14 @@
 //! `arctic uplinks` (cli.md §3), which names the interfaces that a host uses for the traffic between peers.
 
-use super::{
-    amounts::{bytes_text, rate_text},
+use crate::cli::{
     args::{Globals, UplinkArgs, UplinksCommand},
     client::{ApiCall, percent_encoded},
     errors::CliError,
-    output::{Column, Noun, cell_plain},
+    output::{
+        Column, Noun,
+        amounts::{bytes_text, rate_text},
+        cell_plain,
+    },
     session::CliSession,
 };
 use arctic_agent::api::responses::{Uplink, UplinkList, UplinkView, key};
@@ -85,7 +88,7 @@ pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Resu
 
 async fn list(session: &CliSession) -> Result<Vec<Uplink>, CliError> {
     let list = session.call::<UplinkList>(ApiCall::get(PATH).no_failover()).await;
-    list.map(|list| list.uplinks).map_err(super::compat::explain_missing_uplinks)
+    list.map(|list| list.uplinks).map_err(crate::cli::client::compat::explain_missing_uplinks)
 }
 
 pub(super) fn path_of(interface: &str) -> String {

@@ -1,11 +1,10 @@
 //! `arctic usage`: shows who used the links of a host.
 
-use super::{
-    amounts::bytes_text,
+use crate::cli::{
     args::{DAY_S, Format, Globals, UsageArgs},
     client::ApiCall,
     errors::CliError,
-    output::{Column, Noun, cell_plain, or_else, or_empty},
+    output::{Column, Noun, amounts::bytes_text, cell_plain, or_else, or_empty},
     session::CliSession,
 };
 use arctic_agent::api::responses::{UsageReport, UsageRow, UsageRowView, key};

@@ -1,6 +1,6 @@
 //! Writes warnings, hints, progress and traces to stderr.
 
-use super::{
+use crate::cli::{
     args::{ColorWhen, Globals},
     errors::one_line_of,
 };

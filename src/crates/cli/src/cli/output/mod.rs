@@ -1,4 +1,11 @@
-//! Renders tables, records, JSON, YAML and CSV for stdout (cli.md §2). This module does no I/O.
+//! Renders tables, records, JSON, YAML and CSV for stdout (cli.md §2). This file does no I/O.
+//!
+//! `amounts` formats bytes and rates, `screen` draws full-screen views, and `log` and `prompt` write to stderr.
+
+pub mod amounts;
+pub mod log;
+pub mod prompt;
+pub mod screen;
 
 use super::{
     args::Format,
@@ -414,7 +421,7 @@ mod tests {
 
     #[test]
     fn tables_of_peers_and_services() {
-        use crate::cli::{peers::PEER, services::SERVICE};
+        use crate::cli::commands::{peers::PEER, services::SERVICE};
         let peers = json!([
             { "id": "peer_1", "name": "london", "address": "10.0.0.1:8080", "status": "healthy", "is_local": true },
             { "id": "peer_2", "name": "tokyo", "address": "10.0.0.2:8080", "status": "healthy", "rtt_ms": 150.04,

@@ -1,7 +1,7 @@
 //! Confirmation prompts (cli.md §2), which list what will be removed and then ask `[y/N]`. The CLI never prompts
 //! without a terminal.
 
-use super::{
+use crate::cli::{
     args::Globals,
     errors::{CliError, Exit},
 };

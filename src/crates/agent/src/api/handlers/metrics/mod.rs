@@ -1,16 +1,16 @@
 //! `GET /metrics` (operations.md §4), in the Prometheus text format version 0.0.4.
 
-pub(super) mod cluster;
+pub(in crate::api) mod cluster;
 mod host;
 mod rows;
 mod uplinks;
 
-use super::{
-    answer::{ApiAnswer, ApiResult},
-    request::Request,
-    services::ViewContext,
-};
+use super::services::ViewContext;
 use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult},
+        request::Request,
+    },
     node::{Node, PeerFigures, PeerHealth},
     reconcile::Reconciler,
 };
@@ -27,7 +27,7 @@ const MEDIA_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// The counters that the API server keeps about its own requests, for `/metrics`.
 #[derive(Debug, Default)]
-pub(super) struct Counts {
+pub(in crate::api) struct Counts {
     by_status: BTreeMap<u16, u64>,
     events_dropped: u64,
 }
@@ -38,10 +38,10 @@ const COUNTED_FROM_THE_START: [StatusCode; 3] =
     [StatusCode::OK, StatusCode::UNAUTHORIZED, StatusCode::INTERNAL_SERVER_ERROR];
 
 impl Counts {
-    pub(super) fn request(&mut self, status: StatusCode) {
+    pub(in crate::api) fn request(&mut self, status: StatusCode) {
         *self.by_status.entry(status.as_u16()).or_default() += 1;
     }
-    pub(super) fn event_dropped(&mut self) {
+    pub(in crate::api) fn event_dropped(&mut self) {
         self.events_dropped += 1;
     }
 }
@@ -79,7 +79,7 @@ fn escaped(label: &str) -> String {
     label.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
-pub(super) async fn scrape(r: Request) -> ApiResult {
+pub(in crate::api) async fn scrape(r: Request) -> ApiResult {
     r.query.only(&[])?;
     match r.target {
         Some(peer) => cluster::fetch(&r, peer).await,

@@ -1,17 +1,17 @@
 //! The peer API endpoints (api.md §4).
 
-pub(super) mod approval;
+pub(in crate::api) mod approval;
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    applied::wait_until_applied_locally,
-    fields::Fields,
-    request::Request,
-    requests::{PeerRequest, Settable},
-    responses::{Extended, PeerDelayView, PeerHistoryView, PeerIntervalView, PeerList, PeerView, key},
-    transaction,
-};
 use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        applied::wait_until_applied_locally,
+        fields::Fields,
+        request::Request,
+        requests::{PeerRequest, Settable},
+        responses::{Extended, PeerDelayView, PeerHistoryView, PeerIntervalView, PeerList, PeerView, key},
+        transaction,
+    },
     node::{AddPeer, Added, Examined, PeerHealth, PeerInterval, bits_per_s},
     store::PeerRow,
 };
@@ -19,7 +19,7 @@ use arctic_cluster::membership::Detour;
 use arctic_core::model::{Endpoint, Path, PeerId, PeerSettings, PeerStatus, Refused, Scope, UnixTime};
 use serde_json::json;
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let is_local = r.query.flag("is_local")?;
     let status = r.query.get("status").map(parse_status).transpose()?;
     let own_id = r.identity()?.peer_id;
@@ -33,7 +33,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&json!({ key!(PeerList.peers): peers }))
 }
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     let responds = if r.prefers("probe") { r.node().probe_peer(row.peer_id).await } else { None };
     ApiAnswer::ok(&with_delay(&r, PeerView { responds, ..view(&r, &row)? }))
@@ -64,11 +64,11 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
     }
 }
 
-pub(super) async fn history(r: Request) -> ApiResult {
+pub(in crate::api) async fn history(r: Request) -> ApiResult {
     intervals(r.node().peer_history(find(&r)?.peer_id))
 }
 
-pub(super) async fn total_history(r: Request) -> ApiResult {
+pub(in crate::api) async fn total_history(r: Request) -> ApiResult {
     intervals(r.node().total_history())
 }
 
@@ -87,7 +87,7 @@ fn intervals(history: Vec<PeerInterval>) -> ApiResult {
     ApiAnswer::ok(&PeerHistoryView { intervals })
 }
 
-pub(super) async fn add(r: Request) -> ApiResult {
+pub(in crate::api) async fn add(r: Request) -> ApiResult {
     let wanted = read_new(&r.body)?;
     if r.dry_run {
         return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
@@ -137,7 +137,7 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
 
 /// Changes the name that this agent shows for a peer, and whether bandwidth limits apply to traffic with that peer.
 /// These settings stay on this agent and are not gossiped.
-pub(super) async fn update(r: Request) -> ApiResult {
+pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?;
     let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
     if let Some(field) = PeerView::KEYS.iter().find(is_fixed) {
@@ -155,7 +155,7 @@ pub(super) async fn update(r: Request) -> ApiResult {
     wait_until_applied_locally(&r, answer).await
 }
 
-pub(super) async fn delete(r: Request) -> ApiResult {
+pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     if r.param("id").parse() == Ok(r.identity()?.peer_id) {
         return Err(invalid("cannot delete local peer (use 'arctic peers remove-self' instead)"));
     }
@@ -167,7 +167,7 @@ pub(super) async fn delete(r: Request) -> ApiResult {
 }
 
 /// Removes this agent from its cluster.
-pub(super) async fn remove_self(r: Request) -> ApiResult {
+pub(in crate::api) async fn remove_self(r: Request) -> ApiResult {
     if r.dry_run {
         let (identity, cluster) = (r.identity()?, r.cluster()?);
         return ApiAnswer::ok(&json!({
@@ -197,7 +197,7 @@ pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
 }
 
 /// Parses a request to add a peer. The deprecated `address` field is used only if `endpoints` is absent.
-pub(super) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
+pub(in crate::api) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
     let fields = Fields::parse(body)?.only(PeerRequest::KEYS)?.without_nulls();
     let PeerRequest { endpoints, address, name, public_key } = PeerRequest::read(&fields)?;
     let endpoints = match (endpoints, address) {

@@ -5,7 +5,7 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
         fields::Fields,
-        peers,
+        handlers::peers,
         request::Request,
         responses::{CallMeasurementView, CallPerfView, sorted},
     },

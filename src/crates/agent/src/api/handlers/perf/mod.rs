@@ -1,16 +1,20 @@
 //! `POST /v1/peers/{id}/perf` (api.md §4), which measures the throughput of a path and whether Arctic improves it.
 
-pub(super) mod call;
+pub(in crate::api) mod call;
 
 use super::{
-    answer::{ApiAnswer, ApiResult},
-    fields::Fields,
     gossip::{malformed, switch},
     peers,
-    request::Request,
-    responses::{MeasurementView, PerfView, sorted},
 };
-use crate::node::{Measured, PathPerf, PerfOptions};
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult},
+        fields::Fields,
+        request::Request,
+        responses::{MeasurementView, PerfView, sorted},
+    },
+    node::{Measured, PathPerf, PerfOptions},
+};
 use arctic_core::model::Refused;
 use arctic_core::wire::{
     handshake::decode,
@@ -24,7 +28,7 @@ const SAME: f64 = 1.1;
 /// A measured throughput of at least this fraction of the test's rate cap (`--max-mbps`) counts as limited by that cap.
 const LIMITED: f64 = 0.93;
 
-pub(super) async fn measure(r: Request) -> ApiResult {
+pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let fields = Fields::parse(&r.body)?.only(&["compare", "reverse", "seconds", "max_mbps"])?;
     let options = read_options(&fields)?;
@@ -63,7 +67,7 @@ fn shown(measured: Measured) -> MeasurementView {
 }
 
 /// Handles `POST /v1/gossip/perf`, which runs this agent's side of another peer's throughput test.
-pub(super) async fn serve_peer(mut r: Request) -> ApiResult {
+pub(in crate::api) async fn serve_peer(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let request: Perf = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;

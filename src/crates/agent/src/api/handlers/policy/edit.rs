@@ -5,8 +5,8 @@ use crate::{
     api::{
         answer::{clip, invalid, not_found},
         fields::Fields,
+        handlers::services::if_match,
         request::Request,
-        services::if_match,
     },
     store::View,
 };

@@ -2,16 +2,16 @@
 
 mod edit;
 
-use super::{
-    answer::{ApiAnswer, ApiResult, invalid},
-    applied::{wait_for_cluster_policy, wait_for_own_policy},
-    audit::name_of_caller,
-    request::Request,
-    responses::{PolicyRuleView, PolicyVersionView, PolicyView, RuleNotesView, SiteNotesView, sorted},
-    services::with_notices,
-    transaction,
-};
+use super::services::with_notices;
 use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, invalid},
+        applied::{wait_for_cluster_policy, wait_for_own_policy},
+        audit::name_of_caller,
+        request::Request,
+        responses::{PolicyRuleView, PolicyVersionView, PolicyView, RuleNotesView, SiteNotesView, sorted},
+        transaction,
+    },
     node::{RuleContext, policy_changed, publish_policy},
     store::{Editor, StoreError, names_of},
 };
@@ -24,20 +24,20 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 /// The most lines of a policy, including comments and blank lines.
-pub(super) const LINES_MAX: usize = 20_000;
+pub(in crate::api) const LINES_MAX: usize = 20_000;
 /// How long a change without `?wait=applied` waits for this host's reconcilers.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
     shown(&r, Some(own), r.node().store().read(|v| v.policy_in_force(own))?)
 }
 
-pub(super) async fn get_of_cluster(r: Request) -> ApiResult {
+pub(in crate::api) async fn get_of_cluster(r: Request) -> ApiResult {
     shown(&r, None, r.node().store().read(|v| v.cluster_policy())?)
 }
 
-pub(super) async fn put(r: Request) -> ApiResult {
+pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let (edit, author) = (Edit::read(&r)?, r.identity()?);
     let own = author.peer_id;
     // Unlike other edits of recovered records, this one never waits, because root must be able to block access.
@@ -66,7 +66,7 @@ pub(super) async fn put(r: Request) -> ApiResult {
         .await
 }
 
-pub(super) async fn put_of_cluster(r: Request) -> ApiResult {
+pub(in crate::api) async fn put_of_cluster(r: Request) -> ApiResult {
     let (edit, author, requester) = (Edit::read(&r)?, r.identity()?, transaction::requester(&r));
     let (process, new_writer) = (r.node().start_id().to_owned(), r.api.fork_rng().u64() as u32);
     let editor = Editor { actor: actor(&r), now: r.now(), process, new_writer };

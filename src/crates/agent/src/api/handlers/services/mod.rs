@@ -5,16 +5,18 @@ mod options;
 mod request;
 mod view;
 
-use super::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    applied::{WrittenService, wait_until_applied},
-    forward,
-    request::Request,
-    requests::ServiceOptionsRequest,
-    responses::{ServiceList, key, sorted},
-    transaction,
+use crate::{
+    api::{
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        applied::{WrittenService, wait_until_applied},
+        forward,
+        request::Request,
+        requests::ServiceOptionsRequest,
+        responses::{ServiceList, key, sorted},
+        transaction,
+    },
+    store::{PeerRow, Tx, View, default_service_name, mint_service_id},
 };
-use crate::store::{PeerRow, Tx, View, default_service_name, mint_service_id};
 use arctic_cluster::membership;
 use arctic_core::{
     model::{Code, PeerId, Refused, Rng, Scope, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime, check_ends},
@@ -26,13 +28,13 @@ use hyper::{
     header::{ETAG, HeaderValue, IF_MATCH},
 };
 pub(super) use options::{check_options, class_notice, shown_route, with_notices};
-pub(super) use request::ServiceRequest;
+pub(in crate::api) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;
 use std::collections::BTreeMap;
 pub(super) use view::{ViewContext, in_order};
 
-pub(super) async fn list(r: Request) -> ApiResult {
+pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let peer = |name: &str| -> Result<Option<PeerId>, Refused> {
         r.query
             .get(name)
@@ -58,7 +60,7 @@ pub(super) async fn list(r: Request) -> ApiResult {
     })
 }
 
-pub(super) async fn get(r: Request) -> ApiResult {
+pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let service = find(&r)?;
     let options = r.node().store().read(|v| v.options_of(&service))?;
     tagged(ApiAnswer::ok(&whole(&r, &service, &options)?)?, &service)
@@ -75,7 +77,7 @@ pub(super) fn whole(r: &Request, service: &Service, options: &ServiceOptions) ->
     ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, options))))
 }
 
-pub(super) async fn create(r: Request) -> ApiResult {
+pub(in crate::api) async fn create(r: Request) -> ApiResult {
     let request = ServiceRequest::read(&r.body)?;
     let author = r.identity()?;
     if let Some(text) = &request.source {
@@ -141,7 +143,7 @@ fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &
     Ok(())
 }
 
-pub(super) async fn update(r: Request) -> ApiResult {
+pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
     let (settings, ServiceOptionsRequest { class, fail_open }) = read_change(&r.body)?;
     let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
@@ -260,7 +262,7 @@ pub(super) fn trusted(view: &View<'_>, text: &str, end: &str) -> Result<PeerRow,
     Err(unknown().with_hint(hint))
 }
 
-pub(super) async fn delete(r: Request) -> ApiResult {
+pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
     let service = find(&r)?;
     let author = r.identity()?;

@@ -1,6 +1,6 @@
 //! Shows the options of a service and its routes, and says where they have no effect.
 
-use super::super::{
+use crate::api::{
     answer::{ApiAnswer, invalid},
     request::Request,
     responses::{ClassView, Extended, NoticesView, RouteView, sorted},

@@ -1,6 +1,6 @@
 //! Parses requests to create or update a service, and runs every check that does not need the store.
 
-use super::super::{
+use crate::api::{
     answer::invalid,
     fields::Fields,
     requests::{ServiceEnds, ServiceOptionsRequest, Settable},

@@ -1,11 +1,11 @@
 //! Builds the API view of a service.
 
-use super::super::{
-    request::Request,
-    responses::{ClassView, ConditionView, Extended, RouteView, ServiceView, TrafficView},
-};
 use super::options::{shown_route, with_options};
 use crate::{
+    api::{
+        request::Request,
+        responses::{ClassView, ConditionView, Extended, RouteView, ServiceView, TrafficView},
+    },
     node::Node,
     reconcile::{Condition, Status, TARGET_UNREACHABLE},
 };

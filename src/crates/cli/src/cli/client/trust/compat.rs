@@ -4,10 +4,9 @@
 
 use super::Trust;
 use crate::cli::{
-    client::ApiCall,
+    client::{ApiCall, exchange::is_of_this_host},
     config::{ClusterEntry, Config, PeerEntry, restricted_id},
-    exchange::is_of_this_host,
-    log::Log,
+    output::log::Log,
 };
 use std::time::Duration;
 

@@ -10,14 +10,16 @@ pub use policy::Purpose;
 pub use restricted::AGENT_RESTRICTED;
 
 use super::{
+    ApiCall, Client,
+    exchange::{Connection, ExchangeError, PreparedRequest, connect, exchange, is_loopback, is_of_this_host},
+    tokens::TokenCache,
+};
+use crate::cli::{
     args::Globals,
-    client::{ApiCall, Client},
     config::{ClusterEntry, Config, PeerEntry, restricted_id},
     errors::{CliError, Exit},
-    exchange::{Connection, ExchangeError, PreparedRequest, connect, exchange, is_loopback, is_of_this_host},
-    log::Log,
+    output::log::Log,
     session::{credential_of, given},
-    tokens::TokenCache,
     values::{agent_url, is_https, parse_agent_url, parsed},
 };
 use arctic_agent::api::responses::{Bootstrapped, FromJson, Identity, Peer, PeerList};

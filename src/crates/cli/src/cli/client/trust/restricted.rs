@@ -2,11 +2,13 @@
 
 use super::{Purpose, Trust};
 use crate::cli::{
-    client::RECOVERY_HEADER,
+    client::{
+        RECOVERY_HEADER,
+        exchange::{ExchangeError, PreparedRequest},
+        tokens::claim_of,
+    },
     config::{ClusterEntry, PeerEntry, restricted_id},
     errors::{CliError, Exit},
-    exchange::{ExchangeError, PreparedRequest},
-    tokens::claim_of,
     values::agent_url,
 };
 use arctic_core::model::{Endpoint, PeerId, PublicKey};

@@ -1,14 +1,14 @@
 //! `arctic agent guard` and `arctic agent prepare-downgrade` (operations.md §5): act on the guards while no agent runs.
 
-use super::{
-    args::Globals,
-    errors::{CliError, Exit},
-    install::Settings,
-    running::refuse_other_targets,
-    session::{output_of, print_result},
-    systemd::failed,
+use super::{install::Settings, running::refuse_other_targets, systemd::failed};
+use crate::{
+    cli::{
+        args::Globals,
+        errors::{CliError, Exit},
+        session::{output_of, print_result},
+    },
+    daemon::{self, DaemonError, boot_service},
 };
-use crate::daemon::{self, DaemonError, boot_service};
 use arctic_agent::node::{Config, install_stored_guards, remove_routing_lock};
 use arctic_core::model::with_causes;
 use arctic_linux::{HostClaim, LinuxKernel};

@@ -1,18 +1,20 @@
 //! `arctic agent check` (operations.md §5): checks whether this host can run the agent. It runs the same checks as the
 //! agent does at startup, and changes nothing.
 
-use super::{
-    args::Globals,
-    errors::{CliError, Exit},
-    install::{Settings, command_to_set, is_supervised},
-    output::{Column, Noun, cell_plain, render_list},
-    session::{output_of, print},
-};
-use crate::daemon::{
-    self,
-    ports::{Available, Port},
-    preflight::{Obstacle, stored_membership},
-    settings_file,
+use super::install::{Settings, command_to_set, is_supervised};
+use crate::{
+    cli::{
+        args::Globals,
+        errors::{CliError, Exit},
+        output::{Column, Noun, cell_plain, render_list},
+        session::{output_of, print},
+    },
+    daemon::{
+        self,
+        ports::{Available, Port},
+        preflight::{Obstacle, stored_membership},
+        settings_file,
+    },
 };
 use arctic_agent::{
     api::tls::supplied_certificate,

@@ -1,20 +1,26 @@
 //! `arctic agent install|upgrade|uninstall` (operations.md §5): manages the agent as a systemd service on this host.
 
 use super::{
-    args::Globals,
     boot_guard::unlock_routing,
-    errors::{CliError, Exit},
-    files,
-    log::Log,
-    prompt::{confirm, must_ask},
     running::{Running, reloadable_agent},
     service_user,
-    session::{output_of, print, print_result},
     systemd::{SERVICE, failed, started, systemctl},
 };
-use crate::daemon::{
-    self, boot_service,
-    settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, all_settings, is_setting},
+use crate::{
+    cli::{
+        args::Globals,
+        errors::{CliError, Exit},
+        files,
+        output::{
+            log::Log,
+            prompt::{confirm, must_ask},
+        },
+        session::{output_of, print, print_result},
+    },
+    daemon::{
+        self, boot_service,
+        settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, all_settings, is_setting},
+    },
 };
 use arctic_agent::node::{self, Config, ConfigError, made_in};
 use serde_json::json;
@@ -238,12 +244,12 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
 }
 
 /// Returns the data directory of the local agent.
-pub(super) fn data_dir() -> Result<PathBuf, CliError> {
+pub fn data_dir() -> Result<PathBuf, CliError> {
     Ok(settings_in_force()?.data_dir)
 }
 
 /// Runs `work` while the systemd service is stopped. If the service was running, starts it again afterwards.
-pub(super) fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
+pub fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
     let runs = sd_notify::booted().unwrap_or(false) && systemctl(&["is-active", SERVICE]).is_ok();
     if runs {
         systemctl(&["stop", SERVICE])?;

@@ -2,15 +2,18 @@
 //! process keeps serving its open connections (`node::handover`).
 
 use super::{
-    args::Globals,
-    client::ApiCall,
-    compat,
-    errors::{CliError, Exit},
     install::{command_to_start, is_supervised},
-    session::{CliSession, agent_address, given, output_of, print_result},
     systemd::{SERVICE, failed, property, started, systemctl},
 };
-use crate::daemon::{preflight, supervisor};
+use crate::{
+    cli::{
+        args::Globals,
+        client::{ApiCall, compat},
+        errors::{CliError, Exit},
+        session::{CliSession, agent_address, given, output_of, print_result},
+    },
+    daemon::{preflight, supervisor},
+};
 use arctic_agent::node::{
     Config,
     handover::{Other, State},
@@ -116,7 +119,7 @@ fn host_unfit(reason: impl ToString) -> CliError {
     CliError::new(Exit::General, "HOST_UNFIT", reason.to_string()).with_hint("arctic agent check")
 }
 
-pub(super) fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
+pub fn refuse_other_targets(globals: &Globals) -> Result<(), CliError> {
     match globals.dry_run || given(&globals.peer).is_some() {
         true => Err(CliError::usage("this command acts on the local agent, and does not support --peer or --dry-run")),
         false => Ok(()),

@@ -1,7 +1,7 @@
 //! Manages the system user that the systemd unit runs the agent as. The user owns only the files that the agent writes.
 
-use super::{errors::CliError, systemd::failed};
-use crate::daemon::settings_file;
+use super::systemd::failed;
+use crate::{cli::errors::CliError, daemon::settings_file};
 use arctic_agent::node::{Config, made_in};
 use std::{
     fs::{self, DirBuilder, File, Permissions},

@@ -1,6 +1,6 @@
 //! Controls and queries the agent's systemd service.
 
-use super::errors::{CliError, Exit};
+use crate::cli::errors::{CliError, Exit};
 use std::{io, path::Path, process::Command};
 
 pub const SERVICE: &str = "arctic";

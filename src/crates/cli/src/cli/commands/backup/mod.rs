@@ -3,13 +3,15 @@
 
 mod operator;
 
-use super::{
+use super::agent::install;
+use crate::cli::{
     args::{BackupCommand, BackupRestoreArgs, BackupSaveArgs, Globals},
     errors::{CliError, Exit},
     files::{self, ScratchFile},
-    install,
-    log::Log,
-    prompt::{confirm, must_ask},
+    output::{
+        log::Log,
+        prompt::{confirm, must_ask},
+    },
     session::{output_of, print_result},
 };
 use arctic_agent::{

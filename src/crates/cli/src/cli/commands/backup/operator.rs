@@ -5,11 +5,13 @@ use super::failed;
 use crate::{
     cli::{
         args::Globals,
+        commands::{
+            agent::install,
+            license::self_signed::{self, LICENSE_FILE},
+        },
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
-        install,
-        license_create::{self, LICENSE_FILE},
-        log::Log,
+        output::log::Log,
     },
     daemon::settings_file::PATH as SETTINGS,
 };
@@ -25,10 +27,10 @@ use std::{
 /// Collects the license key and the settings file for a backup. The settings file is included only if `is_service` is
 /// set, which means that the agent is the installed systemd service.
 pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError> {
-    let key_file = license_create::default_key_file().ok().filter(|file| file.exists());
+    let key_file = self_signed::default_key_file().ok().filter(|file| file.exists());
     let license_key = key_file.and_then(|file| {
         let unread = |_| log.warn(&format!("{} is not in the backup, because it cannot be read", file.display()));
-        license_create::read_key(&file).map_err(unread).ok()
+        self_signed::read_key(&file).map_err(unread).ok()
     });
     let cannot_read = |e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot read {SETTINGS}: {e}"));
     let settings = if is_service { settings_text().map_err(cannot_read)? } else { None };
@@ -91,7 +93,7 @@ impl Login {
                 return Ok(None);
             }
         }
-        let issued = backup.issue_credential(now, &mut Rng::from_seed(license_create::seed()?)).map_err(failed)?;
+        let issued = backup.issue_credential(now, &mut Rng::from_seed(self_signed::seed()?)).map_err(failed)?;
         Ok(issued.map(|(client_id, secret)| {
             let mut entry = ClusterEntry {
                 cluster_id: cluster_id.to_string(),
@@ -138,7 +140,7 @@ pub fn restore_files(
     log: &Log,
 ) -> Result<(), CliError> {
     if let Some((key, license)) = backup.files().license_key.as_ref().zip(license) {
-        restore_license_key(&license_create::default_key_file()?, key, license, log)?;
+        restore_license_key(&self_signed::default_key_file()?, key, license, log)?;
     }
     if let Some(Login { path, entry }) = login {
         let client_id = entry.client_id.clone();
@@ -152,15 +154,15 @@ pub fn restore_files(
 /// Restores the license key and the license to where `arctic up` keeps them. Files that belong to another cluster are
 /// renamed, never overwritten.
 fn restore_license_key(file: &Path, key: &SigningKey, license: &LicenseDocument, log: &Log) -> Result<(), CliError> {
-    if !license_create::read_key(file).is_ok_and(|present| present.public() == key.public()) {
+    if !self_signed::read_key(file).is_ok_and(|present| present.public() == key.public()) {
         move_aside(file, log)?;
-        license_create::write_key(file, key)?;
+        self_signed::write_key(file, key)?;
         log.hint(&format!("The license key was restored to {}", file.display()));
     }
     let file = file.with_file_name(LICENSE_FILE);
-    if !license_create::read_license(&file).is_ok_and(|present| present.owner_key() == Some(key.public())) {
+    if !self_signed::read_license(&file).is_ok_and(|present| present.owner_key() == Some(key.public())) {
         move_aside(&file, log)?;
-        license_create::write_license(&file, license)?;
+        self_signed::write_license(&file, license)?;
     }
     Ok(())
 }

@@ -1,12 +1,13 @@
 //! `arctic completion SHELL` prints a completion script. The script calls back for candidates, which come only from the
 //! command tree and the cache.
 
-use super::{
+mod typed;
+
+use super::cache::Cache;
+use crate::cli::{
     args::{CompleteArgs, Shell, command},
-    cache::Cache,
     output::named,
     session::print,
-    typed,
 };
 use clap::{Arg, ArgAction, Command};
 use serde_json::Value;

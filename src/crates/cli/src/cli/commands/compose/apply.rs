@@ -16,7 +16,7 @@ use crate::{
         client::ApiCall,
         errors::{CliError, Exit},
         files,
-        prompt::{confirm, must_ask},
+        output::prompt::{confirm, must_ask},
         session::{CliSession, print},
     },
     compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},

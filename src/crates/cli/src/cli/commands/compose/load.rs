@@ -3,7 +3,7 @@
 use crate::{
     cli::{
         args::{EnvArg, Globals},
-        bootstrap,
+        commands::bootstrap,
         errors::{CliError, Exit},
         files, wants_error_object,
     },

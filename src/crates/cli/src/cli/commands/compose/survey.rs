@@ -4,15 +4,17 @@ use super::{applied, id_of, uplinks};
 use crate::{
     cli::{
         args::{Globals, ReachArgs},
-        client::{ApiCall, Auth, Client},
+        client::{
+            ApiCall, Auth, Client,
+            together::together,
+            tokens::TokenCache,
+            trust::{AGENT_RESTRICTED, is_member},
+        },
+        commands::policy::{add_cluster_policy, marked_rules},
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files,
-        policy::{add_cluster_policy, marked_rules},
         session::{CliSession, agent_address, given},
-        together::together,
-        tokens::TokenCache,
-        trust::{AGENT_RESTRICTED, is_member},
         values::parsed,
     },
     compose::{

@@ -2,11 +2,10 @@
 
 use crate::{
     cli::{
-        client::ApiCall,
-        compat::explain_missing_uplinks,
+        client::{ApiCall, compat::explain_missing_uplinks},
+        commands::uplinks::{PATH, path_of},
         errors::CliError,
         session::CliSession,
-        uplinks::{PATH, path_of},
     },
     compose::{Live, Uplink},
 };

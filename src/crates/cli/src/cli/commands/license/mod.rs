@@ -1,15 +1,15 @@
 //! `arctic license status|show|update|create` (api.md §8).
 
-use super::{
+pub(super) mod self_signed;
+
+use super::bootstrap::read_license;
+use crate::cli::{
     args::{Globals, LicenseCommand, LicenseUpdateArgs},
-    bootstrap::read_license,
-    client::ApiCall,
+    client::{ApiCall, trust::AGENT_RESTRICTED},
     errors::CliError,
-    license_create,
     names::sort_by_name,
     output::{self, Column, Noun, cell_plain},
     session::{CliSession, given},
-    trust::AGENT_RESTRICTED,
 };
 use arctic_agent::api::responses::{Identity, LicenseState, Peer, Usage};
 use serde_json::{Value, json, value::RawValue};
@@ -49,7 +49,7 @@ const UPDATED: Noun = Noun {
 pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliError> {
     match command {
         LicenseCommand::Update(args) => return update(globals, args).await,
-        LicenseCommand::Create(args) => return license_create::run(globals, args),
+        LicenseCommand::Create(args) => return self_signed::run(globals, args),
         LicenseCommand::Status | LicenseCommand::Show => {}
     }
     let mut session = CliSession::open(globals).await?;

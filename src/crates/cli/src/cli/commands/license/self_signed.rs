@@ -1,7 +1,7 @@
 //! `arctic license create` (licensing.md §2): creates self-signed licenses with the operator's own key. Only open
 //! builds, which contain no vendor's keys, accept them.
 
-use super::{
+use crate::cli::{
     args::{Globals, LICENSE_DAYS, LicenseCreateArgs},
     config,
     errors::{CliError, Exit},
@@ -93,7 +93,7 @@ pub fn own(config: &Path) -> Result<PathBuf, CliError> {
 
 /// Creates a license, and returns it with the path of its signing key. A dry run writes no files.
 fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, PathBuf), CliError> {
-    super::check::require_clock()?;
+    crate::cli::commands::agent::check::require_clock()?;
     let key_file = args.key_file.clone().map_or_else(default_key_file, Ok)?;
     if !args.renew && key_file == args.out {
         return Err(CliError::usage("--out and --key-file must name different files"));

@@ -1,8 +1,7 @@
 //! `arctic cluster admission` and `arctic peers pending|approve|reject` (api.md §4).
 
 use crate::cli::{
-    client::ApiCall,
-    compat,
+    client::{ApiCall, compat},
     errors::CliError,
     names::Named,
     output::{self, Column, Noun, cell_plain, cell_time},

@@ -1,13 +1,12 @@
 //! `arctic peers invite` and `arctic peers invitations` (cli.md §6), for the tokens with which hosts join the cluster.
 
-use super::{
+use crate::cli::{
     args::{Globals, InvitationsCommand, InviteArgs},
-    client::ApiCall,
-    compat,
+    client::{ApiCall, compat},
+    commands::sites::given_options,
     errors::CliError,
     output::{Column, Noun, cell_plain, or_empty},
     session::CliSession,
-    sites::given_options,
     values::parsed,
 };
 use arctic_agent::{

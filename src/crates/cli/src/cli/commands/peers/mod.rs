@@ -1,19 +1,24 @@
 //! `arctic peers …` (api.md §4).
 
 pub(super) mod approval;
+pub mod invitations;
 
 use super::{
     access::{IssuerCredentials, listed},
-    amounts::bytes_text,
+    policy,
+};
+use crate::cli::{
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
     client::ApiCall,
     config::{ClusterEntry, Config, SharedCredential},
     errors::CliError,
-    invitations,
     names::{Named, check_name, service_line, sort_by_name},
-    output::{Column, Noun, View, cell_plain, cell_time},
-    policy,
-    prompt::{confirm, must_ask},
+    output::{
+        Column, Noun, View,
+        amounts::bytes_text,
+        cell_plain, cell_time,
+        prompt::{confirm, must_ask},
+    },
     session::CliSession,
 };
 use arctic_agent::api::responses::{Peer, PeerView, Response, Service, key};
@@ -125,7 +130,7 @@ pub(super) async fn join(session: &CliSession, call: ApiCall) -> Result<Peer, Cl
     Ok(peer)
 }
 
-pub(super) fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
+pub fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
     let endpoints = args.endpoints.iter().map(|e| Endpoint::of_peer(e));
     let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>().map_err(|e| CliError::usage(e.to_string()))?;
     let mut body = json!({ "endpoints": endpoints });

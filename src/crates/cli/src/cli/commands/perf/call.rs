@@ -1,10 +1,9 @@
 //! `arctic perf --call` (cli.md §3).
 
-use super::{
+use crate::cli::{
     args::{Globals, PerfArgs},
-    ask::PERF_TIMEOUT,
-    client::ApiCall,
-    compat::explain_missing_endpoint,
+    client::{ApiCall, compat::explain_missing_endpoint},
+    commands::connectivity::PERF_TIMEOUT,
     errors::{CliError, Exit},
     output,
     session::CliSession,

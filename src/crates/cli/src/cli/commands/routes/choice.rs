@@ -1,6 +1,6 @@
 //! Selects the route for `routes delete`, either by its id or by the networks that were passed to `routes add`.
 
-use super::{
+use crate::cli::{
     args::RoutesDeleteArgs,
     errors::{CliError, Exit},
     session::CliSession,

@@ -1,17 +1,20 @@
 //! `arctic routes …` (api.md §6).
 
-use super::{
+mod choice;
+mod via;
+
+use crate::cli::{
     args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
     client::ApiCall,
     errors::CliError,
     names::Named,
-    output::{self, Column, Noun, cell_plain, or_else},
-    prompt::{confirm, must_ask},
-    route_choice::RouteChoice,
+    output::{
+        self, Column, Noun, cell_plain, or_else,
+        prompt::{confirm, must_ask},
+    },
     session::CliSession,
     sorting,
     values::{cleared_or, network, parsed},
-    via::{self, ViaService},
 };
 use arctic_agent::api::responses::{
     AddedRoutes, Candidate, Class, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
@@ -20,8 +23,10 @@ use arctic_core::{
     model::{Family, Ports, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
+use choice::RouteChoice;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use via::ViaService;
 
 /// The JSON key under which the CLI adds the service's id to each route when it lists the routes of all services.
 const SERVICE_ID: &str = "service_id";
@@ -184,11 +189,11 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
         }
     }
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let response = added.map_err(failed).map_err(super::compat::explain_refused_field)?;
+    let response = added.map_err(failed).map_err(crate::cli::client::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
     if args.fail_open.given().is_some() && !session.writing.dry_run {
         let call = ApiCall::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
-        let failed = |e| super::compat::explain_refused_field(e).with_fact("done", "the route was added");
+        let failed = |e| crate::cli::client::compat::explain_refused_field(e).with_fact("done", "the route was added");
         session.write::<Service>(call).await.map_err(failed)?;
     }
     let route_id = Vec::from_iter(response.route_ids.iter().map(u32::to_string)).join(",");
@@ -216,7 +221,7 @@ fn is_default(word: &str) -> bool {
     word.eq_ignore_ascii_case("default")
 }
 
-pub(super) fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
+pub fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
     let cidr = |given: &Option<String>| given.as_deref().map(|text| network(text, parse_route_cidr)).transpose();
     let dest = args.network.clone().or_else(|| args.dest_cidr.clone());
     let source = cidr(&args.source_cidr)?;
@@ -254,7 +259,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
         &args.direct.added_to(args.class.added_to(json!(settings))),
     )
     .applied();
-    let response: Route = session.write(call).await.map_err(super::compat::explain_refused_field)?;
+    let response: Route = session.write(call).await.map_err(crate::cli::client::compat::explain_refused_field)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)
 }

@@ -1,8 +1,7 @@
 //! `routes add NETWORK --via PEER`: finds or creates the service that carries the route.
 
-use super::{
-    client::ApiCall,
-    compat,
+use crate::cli::{
+    client::{ApiCall, compat},
     errors::{CliError, Exit},
     session::CliSession,
 };
@@ -79,11 +78,10 @@ pub async fn for_direct_route(session: &CliSession) -> Result<String, CliError> 
     let (own, mut found) = (session.own_peer().await?, session.services_with_routes().await?);
     found.retain(|s| s.source_peer_id == own.id && s.automatic.is_none());
     let rank = |service: &Service| {
-        let lengths = service
-            .routes
-            .iter()
-            .flatten()
-            .map(|route| super::values::parsed(&route.dest_cidr).map_or(0, |net: ipnet::IpNet| net.prefix_len()));
+        let lengths =
+            service.routes.iter().flatten().map(|route| {
+                crate::cli::values::parsed(&route.dest_cidr).map_or(0, |net: ipnet::IpNet| net.prefix_len())
+            });
         (service.fail_closed || service.requires_interface, lengths.min().unwrap_or(u8::MAX))
     };
     let none = || {

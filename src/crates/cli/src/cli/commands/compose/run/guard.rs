@@ -3,10 +3,9 @@
 use super::{Job, Run};
 use crate::{
     cli::{
-        compat,
-        compose::backup,
+        client::compat,
+        commands::{compose::backup, policy},
         errors::{CliError, Exit},
-        policy,
     },
     compose::{Live, Step, Work, names_in},
 };

@@ -14,16 +14,17 @@ use super::{
 };
 use crate::{
     cli::{
-        access::sync_cluster,
         args::{Globals, ReachArgs},
-        bootstrap::{self, BootstrapRequest, entry_of},
-        client::{ApiCall, Auth},
+        client::{ApiCall, Auth, trust::is_member},
+        commands::{
+            access::sync_cluster,
+            bootstrap::{self, BootstrapRequest, entry_of},
+            peers::{ADD_TIMEOUT, fold_newcomer},
+        },
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
         errors::{CliError, Exit},
         output::{self, or_empty},
-        peers::{ADD_TIMEOUT, fold_newcomer},
         session::CliSession,
-        trust::is_member,
     },
     compose::{self, ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work},
 };

@@ -3,12 +3,12 @@
 use super::{NotDone, POLL_INTERVAL, Run};
 use crate::{
     cli::{
-        client::ApiCall,
-        compat,
-        compose::{id_of, survey::API_ACCESS_INTERNAL},
+        client::{ApiCall, compat, together::together},
+        commands::{
+            compose::{id_of, survey::API_ACCESS_INTERNAL},
+            sites,
+        },
         errors::{CliError, Exit},
-        sites,
-        together::together,
     },
     compose::{Lane, Scope, Step, Work, stages},
 };

@@ -1,0 +1,33 @@
+//! The handlers of the API, with one module for each resource. `endpoints` says which request runs which handler.
+
+pub(super) mod bootstrap;
+mod bypass;
+pub(super) mod capture;
+pub(super) mod cluster;
+pub(super) mod confirm;
+pub(super) mod connectivity;
+pub(super) mod credentials;
+mod decisions;
+pub(super) mod events;
+pub(super) mod explain;
+pub(super) mod flows;
+pub(super) mod gossip;
+pub(super) mod health;
+pub(super) mod hosts;
+pub(super) mod invitations;
+pub(super) mod license;
+pub(super) mod lock;
+pub(super) mod logs;
+pub(super) mod metrics;
+pub(super) mod notifications;
+pub(super) mod oauth;
+pub(super) mod peers;
+pub(super) mod perf;
+pub(super) mod policy;
+pub(super) mod replace;
+pub(super) mod routes;
+pub(super) mod services;
+pub(super) mod sites;
+pub(super) mod ui;
+pub(super) mod uplinks;
+pub(super) mod usage;

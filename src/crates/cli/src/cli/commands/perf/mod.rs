@@ -1,0 +1,3 @@
+//! `arctic perf` (cli.md §3).
+
+pub(super) mod call;
