@@ -1,21 +1,18 @@
-//! `arctic ping`, `arctic perf` and `arctic test` (cli.md §3).
+//! `arctic ping` and `arctic test` (cli.md §3), which check that a peer or a server can be reached.
 
 use crate::cli::{
-    args::{Globals, PerfArgs, PingArgs, TestArgs},
+    args::{Globals, PingArgs, TestArgs},
     client::{ApiCall, compat::explain_missing_endpoint},
     errors::{CliError, Exit},
-    output::{self, Column, Noun, View, cell_plain, or_else, or_empty},
+    output::{self, Column, Noun, View, amounts::ms, cell_plain, or_else, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::responses::{ConnectionTest, Measurement, Perf, Ping, Plane, PlaneView, key};
+use arctic_agent::api::responses::{ConnectionTest, Ping, Plane, PlaneView, key};
 use serde_json::json;
 use std::time::Duration;
 
 /// How long `arctic ping` waits for the agent's API response. It exceeds the 20 s for which the agent may send probes.
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long `arctic perf` waits for the agent's API response. It exceeds the minute that the throughput measurement may
-/// take.
-pub(super) const PERF_TIMEOUT: Duration = Duration::from_secs(65);
 /// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
 /// peer.
 const TEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -34,10 +31,6 @@ const PLANE: Noun<Plane> = Noun {
         Column::wide("ANSWERED", key!(Plane.answered), cell_plain),
     ],
 };
-
-fn ms(time: Option<f64>) -> String {
-    time.map_or_else(|| "none".to_owned(), |ms| format!("{ms:.1} ms"))
-}
 
 fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
     plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
@@ -70,44 +63,6 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
             let text = format!("{name} does not respond to {silent} of the {} kinds of probe", ok + silent);
             Err(CliError::new(Exit::Degraded, "NOT_READY", text).with_hint("arctic doctor"))
         }
-    }
-}
-
-/// Runs `arctic perf`. Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
-pub async fn perf(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
-    let session = CliSession::open(globals).await?;
-    let peer = session.peer_id("peer", &args.peer).await?;
-    let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
-    let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
-    let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).min_timeout(PERF_TIMEOUT);
-    let response: Perf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_result(&rates(&response), response.json.clone())?;
-    if response.ways.iter().any(|way| way.status == "ok") {
-        return Ok(());
-    }
-    let text = format!("cannot measure the throughput to {}: every attempt failed", response.peer_name);
-    Err(CliError::new(Exit::Unreachable, "PEER_UNREACHABLE", text).with_hint("arctic doctor"))
-}
-
-/// Formats one table row per throughput measurement of `arctic perf`, followed by the agent's conclusion.
-fn rates(response: &Perf) -> String {
-    let row = |way: &Measurement| {
-        let rate = way.mbps.map_or_else(|| or_empty(&way.reason).to_owned(), |mbps| format!("{mbps:.1} Mbit/s"));
-        let again = way.retransmits.zip(way.segments.filter(|all| *all > 0));
-        let again = again.map(|(again, all)| format!("{:.1} %", f64::from(again) * 100.0 / f64::from(all)));
-        let path = match way.way.as_str() {
-            "direct" if way.large_buffers => "direct, large buffers".to_owned(),
-            "direct" => "direct".to_owned(),
-            transport => format!("arctic {transport}"),
-        };
-        let [idle, loaded] = [response.rtt_idle_ms, way.rtt_loaded_ms].map(ms);
-        vec![path, or_else(&way.congestion, "none"), or_else(&again, "none"), idle, loaded, rate]
-    };
-    let rows: Vec<_> = response.ways.iter().map(row).collect();
-    let table = output::lines(&["PATH", "CONGESTION", "RETRANSMITS", "IDLE RTT", "LOADED RTT", "RATE"], &rows);
-    match &response.message {
-        Some(message) => format!("{table}\n{message}\n"),
-        None => table,
     }
 }
 
@@ -174,7 +129,7 @@ mod tests {
     use arctic_agent::api::responses::FromJson;
 
     #[test]
-    fn aligns_the_results_of_test_and_perf_in_columns() {
+    fn aligns_the_hops_of_a_test_in_columns() {
         let response = json!({"source":"10.71.1.10","dest":"10.71.2.10:443","result":"refused","refused_by":"server",
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});
@@ -186,19 +141,6 @@ mod tests {
                 "Service  lon-tyo (tcp)",
                 "Target   tokyo                                        150.0 ms",
                 "Server   10.71.2.10:443                               13.5 ms",
-            ]
-        );
-        let response = json!({"rtt_idle_ms":150.04,"message":"Arctic is faster.","ways":[
-            {"way":"direct","status":"ok","congestion":"cubic","mbps":12.34,"segments":1000,"retransmits":5,"rtt_loaded_ms":151.0,"reason":null},
-            {"way":"kcp","status":"failed","congestion":null,"mbps":null,"segments":null,"retransmits":null,"rtt_loaded_ms":null,"reason":"no answer"}]});
-        assert_eq!(
-            rates(&Perf::read(&response).unwrap()).lines().collect::<Vec<_>>(),
-            [
-                "PATH        CONGESTION  RETRANSMITS  IDLE RTT  LOADED RTT  RATE",
-                "direct      cubic       0.5 %        150.0 ms  151.0 ms    12.3 Mbit/s",
-                "arctic kcp  none        none         150.0 ms  none        no answer",
-                "",
-                "Arctic is faster."
             ]
         );
         assert_eq!(host_of("[fd71::9]:443"), "fd71::9");

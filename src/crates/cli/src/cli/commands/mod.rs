@@ -69,7 +69,7 @@ pub async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliErr
         Command::Capture(command) => Box::pin(capture::run(globals, command)),
         Command::Ping(args) => Box::pin(connectivity::ping(globals, args)),
         Command::Perf(args) if args.call => Box::pin(perf::call::run(globals, args)),
-        Command::Perf(args) => Box::pin(connectivity::perf(globals, args)),
+        Command::Perf(args) => Box::pin(perf::run(globals, args)),
         Command::Test(args) => Box::pin(connectivity::test(globals, args)),
         Command::Events(args) => Box::pin(events::events(globals, args)),
         Command::Logs(args) => Box::pin(logs::run(globals, args)),

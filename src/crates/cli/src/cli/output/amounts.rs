@@ -1,4 +1,4 @@
-//! Formats byte counts and rates for display.
+//! Formats byte counts, rates and times for display.
 
 use arctic_agent::api::responses::{Flow, Traffic};
 
@@ -45,6 +45,11 @@ pub fn traffic_text(traffic: &Traffic) -> String {
         traffic.refused_total,
         repaired.unwrap_or_default(),
     )
+}
+
+/// Formats a time in milliseconds, or `none` if it was not measured.
+pub fn ms(time: Option<f64>) -> String {
+    time.map_or_else(|| "none".to_owned(), |ms| format!("{ms:.1} ms"))
 }
 
 #[cfg(test)]

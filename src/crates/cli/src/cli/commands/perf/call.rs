@@ -1,9 +1,9 @@
 //! `arctic perf --call` (cli.md §3).
 
+use super::PERF_TIMEOUT;
 use crate::cli::{
     args::{Globals, PerfArgs},
     client::{ApiCall, compat::explain_missing_endpoint},
-    commands::connectivity::PERF_TIMEOUT,
     errors::{CliError, Exit},
     output,
     session::CliSession,
