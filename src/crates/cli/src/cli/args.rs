@@ -1,40 +1,52 @@
 //! The definition of the command line (cli.md §1 and §3). Doc comments on commands and arguments are their help texts.
 
 mod admission;
+mod capture;
 mod class;
+mod completion;
 mod compose;
+mod config;
+mod credentials;
+mod diagnostics;
 mod examples;
 mod globals;
 mod help;
 mod host;
 mod invitations;
-mod more;
+mod monitoring;
+mod raw_api;
 #[cfg(test)]
 mod reference;
+mod routes;
 mod sites;
 mod switches;
+mod up;
 mod uplinks;
 mod usage;
 
 pub use admission::{AdmissionArgs, WaitingHostArgument};
+pub use capture::CaptureCommand;
 pub use class::ClassArg;
+pub use completion::{CompleteArgs, Shell};
 pub use compose::{ApplyArgs, ComposeCommand, DiffArgs, EnvArg, ReachArgs};
+pub use config::{CacheCommand, ConfigCommand};
+pub use credentials::{CredentialsCommand, LoginArgs};
+pub use diagnostics::{PerfArgs, PingArgs, SupportCommand, TestArgs};
 pub use globals::{ColorWhen, Format, Globals};
 pub use help::global_options_help;
 pub use host::{AgentCommand, BackupCommand, BackupRestoreArgs, BackupSaveArgs};
 pub use invitations::{InvitationsCommand, InviteArgs};
-pub use more::{
-    ApiArgs, AuditCommand, CacheCommand, CaptureCommand, CompleteArgs, ConfigCommand, CredentialsCommand, EventsArgs,
-    FlowsArgs, LoginArgs, LogsArgs, NotificationsCommand, PerfArgs, PingArgs, RoutesDeleteArgs, RoutesExplainArgs,
-    Shell, SupportCommand, TestArgs, UpArgs,
-};
+pub use monitoring::{AuditCommand, EventsArgs, FlowsArgs, LogsArgs, NotificationsCommand};
+pub use raw_api::ApiArgs;
+pub use routes::{RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs};
 pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
 pub use switches::*;
+pub use up::UpArgs;
 pub use uplinks::{UplinkArgs, UplinksCommand};
 pub use usage::{DAY_S, UsageArgs};
 
-use super::values::{parse_priority, parse_rate_mbps};
-use arctic_core::model::{PeerStatus, Ports, PublicKey, Transport, default_priority};
+use super::values::parse_rate_mbps;
+use arctic_core::model::{PeerStatus, PublicKey, Transport};
 use clap::{
     Arg, Args, CommandFactory, FromArgMatches, Parser, Subcommand, builder::PossibleValuesParser, parser::ValueSource,
 };
@@ -423,83 +435,6 @@ pub struct ServicesDeleteArgs {
     /// With --all, the target peer whose services are deleted
     #[arg(long, value_name = "PEER", requires = "all")]
     pub target_peer: Option<String>,
-}
-
-#[derive(Subcommand, Clone)]
-pub enum RoutesCommand {
-    /// List routes in the order in which they are evaluated
-    #[command(visible_alias = "ls")]
-    List {
-        /// List only the routes of this service
-        #[arg(long, value_name = "SERVICE")]
-        service: Option<String>,
-    },
-    /// Add a route to a service
-    Add(RoutesAddArgs),
-    /// Change the networks, the priority or the class of a route
-    Update(RoutesUpdateArgs),
-    /// Show which service would carry a packet, and why
-    Explain(RoutesExplainArgs),
-    /// Delete a route, selected by the networks that it matches or by its id
-    #[command(visible_alias = "rm")]
-    Delete(RoutesDeleteArgs),
-}
-
-#[derive(Args, Clone)]
-pub struct RoutesAddArgs {
-    /// Destination network that the route matches, like --dest-cidr; `default` adds routes for all of IPv4 and IPv6
-    #[arg(value_name = "NETWORK", conflicts_with = "dest_cidr")]
-    pub network: Option<String>,
-    /// Service to add the route to, which then carries the matching traffic
-    #[arg(long, value_name = "SERVICE")]
-    pub service: Option<String>,
-    /// Add the route to the service from the connected agent to this peer, and create that service if there is none
-    #[arg(long, value_name = "PEER", conflicts_with = "service")]
-    pub via: Option<String>,
-    /// Source network that the route matches [default: any source]
-    #[arg(long, value_name = "CIDR")]
-    pub source_cidr: Option<String>,
-    /// Destination network that the route matches [default: any destination]
-    #[arg(long, value_name = "CIDR")]
-    pub dest_cidr: Option<String>,
-    /// Protocols and destination ports that the route matches, such as tcp/873,udp/5000-5100 [default: all traffic]
-    #[arg(long, value_name = "PORTS")]
-    pub ports: Option<Ports>,
-    /// Priority among equally specific routes; the higher value wins
-    #[arg(long, value_name = "0-65535", value_parser = parse_priority, default_value_t = default_priority())]
-    pub priority: u16,
-    #[command(flatten)]
-    pub class: ClassArg,
-    #[command(flatten)]
-    pub direct: switches::Direct,
-    #[command(flatten)]
-    pub fail_open: switches::FailOpen,
-}
-
-#[derive(Args, Clone)]
-pub struct RoutesUpdateArgs {
-    /// Service whose route is changed
-    #[arg(long, value_name = "SERVICE")]
-    pub service: Option<String>,
-    /// Id of the route within its service
-    #[arg(long, value_name = "ID")]
-    pub route: Option<u32>,
-    /// New source network of the route, or "" for any source
-    #[arg(long, value_name = "CIDR")]
-    pub source_cidr: Option<String>,
-    /// New destination network of the route, or "" for any destination
-    #[arg(long, value_name = "CIDR")]
-    pub dest_cidr: Option<String>,
-    /// New protocols and destination ports of the route, such as tcp/873, or "any" for all traffic
-    #[arg(long, value_name = "PORTS")]
-    pub ports: Option<Ports>,
-    /// Priority among equally specific routes; the higher value wins
-    #[arg(long, value_name = "0-65535", value_parser = parse_priority)]
-    pub priority: Option<u16>,
-    #[command(flatten)]
-    pub class: ClassArg,
-    #[command(flatten)]
-    pub direct: switches::Direct,
 }
 
 #[derive(Subcommand, Clone)]

@@ -1,0 +1,36 @@
+//! The arguments of `arctic up`.
+
+use arctic_core::model::Endpoint;
+use clap::Args;
+use std::path::PathBuf;
+
+#[derive(Args, Clone)]
+pub struct UpArgs {
+    /// Name to give the agent [default: the host name]
+    #[arg(long, value_name = "NAME")]
+    pub name: Option<String>,
+    /// Join a cluster with the invitation that `arctic up` or `arctic peers invite` printed on one of its hosts
+    #[arg(long, value_name = "INVITATION", conflicts_with = "license_file")]
+    pub join: Option<String>,
+    /// License file for a new cluster, or - for stdin [default: a self-signed license, unless the build has a vendor's
+    /// keys]
+    #[arg(long, value_name = "FILE")]
+    pub license_file: Option<PathBuf>,
+    /// Address at which other hosts reach this one, if it is not on an interface, as on a cloud host behind 1:1 NAT;
+    /// may be repeated
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = Endpoint::of_peer)]
+    pub public_address: Vec<Endpoint>,
+    /// Networks at this site to offer to the other hosts, separated by commas; they replace earlier offers
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = super::sites::parse_network)]
+    pub advertise: Vec<ipnet::IpNet>,
+    /// Route the networks that other hosts offer through those hosts
+    #[arg(long)]
+    pub accept_routes: bool,
+    /// Network interfaces to name as uplinks, separated by commas; see `arctic uplinks add`
+    #[arg(long, value_name = "INTERFACE", value_delimiter = ',')]
+    pub uplinks: Vec<String>,
+    #[command(flatten)]
+    pub fail_closed: super::OffersFailClosed,
+    #[command(flatten)]
+    pub keep_addresses: super::KeepAddresses,
+}
