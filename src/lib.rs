@@ -68,7 +68,7 @@
 //! |---|---|
 //! | `node::Node`, `store::Store`, `env::Env` | One each, shared through cloned handles. |
 //! | `membership::Member`, with its `gossip::Gossip`, `lock::Lock` and `handshake::Responder` | One each once the agent is in a cluster, behind a mutex. |
-//! | `link::Link` | One for each peer that this agent has called or been called by. |
+//! | `link::Link` | One for each peer that this agent has exchanged requests with. |
 //! | `handshake::Initiator` | One for each handshake that this agent starts. |
 //! | `reconcile::Reconcile`, `dataplane::Engine` | One each once the agent is in a cluster. |
 //! | `session::Peer` | One for each peer, behind its own lock. It has one session, plus those with draining processes. |
@@ -175,9 +175,9 @@ pub mod env {
 /// The replication of records.
 pub mod gossip {
     pub use arctic_cluster::gossip::{
-        CallFailed, Drops, EVENTS_MAX, Event, Facts, Gossip, HEARTBEAT_ALL_PEERS, HEARTBEAT_FANOUT_PEERS,
-        HEARTBEAT_INTERVAL, Local, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, PUSH_QUIET, PeerView, Refusal, RegistryState,
-        Reject, RevocationStatus, Revocations, SILENCE_LIMIT, Transmit,
+        Drops, EVENTS_MAX, Event, Facts, Gossip, HEARTBEAT_ALL_PEERS, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL,
+        Local, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, PUSH_QUIET, PeerView, Refusal, RegistryState, Reject,
+        RequestFailed as CallFailed, RevocationStatus, Revocations, SILENCE_LIMIT, Transmit,
     };
 }
 
@@ -185,11 +185,11 @@ pub mod gossip {
 pub mod handshake {
     pub use arctic_cluster::handshake::{
         ANSWER_TIMEOUT, ATTEMPT_OFFSETS, Accepted, Asking, CONNECT_TIMEOUT, Direction, Event, Failure, Ground,
-        HandshakeCall, Here, INVITATION_LIFETIME, INVITATIONS_MAX, Initiator, Invitations, Inviter, KnownPeers,
-        LicenseCheck, Local, PeerLicense, PendingReverse, Purpose, RESERVED_SESSIONS, REVERSE_BUDGET, Reason, Refusal,
-        Reply, Request, Responder, ReverseAnswer, SESSION_LIFETIME, SESSIONS_MAX, SESSIONS_PER_SOURCE_MAX,
-        SPENT_CHALLENGES_MAX, SourcePrefix, Target, Tried, VOUCHER_LIFETIME, WaitingHost, WaitingHosts, accept_voucher,
-        is_let_in, issue_voucher, judge_again,
+        HandshakeRequest as HandshakeCall, Here, INVITATION_LIFETIME, INVITATIONS_MAX, Initiator, Invitations, Inviter,
+        KnownPeers, LicenseCheck, Local, PeerLicense, PendingReverse, Purpose, RESERVED_SESSIONS, REVERSE_BUDGET,
+        Reason, Refusal, Reply, Request, Responder, ReverseAnswer, SESSION_LIFETIME, SESSIONS_MAX,
+        SESSIONS_PER_SOURCE_MAX, SPENT_CHALLENGES_MAX, SourcePrefix, Target, Tried, VOUCHER_LIFETIME, WaitingHost,
+        WaitingHosts, accept_voucher, is_let_in, issue_voucher, judge_again,
     };
 }
 
@@ -293,12 +293,13 @@ pub mod model {
 /// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
     pub use arctic_agent::node::{
-        AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, CallError, ClusterInit,
-        ClusterView, Config, ConfigError, DataDirError, EVENT_TYPES, Event, EventLog, Examined, History, Identity,
-        IdentityError, Invited, LockOptions, LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Node,
-        Numbered, OfferStatus, OnStop, PathPerf, PeerAnswer, PeerCall, PeerHealth, PerfOptions, Plane, RecoveryToken,
-        RunError, SETTINGS, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir,
-        clear_kernel_state, event_types, is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
+        AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, ClusterInit, ClusterView,
+        Config, ConfigError, DataDirError, EVENT_TYPES, Event, EventLog, Examined, History, Identity, IdentityError,
+        Invited, LockOptions, LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Node, Numbered,
+        OfferStatus, OnStop, PathPerf, PeerAnswer, PeerHealth, PeerRequest as PeerCall, PerfOptions, Plane,
+        RecoveryToken, RequestError as CallError, RunError, SETTINGS, SWITCHED_PROTOCOL, SeenOffer, StartError,
+        Switched, SyncOutcome, check_data_dir, clear_kernel_state, event_types, is_public_address, lock_data_dir,
+        made_in, notify_stopping, stored_membership,
     };
     /// Backups of one host.
     pub mod backup {
@@ -460,7 +461,10 @@ pub mod wire {
             ReconcileRequest, Records, Registry, Reply, Request, VERSION_MAX,
         };
         pub mod life {
-            pub use arctic_core::wire::gossip::life::{AGE_MAX, HOPS_MAX, LIVES_MAX, Life, Lives, Tail};
+            pub use arctic_core::wire::gossip::liveness::{
+                AGE_MAX, HOPS_MAX, LIVENESS_UPDATES_MAX as LIVES_MAX, LivenessUpdate as Life, LivenessUpdates as Lives,
+                Tail,
+            };
         }
         pub mod range {
             pub use arctic_core::wire::gossip::range::{

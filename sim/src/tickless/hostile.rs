@@ -1,10 +1,10 @@
 //! A cluster member that misbehaves. It can sign anything with its own key, but it cannot sign for other peers.
 
 use super::{
-    calls::{self, ANSWER_TIMEOUT},
     faults::Kind,
     message::{Auth, Body, Encoding, Message, PeerOp},
     node::{Hostility, Purpose},
+    requests::{self, ANSWER_TIMEOUT},
     world::World,
 };
 use crate::sometimes;
@@ -140,6 +140,6 @@ impl World {
         let auth =
             Auth::sign(&node.author.key, node.author.peer_id, to, Op::Push.path(), bytes, node.clock.unix(now), nonce);
         let message = Message { path: PeerOp::Gossip(Op::Push), auth: Some(auth), body };
-        calls::begin(self, n, purpose, endpoints, message, ANSWER_TIMEOUT);
+        requests::begin(self, n, purpose, endpoints, message, ANSWER_TIMEOUT);
     }
 }

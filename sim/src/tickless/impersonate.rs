@@ -86,8 +86,8 @@ impl World {
         let part = InitiatorPart { license, members: vec![init.peer_id], record };
         let sealed = seal(&secret, &init, &response, &signature, &part, rng.bytes());
         let body = Body::Finish(Box::new(Finish { session: response.session, signature, sealed }));
-        let reply_to = ReplyTo { call: self.next_call, node: n, boot: self.nodes[n].boots };
-        self.next_call += 1;
+        let reply_to = ReplyTo { request_id: self.next_request_id, node: n, boot: self.nodes[n].boots };
+        self.next_request_id += 1;
         let _refused = self.serve_finish(target, reply_to, &Message { path: PeerOp::Finish, auth: None, body });
     }
 

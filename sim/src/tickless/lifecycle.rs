@@ -120,7 +120,7 @@ impl World {
             instance,
             responder: Responder::default(),
             nonces: Default::default(),
-            calls: Default::default(),
+            requests: Default::default(),
             handshakes: Default::default(),
             reverses: Default::default(),
             member: None,

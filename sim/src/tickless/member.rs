@@ -2,16 +2,16 @@
 //! commit its decisions, send its messages, and then wait for its next deadline.
 
 use super::{
-    calls::{self, ANSWER_TIMEOUT, CallOutcome},
     faults::Kind,
     ledger::{DiskError, NoResult},
     message::{Auth, Body, Encoding, Message, PeerOp},
     node::{Handshake, Pending, Purpose, Why},
+    requests::{self, ANSWER_TIMEOUT, RequestOutcome},
     world::{Event, World},
 };
 use crate::sometimes;
 use arctic_cluster::{
-    gossip::{self, CallFailed, Transmit},
+    gossip::{self, RequestFailed, Transmit},
     handshake::{self, Here, Initiator, Target},
     license::{Entitlement, MARK_PERSIST_INTERVAL, State, TICK_INTERVAL, TrustRoots},
     membership::{
@@ -210,7 +210,7 @@ impl World {
             sometimes!("a suspended agent sends no gossip");
             let mono = self.nodes[n].clock.mono(now);
             if let Some(member) = self.nodes[n].member_mut() {
-                let _was_awaited = member.gossip.handle_reply(to, Err(CallFailed { op }), mono);
+                let _was_awaited = member.gossip.handle_reply(to, Err(RequestFailed { op }), mono);
             }
             return;
         }
@@ -239,7 +239,7 @@ impl World {
         let name = self.peer_name(to);
         self.trace.line(now, format_args!("n{} -> {name} {} {size}", n + 1, op.text()));
         self.check_frame(n, size);
-        calls::begin(self, n, Purpose::Gossip { to, op }, endpoints, message, ANSWER_TIMEOUT);
+        requests::begin(self, n, Purpose::Gossip { to, op }, endpoints, message, ANSWER_TIMEOUT);
     }
 
     /// Returns the endpoints that node `n` has stored for `peer`. If the peer is no longer stored because it was
@@ -272,8 +272,8 @@ impl World {
         self.nodes[n].member().is_some_and(|m| m.entitlement.state == State::Suspended)
     }
 
-    /// Passes the outcome of a finished call of node `n` to the state machine that started it.
-    pub(super) fn conclude(&mut self, n: usize, pending: Pending, outcome: CallOutcome) {
+    /// Passes the outcome of a finished request of node `n` to the state machine that started it.
+    pub(super) fn conclude(&mut self, n: usize, pending: Pending, outcome: RequestOutcome) {
         match pending.purpose {
             Purpose::Gossip { to, op } => self.take_gossip_reply(n, to, op, outcome),
             Purpose::Handshake { id } => self.take_handshake_reply(n, id, outcome),
@@ -282,11 +282,11 @@ impl World {
         }
     }
 
-    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic_core::wire::gossip::Op, outcome: CallOutcome) {
+    fn take_gossip_reply(&mut self, n: usize, to: PeerId, op: arctic_core::wire::gossip::Op, outcome: RequestOutcome) {
         let now = self.now;
         let (mut unauthorized, mut is_contested_there) = (None, false);
         let reply = match outcome {
-            CallOutcome::Responded(response) => {
+            RequestOutcome::Responded(response) => {
                 unauthorized = response.revocations().filter(|_| response.status() == 401);
                 is_contested_there = response.has_code(Code::IdentityConflict);
                 if let Some(text) = response.refusal_text() {
@@ -307,7 +307,7 @@ impl World {
         if is_contested_there {
             member.gossip.handle_identity_refusal(to, mono);
         }
-        let failed = CallFailed { op };
+        let failed = RequestFailed { op };
         let taken = member.gossip.handle_reply(to, reply.as_ref().ok_or(failed), mono);
         sometimes!(taken.is_err(), "a gossip response is rejected");
         self.settle(n);
@@ -337,8 +337,8 @@ impl World {
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
         let Some(process) = node.process.as_mut() else { return };
-        let id = self.next_call;
-        self.next_call += 1;
+        let id = self.next_request_id;
+        self.next_request_id += 1;
         let rng = process.rng.fork();
         process.handshakes.insert(id, Handshake { machine: Initiator::new(target, mono), rng, why, request: None });
         self.drive_handshake(n, id);
@@ -364,15 +364,15 @@ impl World {
         if let Some(event) = handshake.machine.poll_event() {
             return self.end_handshake(n, id, event);
         }
-        if let Some(call) = handshake.machine.poll_transmit() {
-            handshake.request = Some(call.request.clone());
-            let message = Message::handshake(&call.request, self.options.encoding);
+        if let Some(outgoing) = handshake.machine.poll_transmit() {
+            handshake.request = Some(outgoing.request.clone());
+            let message = Message::handshake(&outgoing.request, self.options.encoding);
             let purpose = Purpose::Handshake { id };
-            calls::begin(self, n, purpose, vec![call.endpoint], message, ANSWER_TIMEOUT);
+            requests::begin(self, n, purpose, vec![outgoing.endpoint], message, ANSWER_TIMEOUT);
         }
     }
 
-    fn take_handshake_reply(&mut self, n: usize, id: u64, outcome: CallOutcome) {
+    fn take_handshake_reply(&mut self, n: usize, id: u64, outcome: RequestOutcome) {
         let now = self.now;
         let node = &mut self.nodes[n];
         let mono = node.clock.mono(now);
@@ -384,8 +384,8 @@ impl World {
         };
         let Some(handshake) = node.process.as_mut().and_then(|p| p.handshakes.get_mut(&id)) else { return };
         let reply = match (outcome, &handshake.request) {
-            (CallOutcome::Responded(response), Some(request)) => Ok(response.to_handshake(request)),
-            (CallOutcome::Unsent(failure), _) => Err(failure),
+            (RequestOutcome::Responded(response), Some(request)) => Ok(response.to_handshake(request)),
+            (RequestOutcome::Unsent(failure), _) => Err(failure),
             _ => Err(handshake::Reason::ConnectionTimeout),
         };
         handshake.machine.handle_reply(here(&context, &self.roots), reply, mono, &mut handshake.rng);

@@ -4,11 +4,10 @@
 //! ```text
 //! faults, work ─┐                              ┌─ node: Gossip, Responder, Initiators, license ── Disk ── FakeKernel
 //!               ├─> World: (time, seq, event) ─┤        wired as in `node`, with decisions by `membership`
-//! calls ────────┘        │                     └─ node …
+//! requests ─────┘        │                     └─ node …
 //!                        └─ Witness: checks invariants after each event, after convergence, and over the run
 //! ```
 
-mod calls;
 mod chaos;
 pub mod faults;
 mod hostile;
@@ -23,6 +22,7 @@ pub mod network;
 pub mod node;
 mod reconcile;
 pub mod report;
+mod requests;
 mod runs;
 pub mod scenarios;
 mod serve;

@@ -135,7 +135,7 @@ pub struct Process {
     pub instance: String,
     pub responder: Responder,
     pub nonces: NonceMemory,
-    pub calls: BTreeMap<u64, Pending>,
+    pub requests: BTreeMap<u64, Pending>,
     pub handshakes: BTreeMap<u64, Handshake>,
     pub reverses: BTreeMap<u64, Reverse>,
     pub member: Option<Member>,
@@ -223,11 +223,11 @@ pub struct Reverse {
     pub ends: Mono,
 }
 
-/// The return address for a response: the id of the call, the calling node, and which start of that node's process made
-/// the call.
+/// The return address for a response: the id of the request, the node that sent it, and which start of that node's
+/// process sent it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplyTo {
-    pub call: u64,
+    pub request_id: u64,
     pub node: usize,
     pub boot: u64,
 }

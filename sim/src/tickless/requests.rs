@@ -1,4 +1,4 @@
-//! Calls between simulated nodes. A call connects, sends a request and waits for the response, and each step can fail.
+//! Requests between simulated nodes. The sender connects, sends and waits for the response, and each step can fail.
 
 use super::{
     faults::Kind,
@@ -16,12 +16,12 @@ use std::{collections::VecDeque, sync::Arc, time::Duration};
 /// The time that a healthy host takes to serve one request.
 const SERVE_TIME: Duration = Duration::from_micros(500);
 
-/// The outcome of a simulated call from one node to another.
-pub enum CallOutcome {
+/// The outcome of a simulated request from one node to another.
+pub enum RequestOutcome {
     Responded(PeerReply),
-    /// The call failed because no connection was made, so the request was never sent.
+    /// The request failed because no connection was made, so it was never sent.
     Unsent(Reason),
-    /// The call got no response, but the receiver may have acted on the request.
+    /// The request got no response, but the receiver may have acted on it.
     NoResponse,
 }
 
@@ -35,28 +35,30 @@ pub fn begin(
     message: Message,
     response_timeout: Duration,
 ) {
-    let call = world.next_call;
-    world.next_call += 1;
-    world.witness_request(node, call, purpose, &message);
+    let request_id = world.next_request_id;
+    world.next_request_id += 1;
+    world.witness_request(node, request_id, purpose, &message);
     let mut rest: VecDeque<Endpoint> = endpoints.into();
     let now = world.now;
     let Some(process) = world.nodes[node].process.as_mut() else { return };
-    let caller = ReplyTo { call, node, boot: process.boot };
+    let caller = ReplyTo { request_id, node, boot: process.boot };
     let Some(current) = rest.pop_front() else {
         // No endpoint is known. The failure is delivered through the event queue, like every other outcome.
         let nowhere = Endpoint::new("nowhere.invalid", 1).expect("a host name");
         let pending = Pending { purpose, current: nowhere, rest, message: Arc::new(message), response_timeout };
-        process.calls.insert(call, pending);
+        process.requests.insert(request_id, pending);
         return world.at(now, Event::Unconnected { caller, failure: Reason::ConnectionFailed });
     };
-    process.calls.insert(call, Pending { purpose, current, rest, message: Arc::new(message), response_timeout });
+    process
+        .requests
+        .insert(request_id, Pending { purpose, current, rest, message: Arc::new(message), response_timeout });
     dial(world, caller);
 }
 
 fn dial(world: &mut World, caller: ReplyTo) {
     let from = caller.node;
     let Some(process) = world.nodes[from].process.as_ref().filter(|p| p.boot == caller.boot) else { return };
-    let Some(pending) = process.calls.get(&caller.call) else { return };
+    let Some(pending) = process.requests.get(&caller.request_id) else { return };
     let (endpoint, message) = (pending.current.clone(), pending.message.clone());
     let response_timeout = pending.response_timeout;
     let Some(to) = world.network.resolve(&endpoint) else {
@@ -119,7 +121,7 @@ pub fn reply(world: &mut World, from: usize, to: ReplyTo, response: PeerReply) {
 
 fn take_pending(world: &mut World, caller: ReplyTo) -> Option<Pending> {
     let process = world.nodes[caller.node].process.as_mut().filter(|p| p.boot == caller.boot)?;
-    process.calls.remove(&caller.call)
+    process.requests.remove(&caller.request_id)
 }
 
 pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
@@ -128,32 +130,32 @@ pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
         if percent > 0 && world.rng.below(100) < percent {
             sometimes!("the task of a call panics on its response");
             world.fire(Kind::Panic);
-            return world.conclude(caller.node, pending, CallOutcome::NoResponse);
+            return world.conclude(caller.node, pending, RequestOutcome::NoResponse);
         }
         if let (Purpose::Gossip { to, .. }, Some(process)) = (pending.purpose, &mut world.nodes[caller.node].process) {
             process.reached.handle_answer(to, pending.current.clone(), Duration::ZERO, world.now);
         }
-        world.conclude(caller.node, pending, CallOutcome::Responded(response));
+        world.conclude(caller.node, pending, RequestOutcome::Responded(response));
     }
 }
 
 pub fn gave_up(world: &mut World, caller: ReplyTo) {
     if let Some(pending) = take_pending(world, caller) {
         sometimes!("a call times out");
-        world.conclude(caller.node, pending, CallOutcome::NoResponse);
+        world.conclude(caller.node, pending, RequestOutcome::NoResponse);
     }
 }
 
 pub fn unconnected(world: &mut World, caller: ReplyTo, failure: Reason) {
     let Some(process) = world.nodes[caller.node].process.as_mut().filter(|p| p.boot == caller.boot) else { return };
-    let Some(pending) = process.calls.get_mut(&caller.call) else { return };
+    let Some(pending) = process.requests.get_mut(&caller.request_id) else { return };
     if let Some(next) = pending.rest.pop_front() {
         sometimes!("a call fails over to the next endpoint");
         pending.current = next;
         return dial(world, caller);
     }
     if let Some(pending) = take_pending(world, caller) {
-        world.conclude(caller.node, pending, CallOutcome::Unsent(failure));
+        world.conclude(caller.node, pending, RequestOutcome::Unsent(failure));
     }
 }
 

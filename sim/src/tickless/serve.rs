@@ -1,13 +1,13 @@
 //! Serves the requests that a simulated node receives from its peers, as `api` and `node` do in the product.
 
 use super::{
-    calls::{self, CONNECT_TIMEOUT, CallOutcome},
     faults::Kind,
     invariants::proofs::verifications,
     ledger::NoResult,
     member::{here, not_bootstrapped, own},
     message::{Body, Message, PeerOp, PeerReply, unreadable},
     node::{Hostility, Purpose, ReplyTo, Reverse},
+    requests::{self, CONNECT_TIMEOUT, RequestOutcome},
     world::World,
 };
 use crate::sometimes;
@@ -40,7 +40,7 @@ impl World {
         if percent > 0 && self.rng.below(100) < percent {
             self.fire(Kind::FullQueue);
             let busy = Refused::new(Code::RateLimited, "too many requests wait");
-            return calls::reply(self, n, reply_to, PeerReply::refused(&busy));
+            return requests::reply(self, n, reply_to, PeerReply::refused(&busy));
         }
         let answer = match message.path {
             PeerOp::Identity => Some(Ok(PeerReply::Identity(self.identity_of(n)))),
@@ -60,7 +60,7 @@ impl World {
             self.trace.line(now, format_args!("n{} refuses n{}: {}", n + 1, reply_to.node + 1, refused.text));
             PeerReply::refused(&refused)
         });
-        calls::reply(self, n, reply_to, answer);
+        requests::reply(self, n, reply_to, answer);
     }
 
     /// Returns the response of node `n` to `GET /v1/cluster/identity`.
@@ -120,13 +120,13 @@ impl World {
         let process = node.process.as_mut()?;
         let before = verifications();
         let outcome = process.responder.handle_finish(here(&context, &self.roots), &finish, mono);
-        self.witness_finish(n, reply_to.call, &finish, outcome.as_ref(), verifications() - before);
+        self.witness_finish(n, reply_to.request_id, &finish, outcome.as_ref(), verifications() - before);
         let pending = match outcome {
             Ok(pending) => pending,
             Err(refusal) => return Some(Err(self.refusal(refusal))),
         };
-        let id = self.next_call;
-        self.next_call += 1;
+        let id = self.next_request_id;
+        self.next_request_id += 1;
         let reverse = Reverse { pending, answers: Vec::new(), reply_to, ends: now + REVERSE_BUDGET };
         self.nodes[n].process.as_mut()?.reverses.insert(id, reverse);
         self.call_back(n, id);
@@ -161,15 +161,15 @@ impl World {
         };
         let budget = (reverse.ends - now).min(CONNECT_TIMEOUT);
         let message = Message { path: PeerOp::Identity, auth: None, body: Body::None };
-        calls::begin(self, n, Purpose::Reverse { id }, vec![endpoint], message, budget);
+        requests::begin(self, n, Purpose::Reverse { id }, vec![endpoint], message, budget);
     }
 
-    pub(super) fn take_reverse_reply(&mut self, n: usize, id: u64, endpoint: &Endpoint, outcome: CallOutcome) {
+    pub(super) fn take_reverse_reply(&mut self, n: usize, id: u64, endpoint: &Endpoint, outcome: RequestOutcome) {
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.get_mut(&id)) else { return };
         let result = match outcome {
-            CallOutcome::Responded(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
-            CallOutcome::Unsent(failure) => Err(failure),
-            CallOutcome::NoResponse => Err(Reason::ConnectionTimeout),
+            RequestOutcome::Responded(answer) => answer.to_identity().ok_or(Reason::ConnectionFailed),
+            RequestOutcome::Unsent(failure) => Err(failure),
+            RequestOutcome::NoResponse => Err(Reason::ConnectionTimeout),
         };
         reverse.answers.push(ReverseAnswer { endpoint: endpoint.clone(), result: result.clone() });
         let session = reverse.pending.session;
@@ -181,7 +181,7 @@ impl World {
         let Some(reverse) = self.nodes[n].process.as_mut().and_then(|p| p.reverses.remove(&id)) else { return };
         let answer = self.confirm(n, &reverse).unwrap_or_else(|refused| PeerReply::refused(&refused));
         if self.nodes[n].is_up() {
-            calls::reply(self, n, reverse.reply_to, answer);
+            requests::reply(self, n, reverse.reply_to, answer);
             self.settle(n);
         }
     }

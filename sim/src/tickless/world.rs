@@ -1,12 +1,12 @@
 //! The simulated world, which has nodes, links and one event queue in virtual time. Nothing happens between two events.
 
 use super::{
-    calls,
     faults::{Fault, Kind},
     invariants::{Violation, Witness},
     message::{Encoding, Message, PeerReply},
     network::Network,
     node::{Node, ReplyTo},
+    requests,
     trace::{Detail, Trace},
     workload::Op,
 };
@@ -84,7 +84,7 @@ pub enum Event {
         caller: ReplyTo,
         failure: arctic_cluster::handshake::Reason,
     },
-    /// The timeout for a call's response has expired.
+    /// The timeout for a request's response has expired.
     GiveUp {
         caller: ReplyTo,
     },
@@ -152,7 +152,7 @@ pub struct World {
     /// How long the last wait for the cluster to converge took, even if the wait failed. It is `None` before the first
     /// wait.
     pub converged_after: Option<Duration>,
-    pub(super) next_call: u64,
+    pub(super) next_request_id: u64,
 }
 
 /// Derives the 32-byte seed of a random stream from the run's seed, a label and a number.
@@ -183,7 +183,7 @@ impl World {
             vendor,
             outside: BTreeSet::new(),
             converged_after: None,
-            next_call: 0,
+            next_request_id: 0,
             options,
         };
         for index in 0..world.options.nodes {
@@ -292,9 +292,9 @@ impl World {
         match event {
             Event::Wake { node, boot } => self.wake(node, boot),
             Event::Request { to, source, reply_to, message } => self.serve(to, source, reply_to, &message),
-            Event::Response { to, response } => calls::answered(self, to, *response),
-            Event::Unconnected { caller, failure } => calls::unconnected(self, caller, failure),
-            Event::GiveUp { caller } => calls::gave_up(self, caller),
+            Event::Response { to, response } => requests::answered(self, to, *response),
+            Event::Unconnected { caller, failure } => requests::unconnected(self, caller, failure),
+            Event::GiveUp { caller } => requests::gave_up(self, caller),
             Event::LicenseTick { node, boot } => self.tick_license(node, boot),
             Event::Begin(index) => self.begin_fault(index),
             Event::End(index) => self.end_fault(index),

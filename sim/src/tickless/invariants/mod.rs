@@ -82,7 +82,7 @@ pub struct Witness {
     /// The handshake sessions that nodes have opened as responders. The outer key identifies a process by its node and
     /// that node's start count, and the inner key is the session id.
     pub(super) handshakes: BTreeMap<(usize, u64), BTreeMap<[u8; 16], proofs::Seen>>,
-    /// The session id of each accepted handshake step 2 request, by responder and call id. The checker uses it to find
+    /// The session id of each accepted handshake step 2 request, by responder and request id. The checker uses it to find
     /// the session when the response is sent.
     pub(super) finishing: BTreeMap<(usize, u64), [u8; 16]>,
     pub(super) challenges: BTreeSet<(usize, u64, [u8; 32])>,

@@ -28,8 +28,8 @@ const SESSION_LASTS: Duration = Duration::from_secs(30);
 /// The invariant checker forgets expired handshake sessions whenever the number of sessions that it tracks reaches a
 /// multiple of this value.
 const SESSIONS_PURGED_AT: usize = 256;
-/// The invariant checker verifies the request signature of one in this many calls between nodes.
-const CALLS_VERIFIED_ONE_IN: u64 = 16;
+/// The invariant checker verifies the signature of one in this many requests between nodes.
+const REQUESTS_VERIFIED_ONE_IN: u64 = 16;
 
 /// What the invariant checker has observed of one handshake session of a responder.
 #[derive(Debug)]
@@ -117,7 +117,7 @@ impl World {
     pub(in super::super) fn witness_finish(
         &mut self,
         n: usize,
-        call: u64,
+        request_id: u64,
         finish: &Finish,
         outcome: Result<&PendingReverse, &Refusal>,
         verifications: u64,
@@ -148,7 +148,7 @@ impl World {
         let claimed = init.peer_id;
         let offered = self.witness.offers.get(&init.challenge.0);
         let is_offered = offered.is_some_and(|(by, offer)| self.nodes[*by].id() == claimed && *offer == *init);
-        self.witness.finishing.insert((n, call), finish.session.0);
+        self.witness.finishing.insert((n, request_id), finish.session.0);
         let name = self.peer_name(claimed);
         if age > SESSION_LASTS {
             self.violate("H2", format!("n{} uses a session of {name} that is {age:?} old", n + 1));
@@ -225,7 +225,7 @@ impl World {
     }
 
     fn check_disclosure(&mut self, from: usize, to: ReplyTo) {
-        let session = self.witness.finishing.get(&(from, to.call));
+        let session = self.witness.finishing.get(&(from, to.request_id));
         let sessions = self.witness.handshakes.get(&self.session_key(from));
         let seen = session.and_then(|session| sessions?.get(session));
         let missing = match seen {
@@ -243,7 +243,7 @@ impl World {
 
     fn is_handshake(&self, to: ReplyTo) -> bool {
         let process = self.nodes[to.node].process.as_ref().filter(|process| process.boot == to.boot);
-        let pending = process.and_then(|process| process.calls.get(&to.call));
+        let pending = process.and_then(|process| process.requests.get(&to.request_id));
         pending.is_some_and(|pending| matches!(pending.purpose, Purpose::Handshake { .. } | Purpose::Reverse { .. }))
     }
 
@@ -274,7 +274,7 @@ impl World {
 
     /// Checks a request that node `n` is about to send to a peer, for example that its license permits the request and
     /// that it is signed correctly.
-    pub(in super::super) fn witness_request(&mut self, n: usize, call: u64, purpose: Purpose, message: &Message) {
+    pub(in super::super) fn witness_request(&mut self, n: usize, request_id: u64, purpose: Purpose, message: &Message) {
         match message.path {
             PeerOp::Identity | PeerOp::Finish => {}
             PeerOp::Init => {
@@ -286,7 +286,7 @@ impl World {
             PeerOp::Gossip(op) => {
                 let Purpose::Gossip { to, .. } = purpose else { return };
                 self.check_served(n, EndpointGroup::Gossip, "gossips");
-                if self.options.authenticates && call.is_multiple_of(CALLS_VERIFIED_ONE_IN) {
+                if self.options.authenticates && request_id.is_multiple_of(REQUESTS_VERIFIED_ONE_IN) {
                     self.check_request_signature(n, to, op.path(), message);
                 }
             }

@@ -269,9 +269,9 @@ impl Bench {
             version: "v1.0.0".into(),
         };
         let mut rng = self.rng.fork();
-        assert!(machine.poll_transmit().is_some_and(|call| call.request == Request::Identity));
+        assert!(machine.poll_transmit().is_some_and(|outgoing| outgoing.request == Request::Identity));
         machine.handle_reply(here, Ok(Reply::Identity(identity)), now, &mut rng);
-        let Some(Request::Init(init)) = machine.poll_transmit().map(|call| call.request) else { return false };
+        let Some(Request::Init(init)) = machine.poll_transmit().map(|outgoing| outgoing.request) else { return false };
         let mut response = InitResponse {
             session: arctic_core::wire::handshake::SessionId(self.rng.bytes()),
             peer_id: peer,
@@ -284,7 +284,7 @@ impl Bench {
         };
         response.signature = self.sign(case, exchange(domain::RESPONDER, license_id, &init, &response));
         machine.handle_reply(here, Ok(Reply::Init(response)), now, &mut rng);
-        machine.poll_transmit().is_some_and(|call| matches!(call.request, Request::Finish(_)))
+        machine.poll_transmit().is_some_and(|outgoing| matches!(outgoing.request, Request::Finish(_)))
     }
 
     /// Sends handshake step 2 with an edge-case key and signature to the product's responder, and returns whether the

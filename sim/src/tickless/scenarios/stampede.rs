@@ -4,7 +4,7 @@
 use super::stage::Stage;
 use arctic_cluster::{
     handshake::{
-        Event, HandshakeCall, Here, Initiator, KnownPeers, Local, Purpose, Reason, Reply, Request, Responder,
+        Event, HandshakeRequest, Here, Initiator, KnownPeers, Local, Purpose, Reason, Reply, Request, Responder,
         ReverseAnswer, SESSIONS_MAX, Target,
     },
     license::{LicenseDocument, State, TrustRoots},
@@ -46,7 +46,7 @@ struct Guest {
     local: Local,
     source: IpAddr,
     machine: Option<Initiator>,
-    call: Option<HandshakeCall>,
+    outgoing: Option<HandshakeRequest>,
     joined: bool,
 }
 
@@ -87,17 +87,17 @@ pub fn thousand_join_one(stage: &mut Stage) {
             Due::Send(n) => {
                 let Some(machine) = guests[n].machine.as_mut() else { continue };
                 machine.handle_timeout(now);
-                let call = machine.poll_transmit();
-                queue.push(Reverse(match (&call, machine.poll_timeout()) {
+                let outgoing = machine.poll_transmit();
+                queue.push(Reverse(match (&outgoing, machine.poll_timeout()) {
                     (Some(_), _) => (soon(rng), Due::Arrive(n)),
                     (None, Some((at, _))) => (at.max(now), Due::Send(n)),
                     (None, None) => (now, Due::Begin(n)),
                 }));
-                guests[n].call = call;
+                guests[n].outgoing = outgoing;
             }
             Due::Arrive(n) => {
-                let Some(call) = guests[n].call.take() else { continue };
-                let reply = host.serve(&guests[n], &call.request, &roots, now, rng);
+                let Some(outgoing) = guests[n].outgoing.take() else { continue };
+                let reply = host.serve(&guests[n], &outgoing.request, &roots, now, rng);
                 let guest = &mut guests[n];
                 let held = KnownPeers::default();
                 let here = Here { local: &guest.local, held: &held, licenses: &roots };
@@ -203,7 +203,7 @@ fn named(n: usize) -> Endpoint {
 
 fn guest(n: usize, license: &Arc<LicenseDocument>, rng: &mut Rng) -> Guest {
     let source = IpAddr::V4(Ipv4Addr::from_bits(0x0a00_0000 + n as u32));
-    Guest { local: local(n, license, rng), source, machine: None, call: None, joined: false }
+    Guest { local: local(n, license, rng), source, machine: None, outgoing: None, joined: false }
 }
 
 fn local(n: usize, license: &Arc<LicenseDocument>, rng: &mut Rng) -> Local {

@@ -34,7 +34,7 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     let wait_ms = u64::try_from(within.as_millis()).unwrap_or(u64::MAX);
     let query = AppliedRequest { service: written_service.service, version: written_service.version, wait_ms };
     let names = r.node().store().read(|v| v.trusted_peers())?;
-    let mut calls = JoinSet::new();
+    let mut requests = JoinSet::new();
     // A deletion does not wait for a peer that is down, because that peer no longer carries the service.
     let is_gone = |id| matches!(r.node().peer_health(id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
     let counts = |id| {
@@ -43,14 +43,14 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     };
     for end in names.iter().filter(|p| counts(p.peer_id)) {
         let (node, peer, name) = (r.node().clone(), end.peer_id, end.display_name());
-        calls.spawn(async move {
+        requests.spawn(async move {
             let reply =
                 if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
             (peer, name, reply)
         });
     }
     let mut waiting_for = Vec::new();
-    for (peer, name, reply) in calls.join_all().await {
+    for (peer, name, reply) in requests.join_all().await {
         waiting_for.extend(shown(peer, &name, reply));
     }
     Ok(answer.with_fields(outcome(waiting_for)))
@@ -84,12 +84,12 @@ pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit
         return wait_until_applied_locally(r, answer).await;
     };
     let query = PolicyApplied { cluster_policy_at, edit: Some(edit), wait_ms: within.as_millis() as u64 };
-    let (mut calls, too_old) = (JoinSet::new(), r.node().store().read(|v| v.members_without_cluster_policy())?);
+    let (mut requests, too_old) = (JoinSet::new(), r.node().store().read(|v| v.members_without_cluster_policy())?);
     for member in r.node().store().read(|v| v.trusted_peers())?.into_iter().filter(|member| !too_old.contains(member)) {
         let (node, peer, name) = (r.node().clone(), member.peer_id, member.display_name());
-        calls.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
+        requests.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
     }
-    Ok(answer.with_fields(outcome(calls.join_all().await.into_iter().flatten().collect())))
+    Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
 }
 
 fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = UnappliedView> {

@@ -4,7 +4,7 @@ use super::{
     answer::{ApiAnswer, ApiResult},
     request::{HEADER_LAST_EVENT_ID, HEADER_LOCK, PREFER, Request},
 };
-use crate::node::{Node, PeerCall};
+use crate::node::{Node, PeerRequest};
 use arctic_cluster::membership::LedgerView;
 use arctic_core::{
     model::{PeerId, Refused},
@@ -26,12 +26,12 @@ const OWNER_TIMEOUT: Duration = Duration::from_secs(20);
 const COPY_WAIT: Duration = Duration::from_secs(2);
 
 /// Copies an API request so that it can be sent to another agent.
-pub(super) fn call(r: &Request, answer_timeout: Duration) -> PeerCall {
+pub(super) fn peer_request(r: &Request, answer_timeout: Duration) -> PeerRequest {
     let passed_on = [IF_MATCH, PREFER, HEADER_LOCK, HEADER_LAST_EVENT_ID].into_iter().filter_map(|name| {
         let value = r.headers.get(&name)?.clone();
         Some((name, value))
     });
-    PeerCall {
+    PeerRequest {
         method: r.method.clone(),
         path: r.path_and_query().to_owned(),
         body: r.body.clone(),
@@ -53,7 +53,7 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     r.check_unrestricted()?;
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;
-    let answer = r.node().call_peer(owner, &call(r, OWNER_TIMEOUT), Some(&client)).await?;
+    let answer = r.node().call_peer(owner, &peer_request(r, OWNER_TIMEOUT), Some(&client)).await?;
     let written = answer.headers.get(HEADER_WRITTEN).and_then(|value| Written::parse(value.to_str().ok()?));
     if let Some(written) = &written
         && timeout(COPY_WAIT, wait_for_record(r.node(), owner, written)).await.is_err()

@@ -75,13 +75,13 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     }
     let _place = r.api.proxied.enter(client.client_id)?;
     let response_timeout = deadline.saturating_sub(MARGIN);
-    let call = forward::call(r, response_timeout);
+    let request = forward::peer_request(r, response_timeout);
     let via = HeaderValue::try_from(own_id.to_string()).map_err(Refused::internal)?;
     if r.endpoint.streams {
-        let (head, chunks) = r.node().open_stream(target, &call, &client).await?;
+        let (head, chunks) = r.node().open_stream(target, &request, &client).await?;
         return Ok(ApiAnswer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
     }
-    let pending = r.node().call_peer(target, &call, Some(&client));
+    let pending = r.node().call_peer(target, &request, Some(&client));
     let answer = timeout(response_timeout, pending).await.map_err(|_| {
         let text = format!("peer {target} did not respond within {} s", response_timeout.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)

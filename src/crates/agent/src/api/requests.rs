@@ -238,7 +238,7 @@ request! {
     }
 }
 request! {
-    struct PeerRequest {
+    struct AddPeerRequest {
         endpoints: Vec<Endpoint> = ENDPOINTS,
         address: String = TEXT,
         name: String = PEER_NAME,

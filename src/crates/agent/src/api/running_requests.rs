@@ -1,25 +1,25 @@
-//! Tracks the running calls of a peer's channel, so that a shutdown waits for them but not for a dead peer.
+//! Tracks the running requests of a peer's channel, so that a shutdown waits for them but not for a dead peer.
 //!
-//! A graceful HTTP/2 shutdown ends only when the other end has answered a ping, even if no call is running.
+//! A graceful HTTP/2 shutdown ends only when the other end has answered a ping, even if no request is running.
 
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
-/// How long a channel stays open after its last call, so that the last response and any call on its way can arrive.
+/// How long a channel stays open after its last request, so that the last response and any request on its way can arrive.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The executor on which hyper runs each call, up to the end of its response body.
+/// The executor on which hyper runs each request, up to the end of its response body.
 #[derive(Clone, Default)]
-pub(super) struct Calls(TaskTracker);
+pub(super) struct RunningRequests(TaskTracker);
 
-impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for Calls {
-    fn execute(&self, call: F) {
-        self.0.spawn(call);
+impl<F: Future<Output = ()> + Send + 'static> hyper::rt::Executor<F> for RunningRequests {
+    fn execute(&self, request: F) {
+        self.0.spawn(request);
     }
 }
 
-impl Calls {
-    /// Returns when no call is running, and the last response has had time to leave.
+impl RunningRequests {
+    /// Returns when no request is running, and the last response has had time to leave.
     pub(super) async fn finished(&self) {
         self.0.close();
         loop {
@@ -39,14 +39,14 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     #[tokio::test(start_paused = true)]
-    async fn waits_for_a_call_that_arrives_while_the_channel_lingers() {
-        let (calls, start) = (Calls::default(), Instant::now());
-        calls.execute(sleep(2 * LINGER));
+    async fn waits_for_a_request_that_arrives_while_the_channel_lingers() {
+        let (requests, start) = (RunningRequests::default(), Instant::now());
+        requests.execute(sleep(2 * LINGER));
         let late = async {
             sleep(2 * LINGER + LINGER / 2).await;
-            calls.execute(sleep(LINGER));
+            requests.execute(sleep(LINGER));
         };
-        tokio::join!(biased; calls.finished(), late);
+        tokio::join!(biased; requests.finished(), late);
         assert_eq!(start.elapsed(), 4 * LINGER + LINGER / 2);
     }
 }

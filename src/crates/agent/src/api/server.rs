@@ -4,10 +4,10 @@
 use super::{
     Api, admission,
     answer::{not_found, refusal},
-    calls::Calls,
     endpoint::Endpoint,
     endpoints::rows,
     request::{Connected, Handler, connected},
+    running_requests::RunningRequests,
     slots::Slots,
     sniff::{Sniffed, sniff},
     tls,
@@ -55,11 +55,11 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API server pauses after `accept` fails, which usually means that the process has run out of file
 /// descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The limits on concurrent calls and on buffered request bodies for one channel. A caller that is not trusted needs
+/// The limits on concurrent requests and on buffered request bodies for one channel. A caller that is not trusted needs
 /// only to learn that.
-const CALLS_MAX: u32 = 1024;
+const REQUESTS_MAX: u32 = 1024;
 const WINDOW_BYTES: u32 = 2 << 20;
-const UNTRUSTED_CALLS_MAX: u32 = 4;
+const UNTRUSTED_REQUESTS_MAX: u32 = 4;
 const UNTRUSTED_WINDOW_BYTES: u32 = 65_535;
 pub(super) const HEADER_REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -148,11 +148,11 @@ struct Origin {
 async fn serve_channel(api: Arc<Api>, router: Router, inbound: Inbound, shutdown: CancellationToken) {
     let Inbound { stream, source, key, is_trusted } = inbound;
     let origin = Origin { source, is_tls: true, channel_key: Some(key) };
-    let (calls, window) =
-        if is_trusted { (CALLS_MAX, WINDOW_BYTES) } else { (UNTRUSTED_CALLS_MAX, UNTRUSTED_WINDOW_BYTES) };
-    let running = Calls::default();
+    let (requests, window) =
+        if is_trusted { (REQUESTS_MAX, WINDOW_BYTES) } else { (UNTRUSTED_REQUESTS_MAX, UNTRUSTED_WINDOW_BYTES) };
+    let running = RunningRequests::default();
     let connection = http2::Builder::new(running.clone())
-        .max_concurrent_streams(calls)
+        .max_concurrent_streams(requests)
         .initial_connection_window_size(window)
         .initial_stream_window_size(window / 2)
         .max_header_list_size(HEAD_MAX_BYTES as u32)

@@ -23,7 +23,7 @@ use super::{
     process::{config::Config, identity::Identity},
     reachability::{
         Reachability,
-        peer_client::{PeerAnswer, PeerCall},
+        peer_client::{PeerAnswer, PeerRequest},
         relay::Purpose,
         switched::Switched,
     },
@@ -180,19 +180,19 @@ impl Node {
     pub async fn call_peer(
         &self,
         peer: PeerId,
-        call: &PeerCall,
+        request: &PeerRequest,
         who: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, Refused> {
-        self.inner.reachability.call_peer(peer, call, who).await
+        self.inner.reachability.send_request(peer, request, who).await
     }
 
     pub async fn open_stream(
         &self,
         peer: PeerId,
-        call: &PeerCall,
+        request: &PeerRequest,
         who: &OnBehalf,
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), Refused> {
-        self.inner.reachability.open_stream(peer, call, who).await
+        self.inner.reachability.open_stream(peer, request, who).await
     }
 
     pub async fn relay(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
@@ -200,7 +200,7 @@ impl Node {
     }
 
     pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
-        self.inner.reachability.relay(Purpose::Call, from, to, switched.into()).await
+        self.inner.reachability.relay(Purpose::Request, from, to, switched.into()).await
     }
 
     pub fn take_datagrams(

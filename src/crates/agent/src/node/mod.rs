@@ -87,12 +87,12 @@ pub use process::{
 pub(crate) use reachability::link::Need;
 #[cfg(feature = "compat")]
 pub use reachability::released::PathMonitor;
+pub(crate) use reachability::{links::Inbound, switched::Prefixed};
 pub use reachability::{
-    calls::MAYBE_DONE_HINT,
-    peer_client::{CallError, PeerAnswer, PeerCall, SWITCHED_PROTOCOL},
+    peer_client::{PeerAnswer, PeerRequest, RequestError, SWITCHED_PROTOCOL},
+    requests::MAYBE_DONE_HINT,
     switched::Switched,
 };
-pub(crate) use reachability::{links::Inbound, switched::Prefixed};
 pub use reports::report::is_advisory;
 pub(crate) use reports::{Host, Reports, Severity};
 pub use run::RunError;

@@ -1,6 +1,6 @@
 //! Tests of a single agent on a scripted network.
 
-use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerCall};
+use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerRequest};
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::{
     license::{Features, LicenseDocument, Terms, TrustRoots},
@@ -200,7 +200,7 @@ async fn a_stream_to_a_peer_on_an_indirect_path_does_not_try_its_endpoints() {
     node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
     let who = OnBehalf { client_id: ClientId::mint(now, &mut rng), scopes: ScopeSet::admin(), proxied: true };
     let open =
-        async || node.open_stream(peer, &PeerCall::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
+        async || node.open_stream(peer, &PeerRequest::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
 
     node.inner.reachability.reached().handle_silence(peer, node.env().clock.mono());
     node.inner.reachability.reached().handle_detour(peer, Some((Detour::Reverse, None)));

@@ -6,7 +6,7 @@ mod joining;
 use super::{
     Boxed,
     args::{Format, Globals},
-    client::{ApiCall, Auth, Client, compat, exchange::is_of_this_host, read, tokens::TokenCache, trust::Trust},
+    client::{ApiRequest, Auth, Client, compat, exchange::is_of_this_host, read, tokens::TokenCache, trust::Trust},
     config::{self, ClusterEntry, Config, Preferences},
     errors::{CliError, Exit},
     files,
@@ -60,16 +60,16 @@ impl Writing {
         Ok(Self { dry_run: globals.dry_run, wait: wait.filter(|_| !globals.dry_run) })
     }
 
-    pub fn call(self, call: ApiCall) -> ApiCall {
+    pub fn apply_to(self, request: ApiRequest) -> ApiRequest {
         if self.dry_run {
-            return call.with_query(&[("dry_run", "true".to_owned())]);
+            return request.with_query(&[("dry_run", "true".to_owned())]);
         }
-        match self.wait.filter(|_| call.waits) {
+        match self.wait.filter(|_| request.waits) {
             Some(wait) => {
                 let query = [("wait", "applied".to_owned()), ("timeout_s", wait.as_secs().to_string())];
-                call.with_query(&query).min_timeout(wait + WAIT_MARGIN)
+                request.with_query(&query).min_timeout(wait + WAIT_MARGIN)
             }
-            None => call,
+            None => request,
         }
     }
 
@@ -136,7 +136,7 @@ impl CliSession {
                         .or_else(|| session.config.choose_cluster(None).ok())
                         .map(str::to_owned),
                 };
-                session.client.call_at(vec![agent], 1);
+                session.client.use_agents(vec![agent], 1);
                 if let Some(key) = session.cluster.clone() {
                     session.settle_issuer(&key).await;
                 }
@@ -145,10 +145,10 @@ impl CliSession {
                 session.settle_issuer(&key).await;
                 let entry = &session.config.clusters[&key];
                 entry.check_addresses(session.log)?;
-                session.client.call_at(entry.addresses(), entry.addresses_of_first());
+                session.client.use_agents(entry.addresses(), entry.addresses_of_first());
                 session.cluster = Some(key);
             } else {
-                session.client.call_at(vec![super::client::this_host::agent().await?], 1);
+                session.client.use_agents(vec![super::client::this_host::agent().await?], 1);
                 session.guessed = true;
             }
             session.client.auth = match operator_auth(globals)? {
@@ -166,7 +166,7 @@ impl CliSession {
     pub fn for_bootstrap(globals: &Globals, agent: Endpoint) -> Result<CliSession, CliError> {
         let (path, config) = Config::of(globals)?;
         let mut session = CliSession::prepare(globals, config, Some(path))?;
-        session.client.call_at(vec![agent], 1);
+        session.client.use_agents(vec![agent], 1);
         Ok(session)
     }
 
@@ -186,7 +186,7 @@ impl CliSession {
     pub fn use_agents(&mut self, agents: Vec<Endpoint>, cluster: Option<String>) {
         self.cluster = cluster;
         let all = agents.len();
-        self.client.call_at(agents, all);
+        self.client.use_agents(agents, all);
         if matches!(self.client.auth, Auth::Nobody | Auth::Credential { .. }) {
             self.client.auth = self.entry().map_or(Auth::Nobody, credential_of);
         }
@@ -248,17 +248,17 @@ impl CliSession {
 
     /// Sends an API request. If the CLI defaulted to a local agent and none is installed, the error says that no
     /// cluster is configured.
-    pub async fn call<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
-        self.client.json(call).await.map_err(|e| self.explain_guess(e))
+    pub async fn send<T: FromJson>(&self, request: ApiRequest) -> Result<T, CliError> {
+        self.client.json(request).await.map_err(|e| self.explain_guess(e))
     }
 
     /// Sends a request, and retries for a while if it is unauthorized, because a peer that has just joined may not know
     /// the credential yet.
-    pub async fn call_as_newcomer<T: FromJson>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
+    pub async fn send_as_newcomer<T: FromJson>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
-            match self.call(call()).await {
+            match self.send(request()).await {
                 Err(e) if e.code == "UNAUTHORIZED" && clock.mono() - started < KNOWN_WITHIN => {
                     self.log.debug(&format!("the peer does not know the credential yet: {}", e.text));
                     tokio::time::sleep(POLL_INTERVAL).await;
@@ -269,8 +269,8 @@ impl CliSession {
     }
 
     /// Sends a write request with the `--dry-run` and `--wait` options applied.
-    pub async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
-        let response: T = self.call(self.writing.call(call)).await?;
+    pub async fn write<T: Response>(&self, request: ApiRequest) -> Result<T, CliError> {
+        let response: T = self.send(self.writing.apply_to(request)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
         }
@@ -294,35 +294,35 @@ impl CliSession {
     }
 
     pub async fn identity(&self) -> Result<Identity, CliError> {
-        self.call(ApiCall::identity()).await
+        self.send(ApiRequest::identity()).await
     }
 
     pub async fn peers(&self) -> Result<Vec<Peer>, CliError> {
-        Ok(self.call::<PeerList>(ApiCall::get("/v1/peers")).await?.peers)
+        Ok(self.send::<PeerList>(ApiRequest::get("/v1/peers")).await?.peers)
     }
 
     pub async fn services(&self) -> Result<Vec<Service>, CliError> {
-        Ok(self.call::<ServiceList>(ApiCall::get("/v1/services")).await?.services)
+        Ok(self.send::<ServiceList>(ApiRequest::get("/v1/services")).await?.services)
     }
 
     pub async fn services_with_routes(&self) -> Result<Vec<Service>, CliError> {
-        let listed: ServiceList = self.call(ApiCall::get("/v1/services").whole()).await?;
+        let listed: ServiceList = self.send(ApiRequest::get("/v1/services").whole()).await?;
         compat::fetch_missing_routes(self, listed.services).await
     }
 
     /// Returns the id of the peer that `argument` names. `kind` starts the error message, as in `target peer not
     /// found`.
     pub async fn peer_id(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(|| ApiCall::get("/v1/peers"), kind, argument).await
+        self.peer_id_by(|| ApiRequest::get("/v1/peers"), kind, argument).await
     }
 
     /// Resolves a peer's name or id prefix to its id, for use in an API write request. The lookup never fails over to
     /// another agent, because the same name may mean a different peer there.
     pub async fn peer_id_for_write(&self, kind: &str, argument: &str) -> Result<String, CliError> {
-        self.peer_id_by(|| ApiCall::get("/v1/peers").no_failover(), kind, argument).await
+        self.peer_id_by(|| ApiRequest::get("/v1/peers").no_failover(), kind, argument).await
     }
 
-    async fn peer_id_by(&self, list: fn() -> ApiCall, kind: &str, argument: &str) -> Result<String, CliError> {
+    async fn peer_id_by(&self, list: fn() -> ApiRequest, kind: &str, argument: &str) -> Result<String, CliError> {
         match names::as_id::<PeerId>(argument) {
             Some(id) => Ok(id),
             None => joining::find_peer(self, list, kind, argument).await,
@@ -331,7 +331,7 @@ impl CliSession {
 
     /// Fetches an object from the API, or returns `None` if it does not exist.
     pub async fn find<T: FromJson>(&self, path: String) -> Result<Option<T>, CliError> {
-        match self.call(ApiCall::get(path)).await {
+        match self.send(ApiRequest::get(path)).await {
             Err(e) if e.code == "NOT_FOUND" => Ok(None),
             other => other.map(Some),
         }
@@ -347,10 +347,10 @@ impl CliSession {
     /// Returns the peer id and name of the agent that the operator selected. If the agent does not report its name, as
     /// when its license is suspended, the name comes from the config file.
     pub async fn own_peer(&self) -> Result<Peer, CliError> {
-        let Identity { peer_id: id, .. } = self.call(ApiCall::identity().no_failover()).await?;
+        let Identity { peer_id: id, .. } = self.send(ApiRequest::identity().no_failover()).await?;
         let id = self.client.restricted_responder().map_or(id, |member| member.to_string());
         let listed = self.entry().and_then(|c| c.peers.iter().find(|p| p.peer_id == id && !p.name.is_empty()));
-        let name = match self.call::<Peer>(ApiCall::get(format!("/v1/peers/{id}")).no_failover()).await {
+        let name = match self.send::<Peer>(ApiRequest::get(format!("/v1/peers/{id}")).no_failover()).await {
             Ok(peer) => peer.name,
             Err(_) => listed.map(|p| p.name.clone()).unwrap_or_default(),
         };

@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// Either anchor may fail.
 const ANCHORS: usize = 2;
-/// How long a heartbeat or an anchor's report counts. The rest of the silence limit is left for calling the peer itself.
+/// How long a heartbeat or an anchor's report counts. The rest of the silence limit is left for contacting the peer itself.
 pub(super) const LATE_AFTER: Duration = Duration::from_secs(20);
 /// The time over which the heartbeats to peers are spread when the reports about them end.
 const LAPSE_SPREAD_MS: u64 = 5000;
@@ -111,7 +111,7 @@ impl Gossip {
         heard.is_some_and(|heard| self.now - heard.at < LATE_AFTER)
     }
 
-    /// An administrator takes a restricted member's report only as a reason to call the peer itself.
+    /// An administrator takes a restricted member's report only as a reason to contact the peer itself.
     pub(super) fn believes(&self, anchor: PeerId) -> bool {
         !anchor.is_restricted() || self.local.peer_id.is_restricted()
     }
@@ -208,7 +208,7 @@ impl Gossip {
                         .filter(|link| link.is_healthy())
                         .for_each(|link| link.saw(at, 0));
                     self.silence_at = Some(self.now);
-                    self.call_soon(peer);
+                    self.contact_soon(peer);
                 }
                 None => {}
             }
@@ -222,11 +222,11 @@ impl Gossip {
             self.read_rosters();
             let lapsed =
                 Vec::from_iter(self.anchors.reports.extract_if(.., |_, report| self.now - report.at >= LATE_AFTER));
-            lapsed.into_iter().for_each(|(peer, _)| self.call_soon(peer));
+            lapsed.into_iter().for_each(|(peer, _)| self.contact_soon(peer));
         }
     }
 
-    fn call_soon(&mut self, peer: PeerId) {
+    fn contact_soon(&mut self, peer: PeerId) {
         let wait = Duration::from_millis(self.rng.below(LAPSE_SPREAD_MS));
         self.advance_heartbeat(peer, self.now + wait);
     }

@@ -5,7 +5,7 @@
 //! subranges or by the versions and hashes of their records. The response describes the subranges that differ, so each
 //! round trip descends two levels of the trie. The responder keeps no state for the comparison.
 
-use super::{Gossip, Reject, Transmit, index::Entry, link::PendingCall};
+use super::{Gossip, Reject, Transmit, index::Entry, link::PendingRequest};
 use arctic_core::{
     model::{Mono, PeerId},
     wire::{
@@ -302,7 +302,7 @@ impl Gossip {
         comparison.moved |= !batch.records.is_empty();
         comparison.idle_steps = if batch.records.is_empty() { comparison.idle_steps + 1 } else { 0 };
         let asked = parts.iter().map(|part| (*part.prefix(), asked(part))).collect();
-        work.step = Some(PendingCall { sent_at: now, what: Box::new(Step { registry, asked }) });
+        work.step = Some(PendingRequest { sent_at: now, what: Box::new(Step { registry, asked }) });
         let salt = comparison.salt;
         let request = ReconcileRequest { registry, salt, parts, records: Records::shared(batch.records) };
         Some(Transmit { to: peer, request: Request::Reconcile(request) })
@@ -421,7 +421,7 @@ impl Gossip {
     /// Rejects a response in a gossip comparison if it covers record ranges other than the requested ones.
     pub(super) fn check_step(&self, from: PeerId, reply: &ReconcileReply) -> Result<(), Reject> {
         let step = self.links.get(&from).and_then(|link| link.work()?.step.as_ref());
-        let Some(PendingCall { what: step, .. }) = step else { return Err(Reject::Unexpected) };
+        let Some(PendingRequest { what: step, .. }) = step else { return Err(Reject::Unexpected) };
         let is_sound = reply.parts.iter().all(|part| step.allows(part))
             && reply.records.list.iter().all(|record| step.allows_record(record));
         if is_sound {

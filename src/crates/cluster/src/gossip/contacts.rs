@@ -22,11 +22,11 @@ const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
 const STANDBYS_MAX: usize = 4;
 /// The number of silent peers that an agent without an administrator for an anchor keeps dialling.
 const SOUGHT_MAX: usize = 3;
-/// The shortest pause between two calls to silent peers, which applies while there is no anchor.
-const CALL_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// The number of peers that are called at once if they have not been called since the start.
-const FIRST_CALLS: usize = 16;
-/// How often a peer is called again that an anchor can connect to, although this host could not.
+/// The shortest pause between two requests to silent peers, which applies while there is no anchor.
+const CONTACT_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The number of peers that are contacted at once if they have not been contacted since the start.
+const FIRST_CONTACTS: usize = 16;
+/// How often a peer is contacted again that an anchor can connect to, although this host could not.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(600);
 /// The first version that has anchors.
 const ANCHORS_SINCE: [u64; 2] = [0, 4];
@@ -75,8 +75,8 @@ pub(super) struct Contacts {
     partners: BTreeSet<PeerId>,
     standbys: BTreeSet<PeerId>,
     vouched: BTreeSet<PeerId>,
-    called_at: BTreeMap<PeerId, Mono>,
-    next_call: Mono,
+    contacted_at: BTreeMap<PeerId, Mono>,
+    next_contact: Mono,
     /// When the last handshake succeeded.
     pub met_at: Option<Mono>,
 }
@@ -94,7 +94,7 @@ impl Gossip {
         (self.now, self.anchors.can_dial) = (now, can_dial);
         let is_first = self.contacts.since.is_none();
         if is_first {
-            (self.contacts.since, self.contacts.next_call) = (Some(now), now + CALL_PAUSE_MIN);
+            (self.contacts.since, self.contacts.next_contact) = (Some(now), now + CONTACT_PAUSE_MIN);
         }
         self.read_ties();
         self.contacts.size =
@@ -111,7 +111,7 @@ impl Gossip {
         if !self.is_large() && (!is_first || self.relies_on_anchors()) {
             new.into_iter().for_each(|peer| self.advance_heartbeat(peer, now));
         }
-        self.call_silent_peers();
+        self.contact_silent_peers();
         self.announce_roster();
         self.drive(now);
         &self.contacts.all
@@ -193,7 +193,7 @@ impl Gossip {
         }
     }
 
-    /// Returns the silent peers that could be anchors. They may be unable to call this host when they return.
+    /// Returns the silent peers that could be anchors. They may be unable to reach this host when they return.
     fn sought(&self) -> Vec<PeerId> {
         if self.anchors.chosen.keys().any(|anchor| !anchor.is_restricted()) {
             return vec![];
@@ -206,33 +206,33 @@ impl Gossip {
         sought
     }
 
-    /// Calls the silent peers in turn, so that a partition heals at a cost that does not grow with their number.
-    fn call_silent_peers(&mut self) {
-        let (Contacts { all, called_at, next_call, .. }, now) = (&mut self.contacts, self.now);
-        if now < *next_call {
+    /// Contacts the silent peers in turn, so that a partition heals at a cost that does not grow with their number.
+    fn contact_silent_peers(&mut self) {
+        let (Contacts { all, contacted_at, next_contact, .. }, now) = (&mut self.contacts, self.now);
+        if now < *next_contact {
             return;
         }
-        called_at.retain(|peer, _| all.contains_key(peer));
+        contacted_at.retain(|peer, _| all.contains_key(peer));
         let is_due = |(peer, contact): &(&PeerId, &Contact)| match contact {
             Contact::Unknown | Contact::Silent => self.links.get(peer).is_some_and(|link| !link.is_healthy()),
             Contact::Reported { is_closed: false } => {
                 self.anchors.can_dial.get(peer) == Some(&false)
-                    && called_at.get(peer).is_none_or(|at| now - *at >= DOUBT_INTERVAL)
+                    && contacted_at.get(peer).is_none_or(|at| now - *at >= DOUBT_INTERVAL)
             }
             _ => false,
         };
         let mut due = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
-        due.sort_by_key(|peer| (called_at.get(peer).copied(), peer.is_restricted()));
+        due.sort_by_key(|peer| (contacted_at.get(peer).copied(), peer.is_restricted()));
         let (pause, count) = match self.anchors.chosen.is_empty() {
             true => (
                 HEARTBEAT_INTERVAL / due.len().max(1) as u32,
-                due.iter().filter(|peer| !called_at.contains_key(peer)).count(),
+                due.iter().filter(|peer| !contacted_at.contains_key(peer)).count(),
             ),
             false => (HEARTBEAT_INTERVAL, 1),
         };
-        due.truncate(count.clamp(1, FIRST_CALLS));
-        *next_call = now + pause.max(CALL_PAUSE_MIN);
-        called_at.extend(due.iter().map(|peer| (*peer, now)));
+        due.truncate(count.clamp(1, FIRST_CONTACTS));
+        *next_contact = now + pause.max(CONTACT_PAUSE_MIN);
+        contacted_at.extend(due.iter().map(|peer| (*peer, now)));
         due.into_iter().for_each(|peer| self.schedule_heartbeat_now(peer, now));
     }
 

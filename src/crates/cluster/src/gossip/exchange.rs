@@ -1,14 +1,15 @@
 //! Builds gossip heartbeats and the messages that push changed records to peers, and handles the responses to both.
 
 use super::{
-    Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, contacts::targets_of, link::PendingCall,
+    Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, contacts::targets_of,
+    link::PendingRequest,
 };
 use arctic_core::{
     model::{Mono, PeerId},
     wire::{
         gossip::{
             Digests, ENDPOINTS_MAX, Facts, Heartbeat, PUSH_HOPS_MAX, PushReply, PushRequest, Records, Reply, Request,
-            life::Lives,
+            liveness::LivenessUpdates,
         },
         record::{Record, RecordKey},
     },
@@ -26,7 +27,7 @@ pub(super) fn removal_notice(to: PeerId, revocation: Arc<Record>, instance: Stri
 
 impl Gossip {
     /// Builds a heartbeat that describes this agent.
-    pub(super) fn heartbeat(&self, lives: Lives) -> Heartbeat {
+    pub(super) fn heartbeat(&self, lives: LivenessUpdates) -> Heartbeat {
         let time = self.facts.time.plus(self.now - self.facts_at);
         let mut facts = Facts { time, ..self.facts.clone() };
         facts.endpoints.truncate(ENDPOINTS_MAX);
@@ -42,11 +43,11 @@ impl Gossip {
             self.links.get_mut(&peer)?.work_mut().heartbeat_at = self.next_heartbeat(now);
             return None;
         }
-        let lives = self.outgoing_lives(peer);
+        let lives = self.outgoing_liveness_updates(peer);
         let next = self.next_heartbeat(now);
         let work = self.links.get_mut(&peer)?.work_mut();
         work.heartbeat_at = next;
-        work.heartbeat = Some(PendingCall { sent_at: now, what: () });
+        work.heartbeat = Some(PendingRequest { sent_at: now, what: () });
         Some(Transmit { to: peer, request: Request::Heartbeat(self.heartbeat(lives)) })
     }
 
@@ -68,7 +69,7 @@ impl Gossip {
         if batch.records.is_empty() {
             return None;
         }
-        work.push = Some(PendingCall { sent_at: now, what: sent });
+        work.push = Some(PendingRequest { sent_at: now, what: sent });
         let (instance, digests) = (self.facts.instance.clone(), self.index.digests());
         let push = PushRequest { instance, records: Records::shared(batch.records), hops, digests };
         Some(Transmit { to: peer, request: Request::Push(push) })
@@ -148,8 +149,8 @@ impl Gossip {
         match reply {
             Reply::Heartbeat(heartbeat) => {
                 let work = self.links.get_mut(&from).and_then(|link| link.busy_mut());
-                let call = work.and_then(|work| work.heartbeat.take());
-                self.confirm_instance(from, heartbeat, call.map(|call| call.sent_at), now);
+                let request = work.and_then(|work| work.heartbeat.take());
+                self.confirm_instance(from, heartbeat, request.map(|request| request.sent_at), now);
                 self.hear(from, heartbeat);
                 self.begin_comparison(from, &heartbeat.digests, now);
             }

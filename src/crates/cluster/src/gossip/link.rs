@@ -5,7 +5,7 @@ use super::compare::{Comparison, Step};
 use arctic_core::{
     model::{Mono, PeerId, PublicKey},
     wire::{
-        gossip::{Digests, Facts, Heartbeat, Op, life::Tail},
+        gossip::{Digests, Facts, Heartbeat, Op, liveness::Tail},
         record::RecordKey,
     },
 };
@@ -15,7 +15,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 /// gossip comparison with that peer.
 pub(super) const PENDING_MAX_KEYS: usize = 4096;
 /// The timeout of a gossip request. The request counts as failed if no outcome is reported within this time.
-pub(super) const CALL_LOST_AFTER: Duration = Duration::from_secs(60);
+pub(super) const REQUEST_LOST_AFTER: Duration = Duration::from_secs(60);
 /// The number of consecutive failed pushes to a peer after which its queued records are no longer pushed. The next
 /// gossip comparison delivers them instead.
 const PUSH_FAILURES_MAX: u32 = 2;
@@ -33,7 +33,7 @@ pub(super) struct Heard {
 
 /// A gossip request that is waiting for its response.
 #[derive(Debug, Clone)]
-pub(super) struct PendingCall<T> {
+pub(super) struct PendingRequest<T> {
     pub sent_at: Mono,
     pub what: T,
 }
@@ -42,7 +42,7 @@ pub(super) struct PendingCall<T> {
 pub(super) struct Link {
     peer: PeerId,
     pub key: PublicKey,
-    life: Liveness,
+    liveness: Liveness,
     rest: Option<Box<Rest>>,
 }
 
@@ -85,15 +85,15 @@ pub(super) struct Work {
     pub heartbeat_at: Option<Mono>,
     /// Whether that heartbeat is sent even to a peer that gets no regular ones.
     pub is_asked: bool,
-    pub heartbeat: Option<PendingCall<()>>,
+    pub heartbeat: Option<PendingRequest<()>>,
     pub comparison: Option<Box<Comparison>>,
-    pub step: Option<PendingCall<Box<Step>>>,
+    pub step: Option<PendingRequest<Box<Step>>>,
     /// The records that gossip has yet to push to this peer, each with the number of times that it may still be
     /// forwarded to further peers.
     pub pending: BTreeMap<RecordKey, u8>,
     pub push_at: Mono,
     pub pending_since: Mono,
-    pub push: Option<PendingCall<Vec<(RecordKey, u8)>>>,
+    pub push: Option<PendingRequest<Vec<(RecordKey, u8)>>>,
     pub push_failures: u32,
     /// The number of consecutive gossip comparisons with this peer that transferred no record. It determines the
     /// backoff before the next comparison.
@@ -108,7 +108,7 @@ pub(super) struct Work {
 
 impl Link {
     pub fn new(peer: PeerId, key: PublicKey, heartbeat_at: Option<Mono>, last_seen: Option<Mono>) -> Self {
-        let mut link = Self { peer, key, life: Liveness::default(), rest: None };
+        let mut link = Self { peer, key, liveness: Liveness::default(), rest: None };
         if let Some(at) = last_seen {
             link.saw(at, 0);
             link.set_healthy(true);
@@ -125,49 +125,49 @@ impl Link {
 
     /// Returns when the peer was last known to be alive, from a direct message or a forwarded update.
     pub fn last_seen(&self) -> Option<Mono> {
-        (self.life.0 & Liveness::SEEN != 0).then(|| Mono::from_ms(self.life.0 >> Liveness::MS_SHIFT))
+        (self.liveness.0 & Liveness::SEEN != 0).then(|| Mono::from_ms(self.liveness.0 >> Liveness::MS_SHIFT))
     }
 
     pub fn is_healthy(&self) -> bool {
-        self.life.0 & Liveness::HEALTHY != 0
+        self.liveness.0 & Liveness::HEALTHY != 0
     }
 
     /// Sets whether the peer is healthy, and clears the flag that says it has stopped.
     pub fn set_healthy(&mut self, healthy: bool) {
-        self.life.set(Liveness::HEALTHY, healthy);
-        self.life.set(Liveness::STOPPED, false);
+        self.liveness.set(Liveness::HEALTHY, healthy);
+        self.liveness.set(Liveness::STOPPED, false);
     }
 
     /// Returns whether the peer announced its shutdown and no restarted agent of that peer has sent a message since.
     pub fn has_stopped(&self) -> bool {
-        self.life.0 & Liveness::STOPPED != 0
+        self.liveness.0 & Liveness::STOPPED != 0
     }
 
     /// Records that the peer announced its shutdown at time `at`.
     pub fn stopped(&mut self, at: Mono) {
         self.saw(at, 0);
         self.set_healthy(false);
-        self.life.set(Liveness::STOPPED, true);
+        self.liveness.set(Liveness::STOPPED, true);
     }
 
     /// Returns whether the latest report that this peer is alive is waiting to be forwarded to other peers.
     pub fn is_queued_for_forwarding(&self) -> bool {
-        self.life.0 & Liveness::QUEUED != 0
+        self.liveness.0 & Liveness::QUEUED != 0
     }
 
     pub fn set_queued_for_forwarding(&mut self, is_queued: bool) {
-        self.life.set(Liveness::QUEUED, is_queued);
+        self.liveness.set(Liveness::QUEUED, is_queued);
     }
 
     /// Returns how many times the latest report that this peer is alive was forwarded before it reached this agent.
     pub fn hops(&self) -> u8 {
-        (self.life.0 >> Liveness::HOPS_SHIFT) as u8
+        (self.liveness.0 >> Liveness::HOPS_SHIFT) as u8
     }
 
     pub fn saw(&mut self, at: Mono, hops: u8) {
         let ms = at.since_start().as_nanos().div_ceil(1_000_000) as u64;
-        let flags = self.life.0 & (Liveness::HEALTHY | Liveness::QUEUED) | Liveness::SEEN;
-        self.life.0 = ms << Liveness::MS_SHIFT | u64::from(hops) << Liveness::HOPS_SHIFT | flags;
+        let flags = self.liveness.0 & (Liveness::HEALTHY | Liveness::QUEUED) | Liveness::SEEN;
+        self.liveness.0 = ms << Liveness::MS_SHIFT | u64::from(hops) << Liveness::HOPS_SHIFT | flags;
     }
 
     fn rest_mut(&mut self) -> &mut Rest {
@@ -263,9 +263,9 @@ impl Work {
     /// Returns when the pending gossip request of this kind was sent to the peer, if there is one.
     pub fn sent_at(&self, op: Op) -> Option<Mono> {
         match op {
-            Op::Heartbeat => self.heartbeat.as_ref().map(|call| call.sent_at),
-            Op::Reconcile => self.step.as_ref().map(|call| call.sent_at),
-            Op::Push => self.push.as_ref().map(|call| call.sent_at),
+            Op::Heartbeat => self.heartbeat.as_ref().map(|request| request.sent_at),
+            Op::Reconcile => self.step.as_ref().map(|request| request.sent_at),
+            Op::Push => self.push.as_ref().map(|request| request.sent_at),
         }
     }
 
@@ -274,14 +274,14 @@ impl Work {
     }
 
     /// Returns the kind of a pending gossip request to this peer that has timed out at `now`, if there is one.
-    pub fn lost_call(&self, now: Mono) -> Option<Op> {
-        Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + CALL_LOST_AFTER))
+    pub fn lost_request(&self, now: Mono) -> Option<Op> {
+        Op::ALL.into_iter().find(|op| self.sent_at(*op).is_some_and(|at| now >= at + REQUEST_LOST_AFTER))
     }
 
     /// Returns the next time at which a gossip request to this peer is due or a pending request times out.
     pub fn deadline(&self) -> Option<Mono> {
         let due = |op| match (op, self.sent_at(op)) {
-            (_, Some(sent_at)) => Some(sent_at + CALL_LOST_AFTER),
+            (_, Some(sent_at)) => Some(sent_at + REQUEST_LOST_AFTER),
             (Op::Heartbeat, None) => self.heartbeat_at,
             (Op::Reconcile, None) => self.comparison.is_some().then(Mono::default),
             (Op::Push, None) => (!self.pending.is_empty()).then_some(self.push_at),

@@ -7,7 +7,7 @@
 use super::{Gossip, HEARTBEAT_ALL_PEERS, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL, SILENCE_LIMIT};
 use arctic_core::{
     model::{Mono, PeerId},
-    wire::gossip::life::{AGE_MAX, HOPS_MAX, LIVES_MAX, Life, Lives, Tail},
+    wire::gossip::liveness::{AGE_MAX, HOPS_MAX, LIVENESS_UPDATES_MAX, LivenessUpdate, LivenessUpdates, Tail},
 };
 use std::{collections::VecDeque, time::Duration};
 
@@ -31,7 +31,7 @@ pub(super) struct LivenessQueue(VecDeque<(PeerId, u8)>);
 
 impl Gossip {
     /// Returns whether some member sends its heartbeats to random peers, and so depends on liveness updates.
-    fn forwards_lives(&self) -> bool {
+    fn forwards_liveness(&self) -> bool {
         self.is_large() || (self.links.len() > HEARTBEAT_ALL_PEERS && !self.contacts.older.is_empty())
     }
 
@@ -48,10 +48,10 @@ impl Gossip {
     }
 
     /// Returns the expected time for a liveness update about a peer to reach this agent. The time grows with the size
-    /// of the cluster, because a heartbeat carries at most [`LIVES_MAX`] updates. It is one heartbeat interval plus the
-    /// time needed to receive a new update about every peer.
+    /// of the cluster, because a heartbeat carries at most [`LIVENESS_UPDATES_MAX`] updates. It is one heartbeat
+    /// interval plus the time needed to receive a new update about every peer.
     fn propagation_delay(&self) -> Duration {
-        let a_round = 2 * HEARTBEAT_FANOUT_PEERS as u32 * LIVES_MAX as u32;
+        let a_round = 2 * HEARTBEAT_FANOUT_PEERS as u32 * LIVENESS_UPDATES_MAX as u32;
         HEARTBEAT_INTERVAL + HEARTBEAT_INTERVAL * self.links.len() as u32 * REDUNDANCY / a_round
     }
 
@@ -76,25 +76,25 @@ impl Gossip {
     }
 
     /// Updates the last-seen times of other peers from the liveness updates that `from` forwarded, if those are newer.
-    pub(super) fn take_lives(&mut self, from: PeerId, lives: &Lives, now: Mono) {
+    pub(super) fn take_liveness_updates(&mut self, from: PeerId, updates: &LivenessUpdates, now: Mono) {
         if !self.is_large() {
             return;
         }
         let limit = self.silence_limit();
-        for life in &lives.0 {
-            let age = life.age + RELAY_DELAY;
-            let Some(link) = self.links.of_tail(life.of).filter(|link| link.peer() != from) else { continue };
+        for update in &updates.0 {
+            let age = update.age + RELAY_DELAY;
+            let Some(link) = self.links.of_tail(update.of).filter(|link| link.peer() != from) else { continue };
             let Some(since_start) = now.since_start().checked_sub(age).filter(|_| age < limit) else { continue };
             let at = Mono::from_duration(since_start);
             if link.last_seen().is_none_or(|seen| at >= seen + UPDATE_GAIN_MIN) {
                 let peer = link.peer();
-                self.noticed(peer, at, life.hops);
+                self.noticed(peer, at, update.hops);
             }
         }
     }
 
     fn noticed(&mut self, peer: PeerId, at: Mono, hops: u8) {
-        let (limit, forwards) = (self.silence_limit(), self.forwards_lives());
+        let (limit, forwards) = (self.silence_limit(), self.forwards_liveness());
         let Some(link) = self.links.get_mut(&peer) else { return };
         let before = link.last_seen();
         if before.is_none_or(|seen| at > seen) {
@@ -126,14 +126,14 @@ impl Gossip {
     }
 
     /// Returns the liveness updates about other peers to include in a heartbeat to `to`.
-    pub(super) fn outgoing_lives(&mut self, to: PeerId) -> Lives {
-        let mut lives = Vec::new();
+    pub(super) fn outgoing_liveness_updates(&mut self, to: PeerId) -> LivenessUpdates {
+        let mut updates = Vec::new();
         if !self.is_large() && !self.contacts.older.contains(&to) {
-            return Lives(lives);
+            return LivenessUpdates(updates);
         }
         let limit = self.silence_limit().min(AGE_MAX);
         for _ in 0..self.liveness_queue.0.len() {
-            if lives.len() == LIVES_MAX {
+            if updates.len() == LIVENESS_UPDATES_MAX {
                 break;
             }
             let Some((peer, told)) = self.liveness_queue.0.pop_front() else { break };
@@ -144,11 +144,11 @@ impl Gossip {
                 continue;
             }
             if peer != to {
-                lives.push(Life { of: Tail::of(peer), age, hops: link.hops() + 1 });
+                updates.push(LivenessUpdate { of: Tail::of(peer), age, hops: link.hops() + 1 });
             }
             self.liveness_queue.0.push_back((peer, told + u8::from(peer != to)));
         }
-        Lives(lives)
+        LivenessUpdates(updates)
     }
 
     /// Marks peers that have been silent for too long as unhealthy. One timer serves all peers: each scan finds the

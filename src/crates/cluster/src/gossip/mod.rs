@@ -23,8 +23,8 @@ mod exchange;
 mod former;
 mod index;
 mod instance;
-mod life;
 mod link;
+mod liveness;
 mod quota;
 mod revocation;
 mod roster;
@@ -45,15 +45,15 @@ pub use arctic_core::wire::gossip::Facts;
 use arctic_core::{
     model::{Endpoint, Mono, PeerId, PeerStatus, PublicKey, Rng, UnixTime},
     wire::{
-        gossip::{Digests, Heartbeat, Malformed, Op, Registry, Reply, Request, life::Lives},
+        gossip::{Digests, Heartbeat, Malformed, Op, Registry, Reply, Request, liveness::LivenessUpdates},
         record::{Record, RecordHead, RecordKey, RevocationBody, Voucher, kind},
     },
 };
 use compare::Comparisons;
 use index::{Entry, Index, Load};
 use instance::Copies;
-use life::LivenessQueue;
 use link::{Link, Links};
+use liveness::LivenessQueue;
 use quota::Quotas;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -113,7 +113,7 @@ pub struct Transmit {
 
 /// A request that got no usable response: it was refused, timed out, or did not return status 200 with a readable body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct CallFailed {
+pub struct RequestFailed {
     pub op: Op,
 }
 
@@ -326,7 +326,7 @@ impl Gossip {
         let reply = match request {
             Request::Heartbeat(heartbeat) => {
                 self.hear(from, heartbeat);
-                let lives = self.outgoing_lives(from);
+                let lives = self.outgoing_liveness_updates(from);
                 Reply::Heartbeat(self.heartbeat(lives))
             }
             Request::Reconcile(request) => Reply::Reconcile(self.serve_step(from, request)),
@@ -338,7 +338,12 @@ impl Gossip {
 
     /// Handles the response to a gossip request (a [`Transmit`]), or the request's failure. Returns `NotTrusted` if the
     /// peer was removed in the meantime.
-    pub fn handle_reply(&mut self, from: PeerId, reply: Result<&Reply, CallFailed>, now: Mono) -> Result<(), Reject> {
+    pub fn handle_reply(
+        &mut self,
+        from: PeerId,
+        reply: Result<&Reply, RequestFailed>,
+        now: Mono,
+    ) -> Result<(), Reject> {
         let link = self.links.get(&from).ok_or(Reject::NotTrusted)?;
         let op = reply.map_or_else(|failed| failed.op, Reply::op);
         if link.work().is_none_or(|work| work.sent_at(op).is_none()) {
@@ -357,7 +362,7 @@ impl Gossip {
                 self.was_accepted(from, op);
                 self.take_reply(from, reply, now);
             }
-            Err(CallFailed { op }) => self.call_failed(from, op, now),
+            Err(RequestFailed { op }) => self.request_failed(from, op, now),
         }
         self.touch(from);
         self.drive(now);
@@ -458,7 +463,7 @@ impl Gossip {
     /// ignore the responses. The peers count this instance as stopped even if a later message arrives.
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
-        let last = Heartbeat { stopping: true, ..self.heartbeat(Lives::default()) };
+        let last = Heartbeat { stopping: true, ..self.heartbeat(LivenessUpdates::default()) };
         let hears = |link: &&Link| {
             (link.is_healthy() && self.hearsay(link.peer()).is_none()) || self.copies.is_refused_by(link.peer())
         };
@@ -665,7 +670,7 @@ impl Gossip {
         let ours = self.index.shared_digests();
         let Some(link) = self.links.get_mut(&from) else { return };
         link.hear(heartbeat, &ours, self.now);
-        self.take_lives(from, &heartbeat.lives, self.now);
+        self.take_liveness_updates(from, &heartbeat.lives, self.now);
     }
 
     fn is_known(&self, peer: PeerId) -> bool {

@@ -98,8 +98,8 @@ impl Gossip {
     }
 
     fn attend(&mut self, peer: PeerId, now: Mono) {
-        while let Some(op) = self.links.get(&peer).and_then(|link| link.work()?.lost_call(now)) {
-            self.call_failed(peer, op, now);
+        while let Some(op) = self.links.get(&peer).and_then(|link| link.work()?.lost_request(now)) {
+            self.request_failed(peer, op, now);
         }
         for due in [Gossip::due_heartbeat, Gossip::due_step, Gossip::due_push] {
             let transmit: Option<Transmit> = due(self, peer, now);
@@ -162,14 +162,14 @@ impl Gossip {
         (!self.is_large()).then(|| now + jittered(&mut self.rng))
     }
 
-    pub(super) fn call_failed(&mut self, peer: PeerId, op: Op, now: Mono) {
+    pub(super) fn request_failed(&mut self, peer: PeerId, op: Op, now: Mono) {
         let Some(work) = self.links.get_mut(&peer).and_then(|link| link.busy_mut()) else { return };
         match op {
             Op::Heartbeat => work.heartbeat = None,
             Op::Reconcile => self.end_comparison(peer, now),
             Op::Push => {
-                if let Some(call) = work.push.take() {
-                    work.push_failed(call.what, now);
+                if let Some(request) = work.push.take() {
+                    work.push_failed(request.what, now);
                 }
             }
         }

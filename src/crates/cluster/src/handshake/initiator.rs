@@ -23,7 +23,7 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// No endpoint is tried later than this after the handshake starts, so that `peers add` finishes within its 60 s limit
 /// (api.md §2).
-const LAST_CALL_AFTER: Duration = Duration::from_secs(50);
+const LAST_REQUEST_AFTER: Duration = Duration::from_secs(50);
 
 /// The reason why this agent starts a handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -55,7 +55,7 @@ pub struct Target {
 /// An HTTP request of a handshake, which the caller must send. The caller passes the outcome to
 /// [`Initiator::handle_reply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HandshakeCall {
+pub struct HandshakeRequest {
     pub endpoint: Endpoint,
     pub request: Request,
 }
@@ -142,7 +142,7 @@ pub struct Initiator {
     endpoint: usize,
     step: Step,
     tried: Vec<Tried>,
-    outbox: Option<HandshakeCall>,
+    outbox: Option<HandshakeRequest>,
     event: Option<Event>,
     last_now: Mono,
 }
@@ -183,7 +183,7 @@ impl Initiator {
         self.is_renewal || self.target.pinned_key.is_some() || self.target.expected_peer.is_some()
     }
 
-    pub fn poll_transmit(&mut self) -> Option<HandshakeCall> {
+    pub fn poll_transmit(&mut self) -> Option<HandshakeRequest> {
         self.outbox.take()
     }
 
@@ -258,21 +258,21 @@ impl Initiator {
 
     fn begin_endpoint(&mut self) {
         match self.target.endpoints.get(self.endpoint) {
-            Some(_) => self.call(Step::Identity, Request::Identity),
+            Some(_) => self.send(Step::Identity, Request::Identity),
             None => self.event = Some(Event::Failed(Failure::of_attempt(self.attempt, Vec::new()))),
         }
     }
 
-    fn call(&mut self, step: Step, request: Request) {
+    fn send(&mut self, step: Step, request: Request) {
         let Some(endpoint) = self.target.endpoints.get(self.endpoint).cloned() else { return };
         self.step = step;
-        self.outbox = Some(HandshakeCall { endpoint, request });
+        self.outbox = Some(HandshakeRequest { endpoint, request });
     }
 
     /// Records that the handshake failed at one endpoint. Then tries the next endpoint, schedules the next attempt, or
     /// gives up.
     fn fail(&mut self, tried: Tried, now: Mono) {
-        let ends = tried.reason.is_definite() || now >= self.started + LAST_CALL_AFTER;
+        let ends = tried.reason.is_definite() || now >= self.started + LAST_REQUEST_AFTER;
         let is_dry_run = self.target.purpose == Purpose::Look;
         self.tried.push(tried);
         self.endpoint += 1;
@@ -353,7 +353,7 @@ impl Initiator {
             target_endpoints: bounded_endpoints(&told),
             api_port: local.api_port,
         });
-        self.call(Step::Init { ephemeral, claim, init: init.clone() }, Request::Init(init));
+        self.send(Step::Init { ephemeral, claim, init: init.clone() }, Request::Init(init));
         Ok(())
     }
 
@@ -395,7 +395,7 @@ impl Initiator {
         let sealed = keys.to_responder.seal(&part, &bound_to_finish(&response.session, &signature), rng)?;
         let (session, init) = (response.session, Box::new(init.clone()));
         let finish = Box::new(Finish { session, signature, sealed });
-        self.call(Step::Finish { key: keys.to_initiator, session, claim, init, sent_proof }, Request::Finish(finish));
+        self.send(Step::Finish { key: keys.to_initiator, session, claim, init, sent_proof }, Request::Finish(finish));
         Ok(())
     }
 

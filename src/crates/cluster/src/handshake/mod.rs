@@ -22,7 +22,8 @@ mod tests;
 pub use admission::{Ground, KnownPeers, LicenseCheck, Local, PeerLicense, is_let_in, judge_again};
 pub use failure::{Direction, Failure, Reason, Refusal, Tried};
 pub use initiator::{
-    ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeCall, Initiator, Purpose, Reply, Request, Target,
+    ANSWER_TIMEOUT, ATTEMPT_OFFSETS, CONNECT_TIMEOUT, Event, HandshakeRequest, Initiator, Purpose, Reply, Request,
+    Target,
 };
 #[cfg(feature = "fuzzing")]
 pub use invitations::fuzzing;

@@ -8,8 +8,8 @@ impl Link {
     pub fn set_contact(&mut self, contact: Contact, now: Mono) {
         let is_back = matches!((self.contact, contact), (Contact::Unknown | Contact::Silent, Contact::Reported { .. }));
         // An anchor that returns would otherwise have to relay a waiting heartbeat for every pair of its followers.
-        if is_back && self.called_at == self.heartbeat_at {
-            self.called_at = None;
+        if is_back && self.needed_at == self.heartbeat_at {
+            self.needed_at = None;
         }
         self.contact = contact;
         self.advance(now);

@@ -1,6 +1,6 @@
 //! The state machine that owns the channels to one peer (docs/internals/reachability.md).
 //!
-//! A *channel* is an authenticated connection for calls. It runs over TCP, to one of the peer's endpoints, from the peer
+//! A *channel* is an authenticated connection for requests. It runs over TCP, to one of the peer's endpoints, from the peer
 //! or through a relay, or else in a stream of the peer's session. The link dials channels, probes them while something
 //! waits, and chooses the best one that works. Its driver carries out each [`Action`] and reports what happens.
 
@@ -25,7 +25,7 @@ use round_trips::RoundTrips;
 use search::Candidate;
 use std::{collections::VecDeque, time::Duration};
 
-/// The time between two probes while traffic or a call waits.
+/// The time between two probes while traffic or a request waits.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// The silence after which a channel that must stay open gets a probe. It is short enough to keep a NAT open.
 const KEEPALIVE: Duration = Duration::from_secs(25);
@@ -63,7 +63,7 @@ pub enum Need {
     Heartbeat,
     /// A TCP channel, beside which another connection can be opened. The session may be waiting for that connection.
     Tcp,
-    /// A TCP channel that is not relayed. A call to a relay needs one, or links would keep each other dialling.
+    /// A TCP channel that is not relayed. A request to a relay needs one, or links would keep each other dialling.
     Direct,
 }
 
@@ -82,7 +82,7 @@ pub enum Action {
     /// Open a channel, and then call [`Link::handle_opened`] or [`Link::handle_closed`].
     Dial(ChannelId, ChannelPath),
     Probe(ChannelId, Probe),
-    /// Close a channel once its calls have ended.
+    /// Close a channel once its requests have ended.
     Retire(ChannelId),
     /// Close a channel, or stop dialling it, at once.
     Abort(ChannelId),
@@ -157,7 +157,7 @@ pub struct Link {
     session_candidate: Candidate,
     /// Whether either end has named uplinks.
     is_bonded: bool,
-    /// When the last call began that prefers the session, and the last heartbeat.
+    /// When the last request began that prefers the session, and the last heartbeat.
     requested_at: Option<Mono>,
     heartbeat_at: Option<Mono>,
     /// The endpoint that worked last.
@@ -170,13 +170,13 @@ pub struct Link {
     /// Whether the peer is the target of a service.
     is_target: bool,
     contact: Contact,
-    /// Whether neither gossip nor traffic needs the link, which then dials only for calls.
+    /// Whether neither gossip nor traffic needs the link, which then dials only for requests.
     is_idle: bool,
     /// When a service last had traffic for the peer, or an open connection.
     used_at: Option<Mono>,
-    /// When the last call began that may use a relay, and the last call of any kind.
-    called_at: Option<Mono>,
-    called_direct_at: Option<Mono>,
+    /// When the last request began that may use a relay, and the last request of any kind.
+    needed_at: Option<Mono>,
+    needed_direct_at: Option<Mono>,
     traffic_at: Option<Mono>,
     /// When a probe of the chosen channel was last asked for.
     probe_wanted_at: Option<Mono>,
@@ -210,8 +210,8 @@ impl Link {
             contact: Contact::Kept,
             is_idle: false,
             used_at: None,
-            called_at: None,
-            called_direct_at: None,
+            needed_at: None,
+            needed_direct_at: None,
             traffic_at: None,
             probe_wanted_at: None,
             searching_since: Some(now),
@@ -247,11 +247,11 @@ impl Link {
         self.advance(now);
     }
 
-    /// Reports that a call needs a channel.
-    pub fn handle_call(&mut self, need: Need, now: Mono) {
-        self.called_direct_at = Some(now);
+    /// Reports that a request needs a channel.
+    pub fn handle_request(&mut self, need: Need, now: Mono) {
+        self.needed_direct_at = Some(now);
         if need != Need::Direct {
-            self.called_at = Some(now);
+            self.needed_at = Some(now);
         }
         match need {
             Need::Any => self.requested_at = Some(now),
@@ -322,7 +322,7 @@ impl Link {
         id
     }
 
-    /// Reports that a channel could not be opened, has ended, or takes no more calls.
+    /// Reports that a channel could not be opened, has ended, or takes no more requests.
     pub fn handle_closed(&mut self, id: ChannelId, now: Mono) {
         let Some(at) = self.channels.iter().position(|channel| channel.id == id) else { return };
         let closed = self.channels.remove(at);
@@ -368,7 +368,7 @@ impl Link {
         if self.chosen == Some(id) {
             self.tcp_round_trip = Some(now - sent_at);
         }
-        if self.for_calls().is_none_or(|(used, _)| used == id) {
+        if self.for_requests().is_none_or(|(used, _)| used == id) {
             self.round_trips.add(now - sent_at);
         } else if self.chosen == Some(id) {
             self.round_trips.allow_for(now - sent_at);
@@ -405,13 +405,13 @@ impl Link {
         self.channels.iter().any(|channel| channel.id == id && channel.is_open())
     }
 
-    /// Returns the channel for a call that began at `since`, if one meets its need.
+    /// Returns the channel for a request that began at `since`, if one meets its need.
     pub fn channel_for(&self, need: Need, since: Mono) -> Option<(ChannelId, &ChannelPath)> {
         let is_confirmed = |id| self.channels.iter().any(|c| c.id == id && c.confirmed_at >= Some(since));
         match need {
-            Need::Any => self.for_calls(),
-            Need::Confirmed => self.for_calls().filter(|(id, _)| is_confirmed(*id)),
-            Need::Heartbeat => self.chosen().or(self.for_calls()),
+            Need::Any => self.for_requests(),
+            Need::Confirmed => self.for_requests().filter(|(id, _)| is_confirmed(*id)),
+            Need::Heartbeat => self.chosen().or(self.for_requests()),
             Need::Tcp => self.chosen(),
             Need::Direct => self.chosen().filter(|(_, path)| !matches!(path, ChannelPath::Relay(_))),
         }
@@ -484,7 +484,7 @@ impl Link {
     }
 
     fn is_in_use(&self, id: ChannelId) -> bool {
-        self.chosen == Some(id) || self.for_calls().is_some_and(|(used, _)| used == id)
+        self.chosen == Some(id) || self.for_requests().is_some_and(|(used, _)| used == id)
     }
 
     fn next_id(&mut self) -> ChannelId {
@@ -497,7 +497,7 @@ impl Link {
         self.actions.push_back(action(id));
     }
 
-    /// Returns whether the link keeps a channel open although no call needs one. A relayed channel is not kept for the
+    /// Returns whether the link keeps a channel open although no request needs one. A relayed channel is not kept for the
     /// peer's sake, because the peer can dial one too.
     fn is_kept(&self) -> bool {
         !self.is_idle && (self.is_target || (self.is_closed_to_peer() && self.endpoint.is_some()))
@@ -566,7 +566,7 @@ impl Link {
             }
         }
         (self.searching_since, self.last_path) = (None, Some(best.path));
-        let used_at = self.called_direct_at.map_or(best.heard_at, |called_at| called_at.max(best.heard_at));
+        let used_at = self.needed_direct_at.map_or(best.heard_at, |needed_at| needed_at.max(best.heard_at));
         if best.is_own && !self.is_kept() && deadline.has_passed(used_at + IDLE_LIMIT) {
             self.remove(Action::Retire, best.id);
             self.choose(deadline);
@@ -574,14 +574,14 @@ impl Link {
     }
 
     fn send_probes(&mut self, deadline: &mut Deadline) {
-        let (is_kept, for_calls) = (self.is_kept(), self.for_calls().map(|(id, _)| id));
+        let (is_kept, for_requests) = (self.is_kept(), self.for_requests().map(|(id, _)| id));
         for channel in self.channels.iter_mut().filter(|channel| channel.is_open()) {
             let is_chosen = Some(channel.id) == self.chosen;
             let probed_at = channel.probed.map(|(at, _)| at);
             let has_news = channel.probed.is_none_or(|(_, told)| told != self.can_dial);
             let due = match channel.unanswered_since {
                 _ if is_chosen && (has_news || self.probe_wanted_at > probed_at) => Some(deadline.now),
-                _ if Some(channel.id) == for_calls && self.probe_wanted_at > probed_at => Some(deadline.now),
+                _ if Some(channel.id) == for_requests && self.probe_wanted_at > probed_at => Some(deadline.now),
                 // Further segments let TCP detect the loss of the first one without waiting for its timeout.
                 Some(since) => probed_at.max(Some(since + self.round_trips.slowest())).map(|at| at + PROBE_INTERVAL),
                 None if is_chosen && is_kept => Some(channel.heard_at + KEEPALIVE),

@@ -21,7 +21,7 @@ impl RoundTrips {
         self.latest = Some(sample);
     }
 
-    /// Makes the timeouts cover a round trip, which may be of another channel than the one that calls take.
+    /// Makes the timeouts cover a round trip, which may be of another channel than the one that requests take.
     pub fn allow_for(&mut self, sample: Duration) {
         // A response that waited through an outage says nothing about the path.
         self.slowest = sample.min(PATIENCE_MAX).max(self.slowest - self.slowest / FORGETTING);

@@ -19,7 +19,7 @@ const PAUSE_IN_LONG_OUTAGE: Duration = Duration::from_secs(30);
 const LONG_OUTAGE: Duration = Duration::from_secs(15 * 60);
 /// The limit while a worse path works.
 const PAUSE_TO_IMPROVE: Duration = Duration::from_secs(300);
-/// How long a call waits for a peer that may be about to dial this host, as after a reload of either.
+/// How long a request waits for a peer that may be about to dial this host, as after a reload of either.
 const REVERSE_WAIT: Duration = Duration::from_secs(2);
 
 /// A path that this agent can dial.
@@ -131,15 +131,15 @@ impl Link {
     fn next_attempt(&self, candidate: &Candidate, has_path: bool, now: Mono) -> Option<Mono> {
         let after = |limit| candidate.after_pause(limit).or(Some(now));
         let is_awaited = |asked: Option<Mono>| asked > candidate.dialled_at;
-        let called_at =
-            if matches!(candidate.path, ChannelPath::Relay(_)) { self.called_at } else { self.called_direct_at };
-        // An old call has ended. Dialling for it would reopen a channel that was just closed as idle.
-        let called_at = called_at.filter(|at| now - *at < IDLE_LIMIT);
+        let needed_at =
+            if matches!(candidate.path, ChannelPath::Relay(_)) { self.needed_at } else { self.needed_direct_at };
+        // An old request has ended. Dialling for it would reopen a channel that was just closed as idle.
+        let needed_at = needed_at.filter(|at| now - *at < IDLE_LIMIT);
         if has_path {
             // In a large cluster most channels serve one heartbeat, and need no twin in the other direction.
-            let is_wanted = self.can_dial != Some(true) || self.is_kept() || is_awaited(called_at);
+            let is_wanted = self.can_dial != Some(true) || self.is_kept() || is_awaited(needed_at);
             after(PAUSE_TO_IMPROVE).filter(|_| is_wanted)
-        } else if is_awaited(called_at) {
+        } else if is_awaited(needed_at) {
             after(PAUSE)
         } else if self.is_kept() || self.may_be_closed_to_peer(now) {
             let is_long = self.searching_since.is_some_and(|since| now - since >= LONG_OUTAGE);
@@ -154,7 +154,7 @@ impl Link {
     fn may_be_closed_to_peer(&self, now: Mono) -> bool {
         !self.is_idle
             && self.peer_can_dial.is_none()
-            && self.called_at.is_some_and(|at| now - at < 2 * HEARTBEAT_INTERVAL)
+            && self.needed_at.is_some_and(|at| now - at < 2 * HEARTBEAT_INTERVAL)
     }
 
     /// Updates whether this host can connect to the peer.
@@ -179,7 +179,7 @@ impl Link {
         self.searching_since.filter(|_| self.can_dial != Some(true)).map(|since| since + REVERSE_WAIT)
     }
 
-    /// Returns whether no path works, and every candidate has failed for a call that began at `since`.
+    /// Returns whether no path works, and every candidate has failed for a request that began at `since`.
     pub fn has_failed(&self, since: Mono, need: Need, now: Mono) -> bool {
         let may_relay = need != Need::Direct;
         let mut candidates = self.candidates.iter().filter(|c| may_relay || !matches!(c.path, ChannelPath::Relay(_)));

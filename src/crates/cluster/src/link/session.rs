@@ -1,10 +1,10 @@
-//! Decides when calls travel in a stream of the peer's session, and takes the session's word on whether the peer responds.
+//! Decides when requests travel in a stream of the peer's session, and takes the session's word on whether the peer responds.
 
 use super::{Action, Channel, ChannelId, ChannelPath, ChannelState, Deadline, IDLE_LIMIT, Link};
 use arctic_core::model::{Mono, SessionReport};
 use std::time::Duration;
 
-/// How long a call for which TCP has failed waits for a channel in the session.
+/// How long a request for which TCP has failed waits for a channel in the session.
 const SESSION_WAIT: Duration = Duration::from_secs(2);
 
 /// What the link knows about the session with its peer.
@@ -59,8 +59,8 @@ impl Link {
         self.advance(now);
     }
 
-    /// Returns the channel that calls take.
-    pub fn for_calls(&self) -> Option<(ChannelId, &ChannelPath)> {
+    /// Returns the channel that requests take.
+    pub fn for_requests(&self) -> Option<(ChannelId, &ChannelPath)> {
         let takes_session = match self.chosen {
             Some(_) => self.session == SessionState::OverUdp && self.prefers_session(),
             None => !self.session.is_silent(),
@@ -86,15 +86,15 @@ impl Link {
         working.min_by_key(|channel| (!channel.is_own, channel.id))
     }
 
-    /// Returns when a call stops waiting for the channel that is being opened in the session.
+    /// Returns when a request stops waiting for the channel that is being opened in the session.
     pub(super) fn end_of_session_wait(&self) -> Option<Mono> {
         let since = self.dialling_since(&ChannelPath::Session).filter(|_| !self.session.is_silent())?;
         Some(since + SESSION_WAIT + 2 * self.round_trips.slowest())
     }
 
-    /// Keeps one channel open in the session while calls prefer it.
+    /// Keeps one channel open in the session while requests prefer it.
     pub(super) fn tend_session_channel(&mut self, deadline: &mut Deadline) {
-        // Heartbeats keep a bonded session's channel open, so that a call during a failover need not wait for one.
+        // Heartbeats keep a bonded session's channel open, so that a request during a failover need not wait for one.
         let requested_at = self.requested_at.max(self.heartbeat_at.filter(|_| {
             (self.is_bonded || self.chosen.is_none()) && (self.contact.is_kept() || self.session.responds())
         }));

@@ -3,7 +3,7 @@
 use super::Member;
 use arctic_core::{
     model::{Endpoint, Mono, PeerId},
-    wire::gossip::life::Tail,
+    wire::gossip::liveness::Tail,
 };
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ const UNREPORTED_AT_ONCE_MAX: usize = 2;
 const REPORT_WAIT: Duration = Duration::from_secs(3);
 /// How long one member of a pair leaves the handshake to the other, so that they do not run two.
 const YIELD_FOR: Duration = Duration::from_secs(30);
-/// The members call a newcomer this far apart on average, because it answers only a few calls from one relay at a time.
+/// The members contact a newcomer this far apart on average, because it answers only a few requests from one relay at a time.
 const SPACING_MS: u64 = 150;
 /// A relayed handshake that takes longer shows an overload, and is followed by a pause of the excess, up to a limit.
 const USUAL_TIME: Duration = Duration::from_secs(1);

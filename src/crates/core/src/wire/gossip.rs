@@ -1,7 +1,7 @@
 //! Gossip messages, which are JSON over peer-signed HTTP (cluster.md §6). Every list has a maximum length, and unknown
 //! fields are ignored.
 
-pub mod life;
+pub mod liveness;
 pub mod range;
 
 pub use crate::model::ENDPOINTS_MAX;
@@ -10,7 +10,7 @@ use super::canonical::MAX_SAFE_INTEGER;
 use super::record::{RECORD_MAX_BYTES, Record, kind};
 use crate::model::{Endpoint, UnixTime, hex, json_words, words};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use life::Lives;
+use liveness::LivenessUpdates;
 use range::{Part, Salt};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -220,7 +220,7 @@ pub struct Heartbeat {
     /// The reports in a heartbeat of how long ago other peers were last known to be alive. They are sent only in
     /// clusters that are too large for every peer to send heartbeats to every other.
     #[serde(default, skip_serializing_if = "Lives::is_empty")]
-    pub lives: Lives,
+    pub lives: LivenessUpdates,
     /// Whether this is the sender's last heartbeat before it shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,

@@ -11,7 +11,7 @@ use crate::{
         },
         transaction,
     },
-    node::{CONFIRM_MAX, CONFIRM_MIN, PeerCall},
+    node::{CONFIRM_MAX, CONFIRM_MIN, PeerRequest},
 };
 use arctic_cluster::membership::{self, PendingConfirm};
 use arctic_core::{
@@ -50,7 +50,7 @@ async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Re
     let mut pending: Vec<PendingChange> = here.iter().map(|here| received(&shown(own_id, here))).collect();
     let mut unreached = Vec::new();
     if !is_local(r)? {
-        let (answers, silent) = call_other_peers::<PendingList>(r, Method::GET, "").await?;
+        let (answers, silent) = ask_other_peers::<PendingList>(r, Method::GET, "").await?;
         pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
         unreached = silent;
     }
@@ -66,7 +66,7 @@ fn is_local(r: &Request) -> Result<bool, Refused> {
 /// Sends a request for `/v1/cluster/pending-confirm` to every other trusted peer, and returns the responses and the
 /// peers that gave no valid response. The request has `local=true`, so that the peers do not pass it on. If the caller
 /// used the recovery token, which other peers do not accept, nothing is sent and all peers count as not responding.
-async fn call_other_peers<T: FromJson>(
+async fn ask_other_peers<T: FromJson>(
     r: &Request,
     method: Method,
     more: &str,
@@ -76,14 +76,14 @@ async fn call_other_peers<T: FromJson>(
     let others = peers.into_iter().map(|p| p.peer_id).filter(|id| *id != own_id);
     let Some(client_id) = r.caller.client_id() else { return Ok((Vec::new(), others.collect())) };
     let client = OnBehalf { client_id, scopes: r.caller.scopes(), proxied: false };
-    let mut calls = JoinSet::new();
+    let mut requests = JoinSet::new();
     for peer in others {
-        let call = PeerCall { method: method.clone(), ..PeerCall::get(format!("{PATH}?local=true{more}")) };
+        let request = PeerRequest { method: method.clone(), ..PeerRequest::get(format!("{PATH}?local=true{more}")) };
         let (node, client) = (r.node().clone(), client.clone());
-        calls.spawn(async move { (peer, node.call_peer(peer, &call, Some(&client)).await) });
+        requests.spawn(async move { (peer, node.call_peer(peer, &request, Some(&client)).await) });
     }
     let (mut answers, mut silent) = (Vec::new(), Vec::new());
-    for (peer, answer) in calls.join_all().await {
+    for (peer, answer) in requests.join_all().await {
         let good = answer.ok().filter(|answer| answer.status == 200);
         match good.and_then(|answer| T::read(&serde_json::from_slice(&answer.body).ok()?).ok()) {
             Some(body) => answers.push(body),
@@ -177,7 +177,7 @@ pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
     let mut unreached = Vec::new();
     if !is_local(&r)? {
         let dry = if r.dry_run { "&dry_run=true" } else { "" };
-        let (answers, silent) = call_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
+        let (answers, silent) = ask_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
         confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
         unreached = silent;
     }

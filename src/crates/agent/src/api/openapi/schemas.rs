@@ -4,7 +4,7 @@ use crate::{
     api::{
         handlers::replace::SERVICES_MAX,
         requests::{
-            CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, PeerRequest,
+            AddPeerRequest, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest,
             RouteOptionsRequest, ServiceEnds, ServiceOptionsRequest, Settable, SiteRequest,
         },
         responses::*,
@@ -131,7 +131,7 @@ fn health() -> Schemas {
 }
 
 fn peers() -> Schemas {
-    let mut add_peer = request(&[], PeerRequest::properties());
+    let mut add_peer = request(&[], AddPeerRequest::properties());
     add_peer["anyOf"] = json!([{"required": ["endpoints"]}, {"required": ["address"]}]);
     Vec::from(fields! {
         Peer: extended::<AppliedView>(extended::<PeerDelayView>(PeerView::schema())),

@@ -1,7 +1,7 @@
 //! Tests for the channels between peers (cluster.md §12; security.md row 32).
 
 use super::{agent::LiveAgent, peer_requests::until};
-use crate::node::{Need, PeerCall};
+use crate::node::{Need, PeerRequest};
 use arctic_core::{
     model::PeerId,
     wire::{
@@ -63,11 +63,11 @@ async fn a_server_that_refuses_tls_at_a_peers_address_gets_no_plain_http() {
             stream.write_all(response.as_bytes()).await.ok();
         }
     };
-    let call = PeerCall::get("/livez");
+    let request = PeerRequest::get("/livez");
     let refused = tokio::select! {
         biased;
         () = refusing => unreachable!(),
-        refused = a.node.call_peer(peer, &call, None) => refused.unwrap_err(),
+        refused = a.node.call_peer(peer, &request, None) => refused.unwrap_err(),
     };
     assert_eq!(refused.details, Some(json!({ "sent": false })), "{refused:?}");
     assert!(!first_bytes.is_empty() && first_bytes.iter().all(|byte| *byte == 22), "{first_bytes:?}");
@@ -78,8 +78,8 @@ async fn a_peer_that_announces_the_session_gets_no_bridge_and_no_spare_connectio
     let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
     add(&a, &b).await;
     for (path, body) in [(DATAGRAMS_PATH, r#"{"port":"kcp"}"#), (REVERSE_PATH, "")] {
-        let mut call = PeerCall::post(path, body);
-        call.passed_on.push((HEADER_TICKET.parse().unwrap(), "0".repeat(32).parse().unwrap()));
-        assert_eq!(a.node.call_peer(b.id(), &call, None).await.unwrap().status, 409, "{path}");
+        let mut request = PeerRequest::post(path, body);
+        request.passed_on.push((HEADER_TICKET.parse().unwrap(), "0".repeat(32).parse().unwrap()));
+        assert_eq!(a.node.call_peer(b.id(), &request, None).await.unwrap().status, 409, "{path}");
     }
 }

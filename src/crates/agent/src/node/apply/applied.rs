@@ -2,7 +2,7 @@
 
 use crate::{
     node::{
-        reachability::{Reachability, peer_client::PeerCall},
+        reachability::{Reachability, peer_client::PeerRequest},
         state::{LocalPeer, Shared, SharedMember},
     },
     reconcile::{Condition, ConditionStatus, PEER_UNREACHABLE, Reconciler, Status},
@@ -149,12 +149,12 @@ impl ApplyProgress {
 
     async fn ask(&self, peer: PeerId, request: serde_json::Value, wait_ms: u64) -> AppliedReply {
         let answer_timeout = Duration::from_millis(wait_ms) + RESPONSE_MARGIN;
-        let call = PeerCall { answer_timeout, ..PeerCall::post(PATH, request.to_string()) };
+        let outgoing = PeerRequest { answer_timeout, ..PeerRequest::post(PATH, request.to_string()) };
         let silent = |why: String| AppliedReply {
             waiting_for: vec![pending(None, PEER_UNREACHABLE, &why)],
             ..AppliedReply::default()
         };
-        match self.reachability.call_peer(peer, &call, None).await {
+        match self.reachability.send_request(peer, &outgoing, None).await {
             Ok(answer) if answer.status == 200 => serde_json::from_slice(&answer.body)
                 .unwrap_or_else(|e| silent(format!("the peer sent a malformed response: {e}"))),
             Ok(answer) => silent(format!("the peer responded with HTTP status {}", answer.status)),

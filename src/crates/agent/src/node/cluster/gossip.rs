@@ -12,14 +12,14 @@ use crate::{
         reachability::{
             Reachability,
             link::Need,
-            peer_client::{PeerAnswer, PeerCall},
+            peer_client::{PeerAnswer, PeerRequest},
         },
         state::{LocalPeer, Participant, STORE_RETRY, Shared, SharedMember, not_bootstrapped},
     },
     store::{Store, StoreError, Tx},
 };
 use arctic_cluster::{
-    gossip::{self, CallFailed, Event, Reject, Transmit},
+    gossip::{self, Event, Reject, RequestFailed, Transmit},
     license::{Entitlement, State},
     membership::{self, JOINS_AT_ONCE_MAX, Member},
 };
@@ -129,7 +129,7 @@ impl GossipDriver {
         let mut revision = self.store.revision();
         let mut entitlement = self.local.entitlement_watch();
         let mut licensed = entitlement.borrow_and_update().as_deref().map(terms);
-        let mut calls: JoinSet<(PeerId, Result<Reply, CallFailed>)> = JoinSet::new();
+        let mut requests: JoinSet<(PeerId, Result<Reply, RequestFailed>)> = JoinSet::new();
         let (mut joins, mut fetches) = (JoinSet::new(), JoinSet::new());
         let mut announced_at: Option<Mono> = None;
         let mut was_suspended = self.is_suspended();
@@ -164,7 +164,7 @@ impl GossipDriver {
             let (transmits, deadline) = self.poll_gossip();
             for transmit in transmits {
                 let this = self.clone();
-                calls.spawn(async move { this.transmit_to_end(transmit).await });
+                requests.spawn(async move { this.transmit_to_end(transmit).await });
             }
             let has_free_slot = joins.len() < JOINS_AT_ONCE_MAX;
             let retry = self.member.lock().as_ref().and_then(|m| m.attempts.poll_timeout()).filter(|_| has_free_slot);
@@ -174,7 +174,7 @@ impl GossipDriver {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                Some(done) = calls.join_next() => match done {
+                Some(done) = requests.join_next() => match done {
                     Ok((peer, reply)) => self.take_reply(peer, reply),
                     Err(e) => tracing::error!(error = %e, "a gossip request task ended unexpectedly"),
                 },
@@ -273,30 +273,30 @@ impl GossipDriver {
 
     /// Sends a gossip request and always returns an outcome, even if the sending task panics, because the gossip state
     /// machine waits for the outcome of every request.
-    async fn transmit_to_end(self: &Arc<Self>, transmit: Transmit) -> (PeerId, Result<Reply, CallFailed>) {
+    async fn transmit_to_end(self: &Arc<Self>, transmit: Transmit) -> (PeerId, Result<Reply, RequestFailed>) {
         let (this, to, op) = (self.clone(), transmit.to, transmit.request.op());
-        let call = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
-        call.await.unwrap_or_else(|e| {
+        let outgoing = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
+        outgoing.await.unwrap_or_else(|e| {
             tracing::error!(peer = %to, op = op.text(), error = %e, "a gossip request task ended unexpectedly");
-            (to, Err(CallFailed { op }))
+            (to, Err(RequestFailed { op }))
         })
     }
 
-    async fn transmit(&self, Transmit { to, request }: Transmit) -> (PeerId, Result<Reply, CallFailed>) {
+    async fn transmit(&self, Transmit { to, request }: Transmit) -> (PeerId, Result<Reply, RequestFailed>) {
         let op = request.op();
         if self.is_suspended() {
-            return (to, Err(CallFailed { op }));
+            return (to, Err(RequestFailed { op }));
         }
-        let (link, call) = (self.reachability.link(to), PeerCall::post(op.path(), request.encode()));
+        let (link, outgoing) = (self.reachability.link(to), PeerRequest::post(op.path(), request.encode()));
         let answered = match (&link, &request) {
-            (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &call).await,
+            (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &outgoing).await,
             // Gossip alone is no reason to open a session with a peer that is left to the anchors.
             _ if !self.reachability.contact(to).is_kept() => {
-                self.reachability.gossip(to, link.as_deref(), Need::Heartbeat, &call).await
+                self.reachability.gossip(to, link.as_deref(), Need::Heartbeat, &outgoing).await
             }
-            _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &call).await,
+            _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &outgoing).await,
         };
-        let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &call.body, answer, instance);
+        let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &outgoing.body, answer, instance);
         let reply = match &answered {
             Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {
                 Ok(Reply::Heartbeat(heard)) if !is_proven(answer, &heard.facts.instance) => {
@@ -307,7 +307,7 @@ impl GossipDriver {
             Ok(answer) => {
                 if answer.status == Code::Unauthorized.http_status() {
                     self.take_unauthorized(to, &answer.body).await;
-                } else if self.is_signed_conflict(to, &call.body, &answer.body) {
+                } else if self.is_signed_conflict(to, &outgoing.body, &answer.body) {
                     self.member.with(|member, now| member.gossip.handle_identity_refusal(to, now));
                 }
                 Err(format!("HTTP status {}", answer.status))
@@ -320,7 +320,7 @@ impl GossipDriver {
         }
         let reply = reply.map_err(|reason| {
             tracing::debug!(peer = %to, op = op.text(), %reason, "gossip request failed");
-            CallFailed { op }
+            RequestFailed { op }
         });
         (to, reply)
     }
@@ -372,7 +372,7 @@ impl GossipDriver {
         }
     }
 
-    fn take_reply(&self, peer: PeerId, reply: Result<Reply, CallFailed>) {
+    fn take_reply(&self, peer: PeerId, reply: Result<Reply, RequestFailed>) {
         self.member.with(|member, now| {
             if let Err(e) = self.tell_own_changes(member, now) {
                 tracing::error!(error = %e, "cannot read local changes from the database; retrying");
@@ -462,18 +462,19 @@ impl GossipDriver {
         }
         let notices = self.member.with(|member, now| member.gossip.last_words(now)).unwrap_or_default();
         let sending = async {
-            let mut calls = JoinSet::new();
+            let mut requests = JoinSet::new();
             for notice in notices {
-                if calls.len() == SHUTDOWN_NOTICES_IN_FLIGHT_MAX {
-                    calls.join_next().await;
+                if requests.len() == SHUTDOWN_NOTICES_IN_FLIGHT_MAX {
+                    requests.join_next().await;
                 }
-                let (this, call) = (self.clone(), PeerCall::post(notice.request.op().path(), notice.request.encode()));
-                calls.spawn(async move {
+                let (this, outgoing) =
+                    (self.clone(), PeerRequest::post(notice.request.op().path(), notice.request.encode()));
+                requests.spawn(async move {
                     let link = this.reachability.link(notice.to);
-                    this.reachability.gossip(notice.to, link.as_deref(), Need::Any, &call).await
+                    this.reachability.gossip(notice.to, link.as_deref(), Need::Any, &outgoing).await
                 });
             }
-            while calls.join_next().await.is_some() {}
+            while requests.join_next().await.is_some() {}
         };
         if tokio::time::timeout(SHUTDOWN_NOTICE_TIMEOUT, sending).await.is_err() {
             tracing::debug!("timed out before every peer was notified of the shutdown");

@@ -12,7 +12,7 @@ use crate::{
         process::config::Config,
         reachability::{
             Reachability,
-            peer_client::{CallError, Connection, PeerAnswer, PeerCall, PeerClient},
+            peer_client::{Connection, PeerAnswer, PeerClient, PeerRequest, RequestError},
             relay::Purpose as Use,
             switched::Switched,
         },
@@ -276,12 +276,12 @@ impl Handshakes {
                     }
                 };
             }
-            if let Some(call) = machine.poll_transmit() {
-                let reply = match &call.request {
+            if let Some(outgoing) = machine.poll_transmit() {
+                let reply = match &outgoing.request {
                     // A responder whose identity is known is not required to reach this host directly, so offer it a
                     // reverse connection for its callback.
                     Request::Finish(finish) if machine.knows_responder() => {
-                        let (this, endpoint, session) = (self.clone(), call.endpoint.clone(), finish.session);
+                        let (this, endpoint, session) = (self.clone(), outgoing.endpoint.clone(), finish.session);
                         let _call_back = AbortOnDropHandle::new(tokio::spawn(async move {
                             let connected = this.connect_for_handshake(&endpoint, joined).await;
                             let offered = async { this.reachability.offer_call_back(connected?, session).await };
@@ -289,15 +289,16 @@ impl Handshakes {
                                 tracing::debug!(%endpoint, error = %e, "cannot offer a reverse connection for the handshake callback");
                             }
                         }));
-                        self.make_call(&call, joined).await
+                        self.send_handshake_request(&outgoing, joined).await
                     }
-                    _ => self.make_call(&call, joined).await,
+                    _ => self.send_handshake_request(&outgoing, joined).await,
                 };
-                if matches!((&call.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
-                    let is_private = compat::is_on_private_network(&*self.net, &call.endpoint, RESOLVE_TIMEOUT).await;
+                if matches!((&outgoing.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
+                    let is_private =
+                        compat::is_on_private_network(&*self.net, &outgoing.endpoint, RESOLVE_TIMEOUT).await;
                     machine.set_private_network(is_private);
                 }
-                call.endpoint.host().clone_into(&mut called_host);
+                outgoing.endpoint.host().clone_into(&mut called_host);
                 self.take_handshake_reply(&mut machine, reply, &mut rng)?;
             } else if let Some((due, _)) = machine.poll_timeout() {
                 tokio::time::sleep(due - clock.mono()).await;
@@ -332,10 +333,14 @@ impl Handshakes {
 
     /// Connects to another agent at `endpoint` for a handshake. If the argument `meant` holds that agent's peer ID, a
     /// reverse connection or a relay is used when the agent cannot be reached directly.
-    async fn connect_for_handshake(&self, endpoint: &Endpoint, meant: Option<PeerId>) -> Result<Connection, CallError> {
+    async fn connect_for_handshake(
+        &self,
+        endpoint: &Endpoint,
+        meant: Option<PeerId>,
+    ) -> Result<Connection, RequestError> {
         let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
         if self.is_reported_closed(peer)
-            && let Ok((connection, _)) = self.reachability.connect_around(peer, Use::Call).await
+            && let Ok((connection, _)) = self.reachability.connect_around(peer, Use::Request).await
         {
             return Ok(connection);
         }
@@ -348,7 +353,7 @@ impl Handshakes {
             }
             self.reachability.reached().handle_silence(peer, clock.mono());
         }
-        let connected = self.reachability.connect_around(peer, Use::Call).await;
+        let connected = self.reachability.connect_around(peer, Use::Request).await;
         self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
     }
@@ -357,15 +362,19 @@ impl Handshakes {
         self.member.with(|member, _| member.gossip.is_reported_closed(peer)) == Some(true)
     }
 
-    pub async fn make_call(&self, call: &handshake::HandshakeCall, meant: Option<PeerId>) -> Result<Reply, Reason> {
-        let http = match &call.request {
-            Request::Identity => PeerCall::get(IDENTITY_PATH),
-            other => PeerCall::post(other.path(), other.body()),
+    pub async fn send_handshake_request(
+        &self,
+        outgoing: &handshake::HandshakeRequest,
+        meant: Option<PeerId>,
+    ) -> Result<Reply, Reason> {
+        let http = match &outgoing.request {
+            Request::Identity => PeerRequest::get(IDENTITY_PATH),
+            other => PeerRequest::post(other.path(), other.body()),
         };
-        tracing::debug!(endpoint = %call.endpoint, path = call.request.path(), "sending a handshake request");
-        let connection = self.connect_for_handshake(&call.endpoint, meant).await.map_err(dial_failure)?;
-        let answer = self.reachability.client().call_over(connection, &http).await.map_err(dial_failure)?;
-        Ok(Reply::decode(&call.request, answer.status, &answer.body))
+        tracing::debug!(endpoint = %outgoing.endpoint, path = outgoing.request.path(), "sending a handshake request");
+        let connection = self.connect_for_handshake(&outgoing.endpoint, meant).await.map_err(dial_failure)?;
+        let answer = self.reachability.client().send_over(connection, &http).await.map_err(dial_failure)?;
+        Ok(Reply::decode(&outgoing.request, answer.status, &answer.body))
     }
 
     /// Handles `POST /v1/handshake/init`, the first step of a handshake that another agent begins. `source` is the
@@ -470,7 +479,7 @@ impl Handshakes {
 
     async fn ask_by_reverse(&self, session: SessionId) -> Option<Result<PeerIdentity, Reason>> {
         let connection = self.reachability.take_call_back(session).await?;
-        Some(identity_in(self.reachability.client().call_over(connection, &PeerCall::get(IDENTITY_PATH)).await))
+        Some(identity_in(self.reachability.client().send_over(connection, &PeerRequest::get(IDENTITY_PATH)).await))
     }
 
     /// Returns the data about this agent that a handshake needs, such as its key and license. The data is cached until
@@ -534,7 +543,7 @@ impl Handshakes {
 async fn call_back_at(net: &dyn Net, client: &PeerClient, pending: &PendingReverse, answers: &mut Vec<ReverseAnswer>) {
     while let Some(endpoint) = pending.next(answers) {
         let result = if has_address(net, endpoint).await {
-            identity_in(client.call(endpoint, &PeerCall::get(IDENTITY_PATH)).await)
+            identity_in(client.send(endpoint, &PeerRequest::get(IDENTITY_PATH)).await)
         } else {
             Err(Reason::NameNotFound)
         };
@@ -552,7 +561,7 @@ async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
     found.is_ok_and(|found| found.is_ok_and(|addresses| !addresses.is_empty()))
 }
 
-fn identity_in(answer: Result<PeerAnswer, CallError>) -> Result<PeerIdentity, Reason> {
+fn identity_in(answer: Result<PeerAnswer, RequestError>) -> Result<PeerIdentity, Reason> {
     decode_identity(&answer.map_err(dial_failure)?.body)
 }
 
@@ -560,13 +569,13 @@ pub fn decode_identity(body: &[u8]) -> Result<PeerIdentity, Reason> {
     decode(body).map_err(|_| Reason::ConnectionFailed)
 }
 
-pub fn dial_failure(e: CallError) -> Reason {
+pub fn dial_failure(e: RequestError) -> Reason {
     match e {
-        CallError::Refused => Reason::ConnectionRefused,
-        CallError::Timeout | CallError::NoAnswer => Reason::ConnectionTimeout,
-        CallError::NoSuchHost => Reason::NameNotFound,
-        CallError::NotAnotherHost => Reason::NotAnotherHost,
-        CallError::Io(_) | CallError::Protocol(_) | CallError::Denied { .. } | CallError::OtherPeer => {
+        RequestError::Refused => Reason::ConnectionRefused,
+        RequestError::Timeout | RequestError::NoAnswer => Reason::ConnectionTimeout,
+        RequestError::NoSuchHost => Reason::NameNotFound,
+        RequestError::NotAnotherHost => Reason::NotAnotherHost,
+        RequestError::Io(_) | RequestError::Protocol(_) | RequestError::Denied { .. } | RequestError::OtherPeer => {
             Reason::ConnectionFailed
         }
     }

@@ -6,7 +6,7 @@ use crate::{
     node::{
         events::Events,
         process::identity::Identity,
-        reachability::{Reachability, peer_client::PeerCall},
+        reachability::{Reachability, peer_client::PeerRequest},
         state::{Ids, LocalPeer, STORE_RETRY, Shared, SharedMember, not_bootstrapped, peers},
     },
     store::{Store, StoreError, Tx},
@@ -223,11 +223,12 @@ impl ClusterLock {
         request: LockRequest,
         within: Duration,
     ) -> Vec<(PeerId, Option<LockReply>)> {
-        let call = PeerCall { answer_timeout: GRANT_TIMEOUT, ..PeerCall::post(lock::PATH, json!(request).to_string()) };
+        let outgoing =
+            PeerRequest { answer_timeout: GRANT_TIMEOUT, ..PeerRequest::post(lock::PATH, json!(request).to_string()) };
         let ask = |peer: PeerId| {
-            let (this, call) = (self.clone(), call.clone());
+            let (this, outgoing) = (self.clone(), outgoing.clone());
             async move {
-                let answer = tokio::time::timeout(within, this.reachability.call_peer(peer, &call, None)).await;
+                let answer = tokio::time::timeout(within, this.reachability.send_request(peer, &outgoing, None)).await;
                 let refused = match &answer {
                     Ok(answer) => answer.as_ref().err().map(ToString::to_string),
                     Err(_) => Some("timed out waiting for a response".to_owned()),

@@ -87,7 +87,7 @@ impl Liveness {
     }
 }
 
-/// Probes a link. The link to a target gives up on its peer sooner than a call would.
+/// Probes a link. The link to a target gives up on its peer sooner than a request would.
 async fn responds(link: &PeerLink) -> bool {
     let down = link.until(|state| (state.machine.state() == PathState::Down).then_some(()));
     tokio::select! {

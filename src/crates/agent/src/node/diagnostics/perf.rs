@@ -13,7 +13,7 @@ use crate::{
         compat,
         reachability::{
             Reachability,
-            peer_client::{CallError, Connection, PeerCall},
+            peer_client::{Connection, PeerRequest, RequestError},
             switched::Switched,
         },
         state::{EngineHandle, Shared, peers},
@@ -260,7 +260,7 @@ impl PerfRunner {
 
     /// Opens a connection for [`Self::start_transfer`] over a transport.
     pub(super) async fn connect_for_transfer(&self, peer: PeerId, transport: Transport) -> io::Result<Connection> {
-        Ok(self.call_by(peer, transport).await?)
+        Ok(self.connect_by(peer, transport).await?)
     }
 
     /// Starts a transfer of test data, which the caller sends or reads until it drops the stream.
@@ -359,12 +359,12 @@ impl PerfRunner {
         let bbr = asked.bbr;
         // The peer needs BBR only if it is the sender.
         let told = Perf { bbr: bbr && asked.sends, ..*asked };
-        let call = PeerCall::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
-        let switched = self.reachability.switch(peer, connection, call).await;
+        let request = PeerRequest::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
+        let switched = self.reachability.switch(peer, connection, request).await;
         switched.map_err(|e| match e {
-            CallError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
-            CallError::Denied { status: 400, .. } if bbr => Failure::Absent,
-            CallError::Denied { status: 409, text } => {
+            RequestError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
+            RequestError::Denied { status: 400, .. } if bbr => Failure::Absent,
+            RequestError::Denied { status: 409, text } => {
                 Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", peers::name_of(&self.store, peer))))
             }
             other => Failure::Transport(other.to_string()),
@@ -383,7 +383,7 @@ impl PerfRunner {
                 .connect_to_endpoint(peer, !bbr)
                 .await
                 .map_err(|e| Failure::Transport(e.to_string()))?,
-            Over::Carrier(transport) => self.call_by(peer, transport).await?,
+            Over::Carrier(transport) => self.connect_by(peer, transport).await?,
         };
         let stream = self.request(peer, connection, &asked).await?;
         let mut loaded = Vec::new();
@@ -438,7 +438,7 @@ impl PerfRunner {
         }
     }
 
-    async fn call_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
+    async fn connect_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
         let questions =
             self.engines.questions().ok_or_else(|| Failure::Transport("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {

@@ -1,4 +1,4 @@
-//! Carries the frames of one channel. Each side makes its calls on an HTTP/2 connection of its own, and the channel
+//! Carries the frames of one channel. Each side makes its requests on an HTTP/2 connection of its own, and the channel
 //! interleaves the two, so it does not matter which side dialled.
 
 use arctic_core::wire::channel::{Frame, HEAD_BYTES, PAYLOAD_MAX_BYTES};
@@ -22,12 +22,12 @@ const BUFFER_BYTES: usize = 64 * 1024;
 const CONTROL_FRAMES_MAX: usize = 64;
 /// How long a channel that has ended waits for the peer to close too. Closing first could discard the last response.
 const LINGER: Duration = Duration::from_secs(2);
-/// How long a late response to a cancelled call is ignored. The library measures this in real time, so its default of
+/// How long a late response to a cancelled request is ignored. The library measures this in real time, so its default of
 /// seconds can make a simulation depend on the load of the machine.
-const CANCELLED_CALL_MEMORY: Duration = Duration::from_secs(600);
+const CANCELLED_REQUEST_MEMORY: Duration = Duration::from_secs(600);
 
-/// The means to call the peer on a channel. Once all copies are dropped and the peer has done the same, the channel
-/// ends with its last call.
+/// The means to send requests on a channel. Once all copies are dropped and the peer has done the same, the channel
+/// ends with its last request.
 #[derive(Clone)]
 pub struct Channel {
     pub requests: http2::SendRequest<Full<Bytes>>,
@@ -36,23 +36,23 @@ pub struct Channel {
 
 /// Moves the frames between a channel's connection and its two HTTP/2 connections.
 pub struct Pump {
-    calls: DuplexStream,
+    sent: DuplexStream,
     served: DuplexStream,
     echoes: mpsc::Sender<Frame>,
     control: mpsc::Receiver<Frame>,
 }
 
-/// Prepares a channel. The stream that it also returns carries the peer's calls, for the API server.
+/// Prepares a channel. The stream that it also returns carries the peer's requests, for the API server.
 pub async fn prepare() -> io::Result<(Channel, DuplexStream, Pump)> {
-    let ((client, calls), (server, served)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
+    let ((client, sent), (server, served)) = (duplex(BUFFER_BYTES), duplex(BUFFER_BYTES));
     let (requests, connection) = http2::Builder::new(TokioExecutor::new())
-        .reset_stream_duration(CANCELLED_CALL_MEMORY)
+        .reset_stream_duration(CANCELLED_REQUEST_MEMORY)
         .handshake(TokioIo::new(client))
         .await
         .map_err(io::Error::other)?;
     tokio::spawn(connection);
     let (echoes, control) = mpsc::channel(CONTROL_FRAMES_MAX);
-    Ok((Channel { requests, control: echoes.clone() }, server, Pump { calls, served, echoes, control }))
+    Ok((Channel { requests, control: echoes.clone() }, server, Pump { sent, served, echoes, control }))
 }
 
 /// Reads the next frame of a known type.
@@ -79,11 +79,11 @@ impl Pump {
     /// Runs the channel until it ends, and shows `observe` each frame that arrives.
     pub async fn run(self, connection: impl AsyncRead + AsyncWrite, observe: impl Fn(&Frame)) -> io::Result<()> {
         let (mut from_peer, mut to_peer) = split(connection);
-        let ((from_calls, to_calls), (from_served, to_served)) = (split(self.calls), split(self.served));
+        let ((from_sent, to_sent), (from_served, to_served)) = (split(self.sent), split(self.served));
         tokio::select! {
             biased;
-            failed = receive(&mut from_peer, to_calls, to_served, self.echoes, observe) => failed,
-            sent = send(&mut to_peer, from_calls, from_served, self.control) => sent,
+            failed = receive(&mut from_peer, to_sent, to_served, self.echoes, observe) => failed,
+            ended = send(&mut to_peer, from_sent, from_served, self.control) => ended,
         }?;
         let closing = async { to_peer.shutdown().await.and(copy(&mut from_peer, &mut sink()).await) };
         drop(timeout(LINGER, closing).await);
@@ -93,7 +93,7 @@ impl Pump {
 
 async fn receive(
     from_peer: &mut (impl AsyncRead + Unpin),
-    mut calls: WriteHalf<DuplexStream>,
+    mut sent: WriteHalf<DuplexStream>,
     mut served: WriteHalf<DuplexStream>,
     echoes: mpsc::Sender<Frame>,
     observe: impl Fn(&Frame),
@@ -103,7 +103,7 @@ async fn receive(
         observe(&frame);
         let (to, bytes) = match frame {
             Frame::Requests(bytes) => (&mut served, bytes),
-            Frame::Responses(bytes) => (&mut calls, bytes),
+            Frame::Responses(bytes) => (&mut sent, bytes),
             Frame::Probe(probe) => {
                 // If the queue is full, the frames in it will show the peer just as well that the channel works.
                 let _ = echoes.try_send(Frame::Echo(probe.sent_at));
@@ -119,20 +119,20 @@ async fn receive(
 /// Sends frames until both HTTP/2 connections have ended.
 async fn send(
     to_peer: &mut (impl AsyncWrite + Unpin),
-    mut calls: ReadHalf<DuplexStream>,
+    mut sent: ReadHalf<DuplexStream>,
     mut served: ReadHalf<DuplexStream>,
     mut control: mpsc::Receiver<Frame>,
 ) -> io::Result<()> {
     let (mut requests, mut responses) = (vec![0; PAYLOAD_MAX_BYTES], vec![0; PAYLOAD_MAX_BYTES]);
-    let (mut is_calling, mut is_serving) = (true, true);
-    while is_calling || is_serving {
+    let (mut is_requesting, mut is_serving) = (true, true);
+    while is_requesting || is_serving {
         let frame = tokio::select! {
             biased;
             Some(frame) = control.recv() => frame,
-            read = calls.read(&mut requests), if is_calling => Frame::Requests(requests[..read?].to_vec()),
+            read = sent.read(&mut requests), if is_requesting => Frame::Requests(requests[..read?].to_vec()),
             read = served.read(&mut responses), if is_serving => Frame::Responses(responses[..read?].to_vec()),
         };
-        is_calling &= frame != Frame::Requests(Vec::new());
+        is_requesting &= frame != Frame::Requests(Vec::new());
         is_serving &= frame != Frame::Responses(Vec::new());
         write_frame(to_peer, &frame).await?;
     }

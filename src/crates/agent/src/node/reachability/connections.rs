@@ -4,7 +4,7 @@
 use super::{
     Reachability,
     link::{Chosen, Need, PeerLink},
-    peer_client::{CallError, Connection, PeerCall, Via},
+    peer_client::{Connection, PeerRequest, RequestError, Via},
     relay::Purpose,
     shares::Shares,
 };
@@ -89,21 +89,21 @@ impl Listener for Joined {
     }
 }
 
-fn allowance_used_up() -> CallError {
-    CallError::Io(io::Error::other("the only working uplink has used up its allowance"))
+fn allowance_used_up() -> RequestError {
+    RequestError::Io(io::Error::other("the only working uplink has used up its allowance"))
 }
 
 impl Reachability {
     /// Connects to the first of the peer's endpoints that accepts. `is_plain` asks for the socket options of an ordinary
     /// application.
-    pub async fn connect_to_endpoint(&self, peer: PeerId, is_plain: bool) -> Result<Connection, CallError> {
+    pub async fn connect_to_endpoint(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
         let listed = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
         let mut endpoints = self.reached().in_order(peer, listed.unwrap_or_default(), self.clock.mono());
         if let Some(last) = self.links.get(peer).and_then(|link| link.read(|s| s.machine.endpoint().cloned())) {
             endpoints.retain(|endpoint| *endpoint != last);
             endpoints.insert(0, last);
         }
-        let mut last = CallError::Io(io::Error::other("no endpoint of the peer is known"));
+        let mut last = RequestError::Io(io::Error::other("no endpoint of the peer is known"));
         for endpoint in endpoints {
             let client = &self.client;
             let connected =
@@ -117,7 +117,7 @@ impl Reachability {
     }
 
     /// Connects to a peer over whichever path works.
-    pub async fn open_connection(self: &Arc<Self>, peer: PeerId, purpose: Purpose) -> Result<Connection, CallError> {
+    pub async fn open_connection(self: &Arc<Self>, peer: PeerId, purpose: Purpose) -> Result<Connection, RequestError> {
         let Some(link) = self.link(peer) else {
             let is_silent = self.reached().is_silent(peer);
             return match is_silent {
@@ -125,10 +125,10 @@ impl Reachability {
                 false => self.connect_to_endpoint(peer, false).await,
             };
         };
-        let chosen = link.channel(Need::Tcp).await.map_err(CallError::Io)?;
+        let chosen = link.channel(Need::Tcp).await.map_err(RequestError::Io)?;
         match chosen.path {
             ChannelPath::Relay(relay) => {
-                // Calls may be taking the session, and then nothing else would notice that the relay has failed.
+                // Requests may be taking the session, and then nothing else would notice that the relay has failed.
                 link.update(|state, now| state.machine.request_probe(now));
                 Ok(Connection::to(peer, self.connect_via(relay, peer, purpose).await?))
             }
@@ -142,17 +142,17 @@ impl Reachability {
         let path_to = |peer| Some(self.engines.questions()?.session(peer)?.preferred()?.path);
         let first_hop =
             path_to(peer).and_then(|path| if let Path::Relayed { relay } = path { path_to(relay) } else { Some(path) });
-        first_hop.and_then(Path::remote).is_some() || self.open_connection(peer, Purpose::Call).await.is_ok()
+        first_hop.and_then(Path::remote).is_some() || self.open_connection(peer, Purpose::Request).await.is_ok()
     }
 
     /// Connects to a peer without a relay.
-    pub(super) async fn connect_directly(&self, peer: PeerId) -> Result<Connection, CallError> {
+    pub(super) async fn connect_directly(&self, peer: PeerId) -> Result<Connection, RequestError> {
         let Some(link) = self.link(peer) else { return self.connect_near(peer).await };
-        self.connect_beside(&link, link.channel(Need::Direct).await.map_err(CallError::Io)?).await
+        self.connect_beside(&link, link.channel(Need::Direct).await.map_err(RequestError::Io)?).await
     }
 
     /// Connects to a peer that has no link, without a relay.
-    async fn connect_near(&self, peer: PeerId) -> Result<Connection, CallError> {
+    async fn connect_near(&self, peer: PeerId) -> Result<Connection, RequestError> {
         let is_around = self.reached().is_called_around(peer, self.clock.mono());
         if is_around && let Some(stream) = self.take_reverse(peer).await {
             return Ok(Connection::to(peer, stream));
@@ -169,7 +169,7 @@ impl Reachability {
         self: &Arc<Self>,
         peer: PeerId,
         purpose: Purpose,
-    ) -> Result<(Connection, Detour), CallError> {
+    ) -> Result<(Connection, Detour), RequestError> {
         if let Some(stream) = self.take_reverse(peer).await {
             return Ok((Connection::to(peer, stream), Detour::Reverse));
         }
@@ -178,12 +178,12 @@ impl Reachability {
             async move { Ok((Connection::to(peer, this.connect_via(relay, peer, purpose).await?), Detour::Relay(relay))) }
         };
         let relayed = timeout(RELAY_TIMEOUT, first(self.relays_to(peer), RELAY_HEAD_START, via)).await;
-        let no_relay = || CallError::Io(io::Error::other("no healthy member can relay to the peer"));
-        relayed.map_err(|_| CallError::Timeout)?.unwrap_or_else(|| Err(no_relay()))
+        let no_relay = || RequestError::Io(io::Error::other("no healthy member can relay to the peer"));
+        relayed.map_err(|_| RequestError::Timeout)?.unwrap_or_else(|| Err(no_relay()))
     }
 
     /// Opens a connection in the same direction as a channel that is not relayed.
-    async fn connect_beside(&self, link: &PeerLink, chosen: Chosen) -> Result<Connection, CallError> {
+    async fn connect_beside(&self, link: &PeerLink, chosen: Chosen) -> Result<Connection, RequestError> {
         if let ChannelPath::Endpoint(endpoint) = &chosen.path {
             return self.client.connect(endpoint).await;
         }
@@ -193,14 +193,14 @@ impl Reachability {
         let ticket = self.client.mint_ticket();
         let received = self.tickets.receive(ticket);
         let asked = chosen.channel.control.send(Frame::CallBack(ticket)).await;
-        asked.map_err(|_| CallError::Io(io::ErrorKind::BrokenPipe.into()))?;
+        asked.map_err(|_| RequestError::Io(io::ErrorKind::BrokenPipe.into()))?;
         // The probe makes the link notice if the channel is dead, and this attempt then ends too.
         link.update(|state, now| state.machine.request_probe(now));
         let lost = link.until(|state| (!state.machine.is_open(chosen.id)).then_some(()));
         tokio::select! {
             biased;
-            received = received => Ok(Connection::to(link.peer, received.map_err(CallError::Io)?)),
-            () = lost => Err(CallError::Io(io::ErrorKind::ConnectionAborted.into())),
+            received = received => Ok(Connection::to(link.peer, received.map_err(RequestError::Io)?)),
+            () = lost => Err(RequestError::Io(io::ErrorKind::ConnectionAborted.into())),
         }
     }
 
@@ -210,51 +210,56 @@ impl Reachability {
         relay: PeerId,
         peer: PeerId,
         purpose: Purpose,
-    ) -> Result<BoxStream, CallError> {
+    ) -> Result<BoxStream, RequestError> {
         let body = serde_json::to_vec(&Relay { peer_id: peer }).expect("an id serializes");
-        let mut call = PeerCall::post(RELAY_PATH, body);
-        if purpose == Purpose::Call {
-            call.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
+        let mut request = PeerRequest::post(RELAY_PATH, body);
+        if purpose == Purpose::Request {
+            request.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
         }
         let takes_reserve = self.is_on_reserve() && self.has_only_reserve(relay);
-        if takes_reserve && (purpose != Purpose::Call || peer.is_restricted() || !self.has_session(peer)) {
+        if takes_reserve && (purpose != Purpose::Request || peer.is_restricted() || !self.has_session(peer)) {
             return Err(allowance_used_up());
         }
         let connecting = async {
             match self.view(relay).endpoint.filter(|_| takes_reserve) {
-                Some(endpoint) => self.connect_for_calls(peer, &endpoint).await,
+                Some(endpoint) => self.connect_for_requests(peer, &endpoint).await,
                 None => self.connect_directly(relay).await,
             }
         };
-        self.switch_as(relay, Need::Direct, connecting, call).await
+        self.switch_as(relay, Need::Direct, connecting, request).await
     }
 
     /// Makes a request that dedicates a connection to the peer to some job, and returns that connection.
-    pub async fn switch(&self, peer: PeerId, connection: Connection, call: PeerCall) -> Result<BoxStream, CallError> {
-        self.switch_as(peer, Need::Any, async { Ok(connection) }, call).await
+    pub async fn switch(
+        &self,
+        peer: PeerId,
+        connection: Connection,
+        request: PeerRequest,
+    ) -> Result<BoxStream, RequestError> {
+        self.switch_as(peer, Need::Any, async { Ok(connection) }, request).await
     }
 
     async fn switch_as(
         &self,
         peer: PeerId,
         need: Need,
-        connecting: impl Future<Output = Result<Connection, CallError>>,
-        mut call: PeerCall,
-    ) -> Result<BoxStream, CallError> {
-        let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
+        connecting: impl Future<Output = Result<Connection, RequestError>>,
+        mut request: PeerRequest,
+    ) -> Result<BoxStream, RequestError> {
+        let identity = self.local.identity().ok_or(RequestError::NotAnotherHost)?;
         let Some(link) = self.link(peer) else {
-            return self.client.switch(Some((&identity, peer)), connecting.await?, &call).await;
+            return self.client.switch(Some((&identity, peer)), connecting.await?, &request).await;
         };
         let ticket = self.client.mint_ticket();
         let named = HeaderValue::try_from(ticket.to_string()).expect("a ticket is hexadecimal");
-        call.passed_on.push((HeaderName::from_static(HEADER_TICKET), named));
+        request.passed_on.push((HeaderName::from_static(HEADER_TICKET), named));
         let requesting = async {
-            let Chosen { id, channel, .. } = link.channel(need).await.map_err(CallError::Io)?;
+            let Chosen { id, channel, .. } = link.channel(need).await.map_err(RequestError::Io)?;
             link.update(|state, now| state.machine.handle_sent(id, now));
-            let answer = self.client.call_as(&identity, peer, Via::Channel(channel.requests), &call, None).await?;
-            if answer.status == 204 { Ok(()) } else { Err(CallError::denied(answer.status, &answer.body)) }
+            let answer = self.client.send_as(&identity, peer, Via::Channel(channel.requests), &request, None).await?;
+            if answer.status == 204 { Ok(()) } else { Err(RequestError::denied(answer.status, &answer.body)) }
         };
-        let presenting = async { present(connecting.await?.stream, ticket).await.map_err(CallError::Io) };
+        let presenting = async { present(connecting.await?.stream, ticket).await.map_err(RequestError::Io) };
         tokio::try_join!(biased; presenting, requesting).map(|(stream, ())| stream)
     }
 
@@ -268,7 +273,7 @@ impl Reachability {
         tokio::spawn(async move {
             let calling = async {
                 let stream = self.client.connect(&endpoint).await?.stream;
-                self.serve_dialled(present(stream, ticket).await.map_err(CallError::Io)?, CALL_BACK_TIMEOUT).await
+                self.serve_dialled(present(stream, ticket).await.map_err(RequestError::Io)?, CALL_BACK_TIMEOUT).await
             };
             if let Some(Err(e)) = ended.run_until_cancelled(calling).await {
                 tracing::debug!(%peer, error = %e, "cannot open a reverse connection");
@@ -279,9 +284,9 @@ impl Reachability {
 
     /// Serves a connection that this agent dialled as if the API port had accepted it. Returns whether the peer began to
     /// use it in time.
-    pub(super) async fn serve_dialled(&self, stream: BoxStream, within: Duration) -> Result<bool, CallError> {
+    pub(super) async fn serve_dialled(&self, stream: BoxStream, within: Duration) -> Result<bool, RequestError> {
         let Ok(used) = timeout(within, self.net.turn_around(stream)).await else { return Ok(false) };
-        let _ = self.arrivals.sender.send(used.map_err(CallError::Io)?).await;
+        let _ = self.arrivals.sender.send(used.map_err(RequestError::Io)?).await;
         Ok(true)
     }
 }

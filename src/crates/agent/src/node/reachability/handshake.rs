@@ -3,7 +3,7 @@
 
 use super::{
     Reachability,
-    peer_client::{CallError, Connection, PeerCall},
+    peer_client::{Connection, PeerRequest, RequestError},
     switched::Switched,
 };
 use arctic_cluster::handshake::{Reason, Refusal};
@@ -21,9 +21,9 @@ use std::{
 };
 use tokio::{io::AsyncWriteExt, sync::watch, time::timeout};
 
-/// How long the responder waits for the initiator to offer a connection, which it does while it asks for the call.
+/// How long the responder waits for the initiator to offer a connection, which it does while it asks for the callback.
 const OFFER_TIMEOUT: Duration = Duration::from_millis(300);
-/// How long the initiator keeps its connection for the responder's call.
+/// How long the initiator keeps its connection for the responder's callback.
 const USE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The connections that the initiators of running handshakes have offered, each as soon as it is ready.
@@ -86,10 +86,10 @@ impl Reachability {
     }
 
     /// Offers the responder of a handshake a connection on which to call this agent back.
-    pub async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), CallError> {
+    pub async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), RequestError> {
         let body = serde_json::to_vec(&HandshakeReverse { session }).expect("a session number serializes");
-        let mut stream = self.client.switch(None, connection, &PeerCall::post(HANDSHAKE_REVERSE_PATH, body)).await?;
-        stream.write_all(&[READY]).await.map_err(CallError::Io)?;
+        let mut stream = self.client.switch(None, connection, &PeerRequest::post(HANDSHAKE_REVERSE_PATH, body)).await?;
+        stream.write_all(&[READY]).await.map_err(RequestError::Io)?;
         self.serve_dialled(stream, USE_TIMEOUT).await.map(drop)
     }
 }

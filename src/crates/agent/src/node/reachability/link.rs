@@ -2,7 +2,7 @@
 
 pub use arctic_cluster::link::Need;
 
-use super::{channel::Channel, path_events::PathEvents, peer_client::CallError};
+use super::{channel::Channel, path_events::PathEvents, peer_client::RequestError};
 use arctic_cluster::{
     handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT},
     link::{Action, ChannelId, ChannelPath, Link},
@@ -24,9 +24,9 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long a call waits for a path. It covers a connection and a TLS handshake that both take as long as they may.
+/// How long a request waits for a path. It covers a connection and a TLS handshake that both take as long as they may.
 const PATH_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
-/// The limit on channels that one peer has dialled, including those that only finish their calls.
+/// The limit on channels that one peer has dialled, including those that only finish their requests.
 const ACCEPTED_MAX: usize = 32;
 
 pub struct PeerLink {
@@ -86,7 +86,7 @@ impl State {
         self.machine.handle_closed(id, now);
     }
 
-    pub fn fail(&mut self, id: ChannelId, path: &ChannelPath, e: &CallError, now: Mono) {
+    pub fn fail(&mut self, id: ChannelId, path: &ChannelPath, e: &RequestError, now: Mono) {
         match path {
             ChannelPath::Endpoint(endpoint) => self.failure = Some(format!("{endpoint}: {e}")),
             _ => drop(self.failure.get_or_insert_with(|| e.to_string())),
@@ -184,7 +184,7 @@ impl PeerLink {
     /// Waits for a channel that meets `need`. Fails once every path has been tried.
     pub async fn channel(&self, need: Need) -> io::Result<Chosen> {
         let since = self.update(|state, now| {
-            state.machine.handle_call(need, now);
+            state.machine.handle_request(need, now);
             now
         });
         let found = self.until(|state| {

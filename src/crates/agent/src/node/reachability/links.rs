@@ -4,7 +4,7 @@ use super::{
     Reachability,
     channel::{self, Pump, read_frame, write_frame},
     link::PeerLink,
-    peer_client::CallError,
+    peer_client::RequestError,
     relay::Purpose,
     switched::Prefixed,
 };
@@ -46,19 +46,19 @@ const SESSION_RELAYS_MAX: usize = 2;
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a link outlives the trust in its peer, so that the peer can still be told of its removal.
 const UNTRUSTED_LIFETIME: Duration = Duration::from_secs(30);
-/// How long the calls on a channel may go on after its link has ended.
-const LAST_CALLS: Duration = Duration::from_secs(5);
-/// How long the calls on a channel may go on after its link has stopped using it.
+/// How long the requests on a channel may go on after its link has ended.
+const LAST_REQUESTS: Duration = Duration::from_secs(5);
+/// How long the requests on a channel may go on after its link has stopped using it.
 const RETIRED_LIFETIME: Duration = Duration::from_secs(10 * 60);
 /// How long an accepted channel waits for the caller to be trusted. The two sides of a handshake do not finish it at
 /// the same moment.
 const TRUST_WAIT: Duration = Duration::from_secs(1);
 /// How long a caller may take to prove its key, and how long an untrusted caller's channel then lasts.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
-/// The limit on channels that wait for the API server to take their calls.
+/// The limit on channels that wait for the API server to take their requests.
 const INBOUND_WAITING_MAX: usize = 1024;
 
-/// The HTTP/2 connection on which a channel's other end makes its calls.
+/// The HTTP/2 connection on which a channel's other end makes its requests.
 pub struct Inbound {
     pub stream: BoxStream,
     pub source: IpAddr,
@@ -71,7 +71,7 @@ pub struct Inbound {
 /// `None` for a peer that has been reached only through a relay or by name.
 pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 
-/// What the links need from the store. Reading it for each call would be slow in a large cluster.
+/// What the links need from the store. Reading it for each request would be slow in a large cluster.
 #[derive(Default)]
 struct Stored {
     /// Each trusted peer, and whether it has the session.
@@ -144,7 +144,7 @@ impl Links {
         lock(&self.by_peer).clear();
     }
 
-    /// Returns the calls that arrive on channels. Only the first caller gets them.
+    /// Returns the requests that arrive on channels. Only the first caller gets them.
     pub fn take_inbound(&self) -> mpsc::Receiver<Inbound> {
         lock(&self.arrivals).take().unwrap_or_else(|| mpsc::channel(1).1)
     }
@@ -276,18 +276,18 @@ impl Reachability {
         stored
     }
 
-    async fn dial(self: Arc<Self>, link: &PeerLink, path: &ChannelPath) -> Result<BoxStream, CallError> {
-        let identity = self.local.identity().ok_or(CallError::NotAnotherHost)?;
+    async fn dial(self: Arc<Self>, link: &PeerLink, path: &ChannelPath) -> Result<BoxStream, RequestError> {
+        let identity = self.local.identity().ok_or(RequestError::NotAnotherHost)?;
         if link.read(|state| state.machine.is_background_dial(path)) {
             self.budget.spend().await;
         }
         let (mut stream, relay) = match path {
-            ChannelPath::Endpoint(endpoint) => (self.connect_for_calls(link.peer, endpoint).await?.stream, None),
-            ChannelPath::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Call).await?, Some(*relay)),
+            ChannelPath::Endpoint(endpoint) => (self.connect_for_requests(link.peer, endpoint).await?.stream, None),
+            ChannelPath::Relay(relay) => (self.connect_via(*relay, link.peer, Purpose::Request).await?, Some(*relay)),
             ChannelPath::Session => {
-                let engines = self.engines.questions().ok_or(CallError::Io(io::ErrorKind::NotConnected.into()))?;
+                let engines = self.engines.questions().ok_or(RequestError::Io(io::ErrorKind::NotConnected.into()))?;
                 let opened = timeout(CONNECT_TIMEOUT, engines.call(link.peer, Transport::Kcp)).await;
-                (opened.map_err(|_| CallError::Timeout)?.map_err(|e| CallError::Io(io::Error::other(e)))?, None)
+                (opened.map_err(|_| RequestError::Timeout)?.map_err(|e| RequestError::Io(io::Error::other(e)))?, None)
             }
             ChannelPath::Reverse => unreachable!("only the peer dials a reverse path"),
         };
@@ -295,7 +295,7 @@ impl Reachability {
         let mut secured = self.tls.connect(&identity, link.key, stream).await?;
         self.links.note_proof(link.peer, if let ChannelPath::Endpoint(endpoint) = path { endpoint.ip() } else { None });
         let hello = Frame::Hello(Hello { peer_id: identity.peer_id, relay });
-        write_frame(&mut secured, &hello).await.map_err(CallError::Io)?;
+        write_frame(&mut secured, &hello).await.map_err(RequestError::Io)?;
         Ok(secured)
     }
 
@@ -323,7 +323,7 @@ impl Reachability {
         let _ = timeout(TRUST_WAIT, trusted).await;
         let (channel, served, pump) = channel::prepare().await?;
         let inbound = Inbound { stream: Box::new(served), source, key, is_trusted: row.is_some() };
-        // Without an API server the peer sees at once that it cannot call on this channel.
+        // Without an API server the peer sees at once that it cannot send requests on this channel.
         let _ = self.links.inbound.try_send(inbound);
         let Some(row) = row else {
             drop(channel);
@@ -440,9 +440,9 @@ impl Running {
     async fn dial(self) {
         let Self { this, link, id, path, abort } = &self;
         let opening = async {
-            let this = this.upgrade().ok_or(CallError::NotAnotherHost)?;
+            let this = this.upgrade().ok_or(RequestError::NotAnotherHost)?;
             let secured = this.clone().dial(link, path).await?;
-            let (channel, served, pump) = channel::prepare().await.map_err(CallError::Io)?;
+            let (channel, served, pump) = channel::prepare().await.map_err(RequestError::Io)?;
             let source = if let ChannelPath::Endpoint(endpoint) = path { endpoint.ip() } else { None };
             let source = source.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
             let _ = this.links.inbound.try_send(Inbound {
@@ -481,7 +481,7 @@ impl Running {
         let outcome = tokio::select! {
             biased;
             () = abort.cancelled() => Err(io::Error::other("the peer stopped responding")),
-            () = async { link.ended.cancelled().await; sleep(LAST_CALLS).await } => Ok(()),
+            () = async { link.ended.cancelled().await; sleep(LAST_REQUESTS).await } => Ok(()),
             () = overdue => Ok(()),
             ended = pump.run(secured, |frame| self.observe(frame)) => ended,
         };

@@ -6,7 +6,7 @@
 //! | `link`, `links` | Drive the state machine of each peer, and dial and accept its channels. |
 //! | `contacts`, `budget` | Say which links may rest and who may relay, and limit the dials for which nobody waits. |
 //! | `tls`, `channel` | Secure a channel and carry its frames. |
-//! | `calls`, `peer_client` | Send HTTP requests. |
+//! | `requests`, `peer_client` | Send HTTP requests. |
 //! | `connections`, `switched` | Open further connections on the chosen path. |
 //! | `relay` | Carries the connections of other members. |
 //! | `reserve` | Reaches the administrators through an uplink that has used up its allowance. |
@@ -17,7 +17,6 @@
 //! | `released` | Reaches agents that have no session. |
 
 mod budget;
-pub mod calls;
 mod channel;
 mod connections;
 mod contacts;
@@ -29,6 +28,7 @@ pub mod peer_client;
 pub mod relay;
 #[cfg_attr(not(feature = "compat"), path = "unsupported.rs")]
 pub mod released;
+pub mod requests;
 mod reserve;
 mod shares;
 pub mod switched;

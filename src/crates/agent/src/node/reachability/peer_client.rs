@@ -1,4 +1,4 @@
-//! The HTTP client for requests to other agents. A channel proves who calls. In plain HTTP, identity and handshake
+//! The HTTP client for requests to other agents. A channel proves who sends. In plain HTTP, identity and handshake
 //! requests are unsigned, and all others are signed by this peer.
 
 use crate::store::Author;
@@ -38,7 +38,7 @@ pub const SWITCHED_PROTOCOL: &str = "arctic";
 const UNPROVEN_ANSWER_MAX_BYTES: usize = 64 * 1024;
 
 #[derive(Debug, thiserror::Error)]
-pub enum CallError {
+pub enum RequestError {
     #[error("connection refused")]
     Refused,
     /// The connection to the other agent was not established within [`CONNECT_TIMEOUT`].
@@ -64,7 +64,7 @@ pub enum CallError {
     OtherPeer,
 }
 
-impl CallError {
+impl RequestError {
     /// Returns the error for a response with this status and JSON body.
     pub(super) fn denied(status: u16, body: &[u8]) -> Self {
         let error = serde_json::from_slice::<serde_json::Value>(body).unwrap_or_default();
@@ -74,7 +74,7 @@ impl CallError {
     /// Returns whether the other agent may have acted on a request that failed with this error. If so, a request that
     /// changes something must not be retried over another path.
     pub fn may_have_been_sent(&self) -> bool {
-        matches!(self, CallError::NoAnswer | CallError::Protocol(_))
+        matches!(self, RequestError::NoAnswer | RequestError::Protocol(_))
     }
 }
 
@@ -91,7 +91,7 @@ pub struct PeerAnswer {
 
 /// An HTTP request to another agent. `path` includes the query string.
 #[derive(Debug, Clone)]
-pub struct PeerCall {
+pub struct PeerRequest {
     pub method: Method,
     pub path: String,
     pub body: Bytes,
@@ -100,7 +100,7 @@ pub struct PeerCall {
     pub passed_on: Vec<(HeaderName, HeaderValue)>,
 }
 
-impl PeerCall {
+impl PeerRequest {
     pub fn get(path: impl Into<String>) -> Self {
         Self { method: Method::GET, ..Self::post(path, "") }
     }
@@ -126,8 +126,9 @@ impl Connection {
     pub(super) async fn once(
         opened: BoxFuture<'_, io::Result<BoxStream>>,
         endpoint: &Endpoint,
-    ) -> Result<Self, CallError> {
-        let stream = timeout(CONNECT_TIMEOUT, opened).await.map_err(|_| CallError::Timeout)?.map_err(connect_error)?;
+    ) -> Result<Self, RequestError> {
+        let stream =
+            timeout(CONNECT_TIMEOUT, opened).await.map_err(|_| RequestError::Timeout)?.map_err(connect_error)?;
         Ok(Self { stream, host: endpoint.to_string() })
     }
 
@@ -166,38 +167,38 @@ impl PeerClient {
         Ticket(super::lock(&self.nonces).bytes())
     }
 
-    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, CallError> {
+    pub async fn connect(&self, endpoint: &Endpoint) -> Result<Connection, RequestError> {
         Connection::once(self.env.net.connect(endpoint), endpoint).await
     }
 
     /// Connects to an endpoint over a TCP connection with the host's default settings, as an ordinary application
     /// would. `arctic perf` uses such a connection as its baseline.
-    pub async fn connect_plainly(&self, endpoint: &Endpoint) -> Result<Connection, CallError> {
+    pub async fn connect_plainly(&self, endpoint: &Endpoint) -> Result<Connection, RequestError> {
         Connection::once(self.env.net.connect_plainly(endpoint), endpoint).await
     }
 
     /// Sends an unsigned HTTP request to another agent, as used for querying its identity and for the handshake.
-    pub async fn call(&self, endpoint: &Endpoint, call: &PeerCall) -> Result<PeerAnswer, CallError> {
-        self.call_over(self.connect(endpoint).await?, call).await
+    pub async fn send(&self, endpoint: &Endpoint, request: &PeerRequest) -> Result<PeerAnswer, RequestError> {
+        self.send_over(self.connect(endpoint).await?, request).await
     }
 
-    pub async fn call_over(&self, connection: Connection, call: &PeerCall) -> Result<PeerAnswer, CallError> {
-        self.exchange(Via::Plain(connection), call, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
+    pub async fn send_over(&self, connection: Connection, request: &PeerRequest) -> Result<PeerAnswer, RequestError> {
+        self.exchange(Via::Plain(connection), request, Vec::new(), UNPROVEN_ANSWER_MAX_BYTES).await
     }
 
     /// Sends an HTTP request as this peer to the peer `target`.
-    pub async fn call_as(
+    pub async fn send_as(
         &self,
         author: &Author,
         target: PeerId,
         via: Via,
-        call: &PeerCall,
+        request: &PeerRequest,
         on_behalf: Option<&OnBehalf>,
-    ) -> Result<PeerAnswer, CallError> {
-        let headers = self.credentials(author, target, &via, call, on_behalf);
+    ) -> Result<PeerAnswer, RequestError> {
+        let headers = self.credentials(author, target, &via, request, on_behalf);
         let answer_max_bytes = if on_behalf.is_some() { FORWARDED_ANSWER_MAX_BYTES } else { ANSWER_MAX_BYTES };
-        let answer = self.exchange(via, call, headers, answer_max_bytes).await?;
-        if is_of(&answer.headers, target) { Ok(answer) } else { Err(CallError::OtherPeer) }
+        let answer = self.exchange(via, request, headers, answer_max_bytes).await?;
+        if is_of(&answer.headers, target) { Ok(answer) } else { Err(RequestError::OtherPeer) }
     }
 
     /// Sends an HTTP request as this peer to a peer whose response is a stream. Returns the response's status and headers, and
@@ -207,15 +208,15 @@ impl PeerClient {
         author: &Author,
         target: PeerId,
         via: Via,
-        call: &PeerCall,
+        request: &PeerRequest,
         on_behalf: Option<&OnBehalf>,
-    ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), CallError> {
-        let headers = self.credentials(author, target, &via, call, on_behalf);
+    ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), RequestError> {
+        let headers = self.credentials(author, target, &via, request, on_behalf);
         let opening = async {
-            let (response, round_trip, open) = self.ask(via, call, headers).await?;
+            let (response, round_trip, open) = self.ask(via, request, headers).await?;
             let (head, body) = response.into_parts();
             if !is_of(&head.headers, target) {
-                return Err(CallError::OtherPeer);
+                return Err(RequestError::OtherPeer);
             }
             let (chunks, received) = mpsc::channel(STREAM_CHUNKS_MAX);
             tokio::spawn(async move {
@@ -226,7 +227,7 @@ impl PeerClient {
             let head = PeerAnswer { status, headers, body: Bytes::new(), round_trip };
             Ok((head, received))
         };
-        timeout(call.answer_timeout, opening).await.map_err(|_| CallError::NoAnswer)?
+        timeout(request.answer_timeout, opening).await.map_err(|_| RequestError::NoAnswer)?
     }
 
     /// Performs an HTTP upgrade, and returns the raw connection once the other agent has accepted. If `signed` holds
@@ -235,24 +236,28 @@ impl PeerClient {
         &self,
         signed: Option<(&Author, PeerId)>,
         connection: Connection,
-        call: &PeerCall,
-    ) -> Result<BoxStream, CallError> {
-        let mut headers = signed.map_or_else(Vec::new, |(author, target)| self.signature(author, target, call, None));
+        request: &PeerRequest,
+    ) -> Result<BoxStream, RequestError> {
+        let mut headers =
+            signed.map_or_else(Vec::new, |(author, target)| self.signature(author, target, request, None));
         headers.extend([("connection", "upgrade".to_owned()), ("upgrade", SWITCHED_PROTOCOL.to_owned())]);
         let switching = async {
-            let (response, _, _open) = self.ask(Via::Plain(connection), call, headers).await?;
+            let (response, _, _open) = self.ask(Via::Plain(connection), request, headers).await?;
             let status = response.status();
             if status != StatusCode::SWITCHING_PROTOCOLS {
                 let body = Limited::new(response.into_body(), UNPROVEN_ANSWER_MAX_BYTES).collect().await;
-                return Err(CallError::denied(status.as_u16(), &body.map(|body| body.to_bytes()).unwrap_or_default()));
+                return Err(RequestError::denied(
+                    status.as_u16(),
+                    &body.map(|body| body.to_bytes()).unwrap_or_default(),
+                ));
             }
             let parts = hyper::upgrade::on(response).await.map_err(protocol)?.downcast::<TokioIo<BoxStream>>();
             match parts {
                 Ok(parts) if parts.read_buf.is_empty() => Ok(parts.io.into_inner()),
-                _ => Err(CallError::Protocol("unexpected data followed the HTTP upgrade".to_owned())),
+                _ => Err(RequestError::Protocol("unexpected data followed the HTTP upgrade".to_owned())),
             }
         };
-        timeout(call.answer_timeout, switching).await.map_err(|_| CallError::NoAnswer)?
+        timeout(request.answer_timeout, switching).await.map_err(|_| RequestError::NoAnswer)?
     }
 
     /// Returns the headers that say who makes a request.
@@ -261,11 +266,11 @@ impl PeerClient {
         author: &Author,
         target: PeerId,
         via: &Via,
-        call: &PeerCall,
+        request: &PeerRequest,
         on_behalf: Option<&OnBehalf>,
     ) -> Vec<(&'static str, String)> {
         if matches!(via, Via::Plain(_)) {
-            return self.signature(author, target, call, on_behalf);
+            return self.signature(author, target, request, on_behalf);
         }
         let own =
             [(HEADER_PEER, author.peer_id.to_string()), (HEADER_TIMESTAMP, self.env.clock.unix().as_ms().to_string())];
@@ -276,14 +281,14 @@ impl PeerClient {
         &self,
         author: &Author,
         target: PeerId,
-        call: &PeerCall,
+        request: &PeerRequest,
         on_behalf: Option<&OnBehalf>,
     ) -> Vec<(&'static str, String)> {
         let nonce = mint_nonce(&mut super::lock(&self.nonces));
         let signed = SignedRequest {
-            method: call.method.as_str(),
-            path: &call.path,
-            body: &call.body,
+            method: request.method.as_str(),
+            path: &request.path,
+            body: &request.body,
             timestamp: self.env.clock.unix(),
             nonce,
             sender: author.peer_id,
@@ -296,19 +301,19 @@ impl PeerClient {
     async fn exchange(
         &self,
         via: Via,
-        call: &PeerCall,
+        request: &PeerRequest,
         headers: Vec<(&'static str, String)>,
         answer_max_bytes: usize,
-    ) -> Result<PeerAnswer, CallError> {
+    ) -> Result<PeerAnswer, RequestError> {
         let answer = async {
-            let (response, round_trip, _open) = self.ask(via, call, headers).await?;
+            let (response, round_trip, _open) = self.ask(via, request, headers).await?;
             let (head, body) = response.into_parts();
             let body = Limited::new(body, answer_max_bytes).collect().await;
-            let body = body.map_err(|e| CallError::Protocol(e.to_string()))?.to_bytes();
+            let body = body.map_err(|e| RequestError::Protocol(e.to_string()))?.to_bytes();
             let (status, headers) = (head.status.as_u16(), head.headers);
             Ok(PeerAnswer { status, headers, body, round_trip })
         };
-        timeout(call.answer_timeout, answer).await.map_err(|_| CallError::NoAnswer)?
+        timeout(request.answer_timeout, answer).await.map_err(|_| RequestError::NoAnswer)?
     }
 
     /// Sends an HTTP request to another agent. Returns the response, the time until its headers arrived, and the handle
@@ -316,24 +321,26 @@ impl PeerClient {
     async fn ask(
         &self,
         via: Via,
-        call: &PeerCall,
+        request: &PeerRequest,
         headers: Vec<(&'static str, String)>,
-    ) -> Result<(Response<Incoming>, Duration, Option<HttpConnection>), CallError> {
+    ) -> Result<(Response<Incoming>, Duration, Option<HttpConnection>), RequestError> {
         let sent_at = self.env.clock.mono();
         let (response, connection) = match via {
             Via::Channel(mut requests) => {
                 // HTTP/2 requires a scheme and a host, which a channel does not need.
-                let request = request_of(Request::builder().uri(format!("https://peer{}", call.path)), call, headers)?;
-                let response = requests.try_send_request(request).await.map_err(|mut e| match e.take_message() {
-                    Some(_unsent) => CallError::Io(io::ErrorKind::BrokenPipe.into()),
+                let prepared =
+                    request_of(Request::builder().uri(format!("https://peer{}", request.path)), request, headers)?;
+                let response = requests.try_send_request(prepared).await.map_err(|mut e| match e.take_message() {
+                    Some(_unsent) => RequestError::Io(io::ErrorKind::BrokenPipe.into()),
                     None => protocol(e.into_error()),
                 });
                 (response?, None)
             }
             Via::Plain(Connection { stream, host }) => {
                 let mut connection = HttpConnection::over(stream).await.map_err(protocol)?;
-                let request = request_of(Request::builder().uri(&call.path).header(header::HOST, host), call, headers)?;
-                (connection.requests.send_request(request).await.map_err(protocol)?, Some(connection))
+                let prepared =
+                    request_of(Request::builder().uri(&request.path).header(header::HOST, host), request, headers)?;
+                (connection.requests.send_request(prepared).await.map_err(protocol)?, Some(connection))
             }
         };
         Ok((response, self.env.clock.mono() - sent_at, connection))
@@ -359,18 +366,18 @@ fn is_of(headers: &HeaderMap, target: PeerId) -> bool {
 }
 
 fn request_of(
-    request: hyper::http::request::Builder,
-    call: &PeerCall,
+    builder: hyper::http::request::Builder,
+    request: &PeerRequest,
     headers: Vec<(&'static str, String)>,
-) -> Result<Request<Full<Bytes>>, CallError> {
-    let mut request = request.method(&call.method).header(header::CONTENT_TYPE, "application/json");
+) -> Result<Request<Full<Bytes>>, RequestError> {
+    let mut builder = builder.method(&request.method).header(header::CONTENT_TYPE, "application/json");
     for (name, value) in headers {
-        request = request.header(name, value);
+        builder = builder.header(name, value);
     }
-    for (name, value) in &call.passed_on {
-        request = request.header(name, value);
+    for (name, value) in &request.passed_on {
+        builder = builder.header(name, value);
     }
-    request.body(Full::new(call.body.clone())).map_err(|e| CallError::Protocol(e.to_string()))
+    builder.body(Full::new(request.body.clone())).map_err(|e| RequestError::Protocol(e.to_string()))
 }
 
 /// Forwards the body of another agent's HTTP response into a channel as it arrives, until the body ends or the
@@ -394,16 +401,16 @@ async fn pass_on(mut body: Incoming, chunks: mpsc::Sender<Bytes>) {
     }
 }
 
-fn connect_error(e: io::Error) -> CallError {
+fn connect_error(e: io::Error) -> RequestError {
     match e.kind() {
-        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => CallError::Refused,
-        io::ErrorKind::TimedOut => CallError::Timeout,
-        io::ErrorKind::NotFound => CallError::NoSuchHost,
-        io::ErrorKind::InvalidInput => CallError::NotAnotherHost,
-        _ => CallError::Io(e),
+        io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset => RequestError::Refused,
+        io::ErrorKind::TimedOut => RequestError::Timeout,
+        io::ErrorKind::NotFound => RequestError::NoSuchHost,
+        io::ErrorKind::InvalidInput => RequestError::NotAnotherHost,
+        _ => RequestError::Io(e),
     }
 }
 
-fn protocol(e: hyper::Error) -> CallError {
-    CallError::Protocol(e.to_string())
+fn protocol(e: hyper::Error) -> RequestError {
+    RequestError::Protocol(e.to_string())
 }

@@ -20,8 +20,8 @@ use std::{io, time::Duration};
 use tokio::{io::split, time::sleep};
 
 const RELAYED_MAX: usize = 4096;
-/// Further connections that only calls between agents get, so that the flows of clients cannot cut two members off.
-const RESERVED_FOR_CALLS: usize = 1024;
+/// Further connections that only requests between agents get, so that the flows of clients cannot cut two members off.
+const RESERVED_FOR_REQUESTS: usize = 1024;
 /// How long the old process of a reload still relays channels, while their ends connect to the new one.
 const CHANNELS_KEPT_FOR: Duration = Duration::from_secs(3);
 
@@ -34,7 +34,7 @@ pub struct Relayed {
 /// What a connection to a peer is for.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    Call,
+    Request,
     Flow,
 }
 
@@ -42,7 +42,7 @@ impl Relayed {
     /// Takes a place for a connection. Only its caller knows the purpose, so the reserve has shares too.
     pub(super) fn take(&self, purpose: Purpose, from: PeerId, to: Option<PeerId>) -> Result<Place, Refused> {
         let place = match self.shared.take(from, to) {
-            None if purpose == Purpose::Call => self.reserved.take(from, to),
+            None if purpose == Purpose::Request => self.reserved.take(from, to),
             place => place,
         };
         place.ok_or_else(|| {
@@ -53,7 +53,7 @@ impl Relayed {
 
 impl Default for Relayed {
     fn default() -> Self {
-        Self { shared: Shares::new(RELAYED_MAX), reserved: Shares::new(RESERVED_FOR_CALLS) }
+        Self { shared: Shares::new(RELAYED_MAX), reserved: Shares::new(RESERVED_FOR_REQUESTS) }
     }
 }
 
@@ -124,7 +124,7 @@ impl Reachability {
     fn dismissed(&self, purpose: Purpose, ends: [PeerId; 2]) -> impl Future<Output = &'static str> + use<> {
         let (lifecycle, engines) = (self.lifecycle.clone(), self.engines.clone());
         async move {
-            if purpose == Purpose::Call {
+            if purpose == Purpose::Request {
                 // Only the ends know which of their connections are idle, and they replace those with their channel.
                 lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })).await;
                 sleep(CHANNELS_KEPT_FOR).await;
@@ -150,24 +150,24 @@ mod tests {
     }
 
     #[test]
-    fn flows_that_fill_a_relay_leave_room_for_calls() {
+    fn flows_that_fill_a_relay_leave_room_for_requests() {
         let relayed = Relayed::default();
         let by_all = |purpose| (0..50).flat_map(|n| fill(&relayed, purpose, n, Some(n + 50))).collect::<Vec<_>>();
-        let (flows, calls) = (by_all(Purpose::Flow), by_all(Purpose::Call));
-        assert_eq!((flows.len(), calls.len()), (RELAYED_MAX, RESERVED_FOR_CALLS));
-        drop((flows, calls));
+        let (flows, requests) = (by_all(Purpose::Flow), by_all(Purpose::Request));
+        assert_eq!((flows.len(), requests.len()), (RELAYED_MAX, RESERVED_FOR_REQUESTS));
+        drop((flows, requests));
         assert_eq!(fill(&relayed, Purpose::Flow, 0, Some(50)).len(), RELAYED_MAX / 2);
     }
 
     #[test]
-    fn a_member_that_takes_all_it_can_leaves_flows_and_calls_to_the_others() {
+    fn a_member_that_takes_all_it_can_leaves_flows_and_requests_to_the_others() {
         let relayed = Relayed::default();
         let ends = (1..20).flat_map(|n| [(0, Some(n)), (n, Some(0)), (0, None)]);
-        let taken: Vec<_> = ends.flat_map(|(from, to)| fill(&relayed, Purpose::Call, from, to)).collect();
-        assert_eq!(taken.len(), (RELAYED_MAX + RESERVED_FOR_CALLS) * 3 / 4);
+        let taken: Vec<_> = ends.flat_map(|(from, to)| fill(&relayed, Purpose::Request, from, to)).collect();
+        assert_eq!(taken.len(), (RELAYED_MAX + RESERVED_FOR_REQUESTS) * 3 / 4);
         // Most of those connections lead to member 1.
         for (from, places) in [(1, [256, 64]), (3, [512, 128])] {
-            let held = [Purpose::Flow, Purpose::Call].map(|purpose| fill(&relayed, purpose, from, Some(4)));
+            let held = [Purpose::Flow, Purpose::Request].map(|purpose| fill(&relayed, purpose, from, Some(4)));
             assert_eq!(held.map(|held| held.len()), places);
         }
     }

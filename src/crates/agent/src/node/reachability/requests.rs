@@ -3,7 +3,7 @@
 use super::{
     Reachability,
     link::{Need, PeerLink},
-    peer_client::{CallError, PeerAnswer, PeerCall, Via},
+    peer_client::{PeerAnswer, PeerRequest, RequestError, Via},
 };
 use crate::node::state::not_bootstrapped;
 use arctic_cluster::link::ChannelPath;
@@ -22,7 +22,7 @@ pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check befo
 /// The limit on channels that one request tries. A new address kills the channels of both directions at once.
 const CHANNELS_TRIED_MAX: usize = 4;
 
-/// Returns the error for a call that got no response. `sent` says whether the peer may have acted on it.
+/// Returns the error for a request that got no response. `sent` says whether the peer may have acted on it.
 pub(super) fn unreachable(peer: PeerId, reason: &dyn std::fmt::Display, sent: bool) -> Refused {
     let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} cannot be reached: {reason}"))
         .with_details(json!({ "sent": sent }));
@@ -32,15 +32,15 @@ pub(super) fn unreachable(peer: PeerId, reason: &dyn std::fmt::Display, sent: bo
 impl Reachability {
     /// Sends a request to a trusted peer. If there is no response, `details.sent` in the error says whether the peer may
     /// have acted on the request.
-    pub async fn call_peer(
+    pub async fn send_request(
         self: &Arc<Self>,
         peer: PeerId,
-        call: &PeerCall,
+        request: &PeerRequest,
         who: Option<&OnBehalf>,
     ) -> Result<PeerAnswer, Refused> {
         self.check_trust(peer)?;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        let ask = async |via| Ok((self.client.call_as(&identity, peer, via, call, who).await?, ()));
+        let ask = async |via| Ok((self.client.send_as(&identity, peer, via, request, who).await?, ()));
         let asked = match self.link(peer) {
             Some(link) => ask_on(&link, Need::Confirmed, true, ask).await,
             None => self.ask_in_plain_http(peer, true, ask).await,
@@ -48,16 +48,16 @@ impl Reachability {
         asked.map(|(answer, ())| answer)
     }
 
-    /// Sends a request like [`Self::call_peer`], and returns the response as a stream.
+    /// Sends a request like [`Self::send_request`], and returns the response as a stream.
     pub async fn open_stream(
         self: &Arc<Self>,
         peer: PeerId,
-        call: &PeerCall,
+        request: &PeerRequest,
         who: &OnBehalf,
     ) -> Result<(PeerAnswer, mpsc::Receiver<Bytes>), Refused> {
         self.check_trust(peer)?;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        let ask = |via| self.client.open_as(&identity, peer, via, call, Some(who));
+        let ask = |via| self.client.open_as(&identity, peer, via, request, Some(who));
         match self.link(peer) {
             Some(link) => ask_on(&link, Need::Confirmed, false, ask).await,
             None => self.ask_in_plain_http(peer, false, ask).await,
@@ -79,10 +79,10 @@ impl Reachability {
         peer: PeerId,
         link: Option<&PeerLink>,
         need: Need,
-        call: &PeerCall,
+        request: &PeerRequest,
     ) -> Result<PeerAnswer, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
-        let ask = async |via| Ok((self.client.call_as(&identity, peer, via, call, None).await?, ()));
+        let ask = async |via| Ok((self.client.send_as(&identity, peer, via, request, None).await?, ()));
         let asked = match link {
             Some(link) => ask_on(link, need, true, ask).await,
             None => self.ask_in_plain_http(peer, true, ask).await,
@@ -95,7 +95,7 @@ impl PeerLink {
     /// Probes the peer. Returns the RTT, and the endpoint at which TCP reaches it or else the kind of path.
     pub async fn probe(&self) -> io::Result<(Duration, String)> {
         self.channel(Need::Confirmed).await?;
-        let place = self.read(|state| match (state.machine.chosen(), state.machine.for_calls()) {
+        let place = self.read(|state| match (state.machine.chosen(), state.machine.for_requests()) {
             (Some((_, ChannelPath::Endpoint(endpoint))), _) => endpoint.to_string(),
             (_, Some((_, ChannelPath::Reverse))) => "reverse".to_owned(),
             (_, Some((_, ChannelPath::Relay(_)))) => "relay".to_owned(),
@@ -113,7 +113,7 @@ async fn ask_on<T, F>(
     ask: impl Fn(Via) -> F,
 ) -> Result<(PeerAnswer, T), Refused>
 where
-    F: Future<Output = Result<(PeerAnswer, T), CallError>>,
+    F: Future<Output = Result<(PeerAnswer, T), RequestError>>,
 {
     let mut channels_tried = 0;
     loop {
@@ -132,7 +132,7 @@ where
         };
         match outcome {
             // The channel had just ended, and the request has not left.
-            Err(CallError::Io(_)) if may_move => {
+            Err(RequestError::Io(_)) if may_move => {
                 link.update(|state, now| state.close(chosen.id, now));
             }
             Err(e) => return Err(unreachable(link.peer, &e, changes && e.may_have_been_sent())),

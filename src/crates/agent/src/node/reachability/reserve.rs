@@ -3,7 +3,7 @@
 
 use super::{
     Reachability,
-    peer_client::{CallError, Connection},
+    peer_client::{Connection, RequestError},
 };
 use arctic_core::model::{Endpoint, InterfaceId, PeerId, lock};
 use std::{collections::BTreeSet, time::Duration};
@@ -43,18 +43,23 @@ impl Reachability {
     }
 
     /// Connects for a channel to `peer`. The endpoint is that of the peer or of a relay.
-    pub(super) async fn connect_for_calls(&self, peer: PeerId, endpoint: &Endpoint) -> Result<Connection, CallError> {
+    pub(super) async fn connect_for_requests(
+        &self,
+        peer: PeerId,
+        endpoint: &Endpoint,
+    ) -> Result<Connection, RequestError> {
         let uplinks = lock(&self.reserve).uplinks.clone();
         if uplinks.is_empty() || peer.is_restricted() {
             return self.client.connect(endpoint).await;
         }
-        let mut connected = timeout(HEAD_START, self.client.connect(endpoint)).await.unwrap_or(Err(CallError::Timeout));
+        let mut connected =
+            timeout(HEAD_START, self.client.connect(endpoint)).await.unwrap_or(Err(RequestError::Timeout));
         for uplink in uplinks {
             if connected.is_err() {
                 connected = Connection::once(self.net.connect_by(endpoint, uplink), endpoint).await;
                 let mut reserve = lock(&self.reserve);
                 if !reserve.uplinks.contains(&uplink) {
-                    return Err(CallError::Timeout);
+                    return Err(RequestError::Timeout);
                 }
                 reserve.is_in_use |= connected.is_ok();
             }

@@ -1,6 +1,6 @@
 //! The TLS handshake of a channel, in which both peers prove their identity keys.
 
-use super::{peer_client::CallError, switched::Prefixed};
+use super::{peer_client::RequestError, switched::Prefixed};
 use crate::store::Author;
 use arctic_cluster::handshake::ANSWER_TIMEOUT;
 use arctic_core::{
@@ -96,24 +96,24 @@ impl Tls {
     }
 
     /// Secures a connection to the peer with the key `pinned`.
-    pub async fn connect(&self, own: &Author, pinned: PublicKey, stream: BoxStream) -> Result<BoxStream, CallError> {
+    pub async fn connect(&self, own: &Author, pinned: PublicKey, stream: BoxStream) -> Result<BoxStream, RequestError> {
         let config = RawKey::new(&own.key, self.provider.clone()).and_then(|key| key.client(pinned));
-        let mut config = config.map_err(|e| CallError::Io(io::Error::other(e)))?;
+        let mut config = config.map_err(|e| RequestError::Io(io::Error::other(e)))?;
         config.alpn_protocols = vec![ALPN.to_vec()];
         // The key identifies the peer, and the name is not sent.
         let name = ServerName::from(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
         match timeout(ANSWER_TIMEOUT, TlsConnector::from(Arc::new(config)).connect(name, stream)).await {
             Ok(Ok(secured)) => Ok(Box::new(secured)),
             Ok(Err(e)) => match e.get_ref().and_then(|cause| cause.downcast_ref()) {
-                Some(Error::InvalidCertificate(_)) => Err(CallError::OtherPeer),
-                _ => Err(CallError::Io(e)),
+                Some(Error::InvalidCertificate(_)) => Err(RequestError::OtherPeer),
+                _ => Err(RequestError::Io(e)),
             },
-            Err(_) => Err(CallError::NoAnswer),
+            Err(_) => Err(RequestError::NoAnswer),
         }
     }
 
     /// Secures an accepted connection, and returns the key that the caller has proved. Any key will do, because a
-    /// removed peer must be able to learn why its calls are refused.
+    /// removed peer must be able to learn why its requests are refused.
     pub async fn accept(
         &self,
         own: &Author,

@@ -1,6 +1,6 @@
 //! Takes the place of `released.rs` in a build without the feature `compat`, which cannot reach a peer that has no link.
 
-use super::{Reachability, calls::unreachable, peer_client::Via, switched::Switched};
+use super::{Reachability, peer_client::Via, requests::unreachable, switched::Switched};
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused},
     routing::PathState,

@@ -1,7 +1,7 @@
 //! Keeps every administrator supplied with the latest version of a message, and sends nothing while they all have it.
 
 use crate::node::{
-    reachability::{Reachability, link::Need, peer_client::PeerCall},
+    reachability::{Reachability, link::Need, peer_client::PeerRequest},
     state::SharedMember,
 };
 use arctic_core::model::{Mono, PeerId};
@@ -25,7 +25,7 @@ pub struct Courier {
     reachability: Arc<Reachability>,
     recipients: BTreeMap<PeerId, Recipient>,
     in_flight: BTreeSet<PeerId>,
-    calls: JoinSet<(PeerId, Option<u16>)>,
+    requests: JoinSet<(PeerId, Option<u16>)>,
 }
 
 /// One run of an administrator's agent, for as long as it is healthy.
@@ -40,11 +40,11 @@ struct Recipient {
 
 impl Courier {
     pub fn new(path: &'static str, member: &Arc<SharedMember>, reachability: &Arc<Reachability>) -> Self {
-        let (recipients, in_flight, calls) = Default::default();
-        Self { path, member: member.clone(), reachability: reachability.clone(), recipients, in_flight, calls }
+        let (recipients, in_flight, requests) = Default::default();
+        Self { path, member: member.clone(), reachability: reachability.clone(), recipients, in_flight, requests }
     }
 
-    /// Starts a call to each administrator among `peers` that lacks `version`. It never waits for one.
+    /// Starts a request to each administrator among `peers` that lacks `version`. It never waits for one.
     pub fn deliver(
         &mut self,
         now: Mono,
@@ -61,24 +61,28 @@ impl Courier {
             let recipient = known.unwrap_or(Recipient { instance: heard.instance, ..Recipient::default() });
             let recipient = self.recipients.entry(peer).or_insert(recipient);
             let is_due = recipient.sent != Some(version) && !recipient.is_too_old && recipient.retry_at <= now;
-            // Without a link the call would be in plain HTTP.
+            // Without a link the request would be in plain HTTP.
             if is_due
-                && self.calls.len() < IN_FLIGHT_MAX
+                && self.requests.len() < IN_FLIGHT_MAX
                 && let Some(link) = self.reachability.link(peer)
                 && self.in_flight.insert(peer)
             {
                 recipient.sent = Some(version);
                 let need = if self.reachability.contact(peer).is_kept() { Need::Any } else { Need::Heartbeat };
-                let (reachability, call) = (self.reachability.clone(), PeerCall::post(self.path, (*body).clone()));
-                self.calls.spawn(async move {
-                    (peer, reachability.gossip(peer, Some(&link), need, &call).await.ok().map(|answer| answer.status))
+                let (reachability, request) =
+                    (self.reachability.clone(), PeerRequest::post(self.path, (*body).clone()));
+                self.requests.spawn(async move {
+                    (
+                        peer,
+                        reachability.gossip(peer, Some(&link), need, &request).await.ok().map(|answer| answer.status),
+                    )
                 });
             }
         }
     }
 
     fn collect_responses(&mut self, now: Mono) {
-        while let Some(Ok((peer, status))) = self.calls.try_join_next() {
+        while let Some(Ok((peer, status))) = self.requests.try_join_next() {
             self.in_flight.remove(&peer);
             let Some(recipient) = self.recipients.get_mut(&peer) else { continue };
             match status {

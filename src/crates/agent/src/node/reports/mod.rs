@@ -1,6 +1,6 @@
 //! Tells the administrators what is wrong with this host, and keeps what the other hosts tell (operations.md §4).
 //!
-//! A report is a call and not a gossiped record. A host with a full disk could not write a record, release 0.2.0 would
+//! A report is a request and not a gossiped record. A host with a full disk could not write a record, release 0.2.0 would
 //! refuse that of a restricted member, and restricted members would learn the weaknesses of all others.
 
 mod common_end;

@@ -3,7 +3,7 @@
 //!
 //! A field that a release does not send needs no code here, because it is parsed as its default value.
 
-use super::{ApiCall, together::together};
+use super::{ApiRequest, together::together};
 use crate::cli::{
     commands::agent::systemd::property,
     errors::{CliError, Exit},
@@ -16,7 +16,7 @@ use serde_json::json;
 use std::time::Duration;
 
 /// The number of services that are fetched concurrently from an older agent whose service list lacks the routes.
-const CALLS_AT_ONCE: usize = 16;
+const REQUESTS_AT_ONCE: usize = 16;
 
 /// If an event stream is silent for this long, the CLI assumes that it has received all past events.
 ///
@@ -33,7 +33,7 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
         Some(_) => Ok(Some(service)),
         None => session.find(format!("/v1/services/{}", service.id)).await,
     });
-    together(whole, CALLS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
+    together(whole, REQUESTS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
 }
 
 /// Creates a service whose target peer is `target`. Uses the transport `auto`, or `tcp` if the agent rejects `auto`.
@@ -46,7 +46,7 @@ pub async fn create_with_best_transport(
 ) -> Result<(Service, &'static str), CliError> {
     let create = async |transport| {
         let body = json!({ "target_peer_id": target, "transport_type": transport });
-        session.write(ApiCall::post("/v1/services", &body)).await.map(|made| (made, transport))
+        session.write(ApiRequest::post("/v1/services", &body)).await.map(|made| (made, transport))
     };
     match create("auto").await {
         Err(e) if e.code == "INVALID_TRANSPORT" => create("tcp").await,

@@ -54,7 +54,7 @@ pub enum Auth {
 
 /// One request to the API.
 #[derive(Default)]
-pub struct ApiCall {
+pub struct ApiRequest {
     method: Method,
     path: String,
     body: Option<String>,
@@ -81,7 +81,7 @@ pub struct ApiCall {
     last_event_id: Option<String>,
 }
 
-impl ApiCall {
+impl ApiRequest {
     /// Builds an API request with any HTTP method, as `arctic api` needs.
     pub fn new(method: Method, path: impl Into<String>, body: Option<String>) -> Self {
         Self { method, path: path.into(), body, ..Self::default() }
@@ -225,7 +225,7 @@ impl Client {
 
     /// Sends all further API requests to the addresses in `agents`. The first `intended` addresses belong to the agent
     /// that the operator selected, and the rest to other agents, for failover.
-    pub fn call_at(&mut self, agents: Vec<Endpoint>, intended: usize) {
+    pub fn use_agents(&mut self, agents: Vec<Endpoint>, intended: usize) {
         (self.agents, self.intended) = (agents, intended);
         self.last_used.set(0);
         self.fresh_token.take();
@@ -238,7 +238,7 @@ impl Client {
             None => self.agents[..self.intended].to_vec(),
         };
         let intended = agents.len();
-        self.call_at(agents, intended);
+        self.use_agents(agents, intended);
     }
 
     /// Returns the agent address that responded last, or the first address if none has responded yet.
@@ -280,23 +280,23 @@ impl Client {
         }
     }
 
-    /// Returns how many addresses at the start of `agents` the API request `call` may be sent to: all of them if it may
+    /// Returns how many addresses at the start of `agents` `request` may be sent to: all of them if it may
     /// fail over, or else only those of the selected agent. A recovery token rules out failover, because it is valid on
     /// one host only.
-    fn candidates(&self, call: &ApiCall) -> usize {
-        let is_free = || !call.no_failover && may_fail_over(&call.method, &call.path, call.body.as_deref());
-        let may_go_on = self.target_of(call).is_some() || is_free();
+    fn candidates(&self, request: &ApiRequest) -> usize {
+        let is_free = || !request.no_failover && may_fail_over(&request.method, &request.path, request.body.as_deref());
+        let may_go_on = self.target_of(request).is_some() || is_free();
         if may_go_on && !matches!(self.auth, Auth::Recovery(_)) { self.agents.len() } else { self.intended }
     }
 
     /// Sends a request and parses its successful response. An empty body yields the default value of `T`.
-    pub async fn json<T: FromJson>(&self, call: ApiCall) -> Result<T, CliError> {
-        let body = self.body_of(&call).await?;
-        read(&format!("{} {}", call.method, call.path), &body)
+    pub async fn json<T: FromJson>(&self, request: ApiRequest) -> Result<T, CliError> {
+        let body = self.body_of(&request).await?;
+        read(&format!("{} {}", request.method, request.path), &body)
     }
 
-    async fn body_of(&self, call: &ApiCall) -> Result<Value, CliError> {
-        let response = self.send(call).await?;
+    async fn body_of(&self, request: &ApiRequest) -> Result<Value, CliError> {
+        let response = self.send(request).await?;
         if !response.is_success() {
             return Err(self.refusal(&response));
         }
@@ -304,26 +304,27 @@ impl Client {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&response.body).map_err(|e| {
-            let text = format!("the response to {} {} is not valid JSON: {e}", call.method, call.path);
+            let text = format!("the response to {} {} is not valid JSON: {e}", request.method, request.path);
             CliError::new(Exit::General, "INTERNAL", text)
         })
     }
 
     /// Sends a request and returns the response, whatever its status. If the agent rejects a cached token, or a token
     /// that this client fetched has expired, fetches a new token and retries once.
-    pub fn send<'a>(&'a self, call: &'a ApiCall) -> Boxed<'a, HttpResponse> {
+    pub fn send<'a>(&'a self, request: &'a ApiRequest) -> Boxed<'a, HttpResponse> {
         Box::pin(async move {
-            let (token, was_cached) = self.token_for(call).await?;
-            let candidates = self.candidates(call);
-            let is_public = call.public && self.target_of(call).is_none();
-            let prepared = self.prepared(call, token.as_deref())?;
-            let mut response = self.reach(&prepared, is_public, call.min_timeout, candidates).await?;
+            let (token, was_cached) = self.token_for(request).await?;
+            let candidates = self.candidates(request);
+            let is_public = request.public && self.target_of(request).is_none();
+            let prepared = self.prepared(request, token.as_deref())?;
+            let mut response = self.reach(&prepared, is_public, request.min_timeout, candidates).await?;
             let has_expired =
                 || matches!(self.auth, Auth::Credential { .. }) && self.refusal(&response).code == "TOKEN_EXPIRED";
             if response.status == 401 && (was_cached || has_expired()) {
                 self.log.debug("the access token was rejected; fetching a new one");
                 let token = self.fetch_token(candidates).await?;
-                response = self.reach(&self.prepared(call, Some(&token))?, false, call.min_timeout, candidates).await?;
+                response =
+                    self.reach(&self.prepared(request, Some(&token))?, false, request.min_timeout, candidates).await?;
             }
             self.warn_of_failover();
             Ok(response)
@@ -343,9 +344,9 @@ impl Client {
         error
     }
 
-    /// Returns the bearer token for `call`, and whether it came from the token cache.
-    async fn token_for(&self, call: &ApiCall) -> Result<(Option<String>, bool), CliError> {
-        if call.public && self.target_of(call).is_none() {
+    /// Returns the bearer token for `request`, and whether it came from the token cache.
+    async fn token_for(&self, request: &ApiRequest) -> Result<(Option<String>, bool), CliError> {
+        if request.public && self.target_of(request).is_none() {
             return Ok((None, false));
         }
         let client_id = match &self.auth {
@@ -360,7 +361,7 @@ impl Client {
             self.log.debug(&format!("using the cached token of {client_id}"));
             return Ok((Some(token), true));
         }
-        self.fetch_token(self.candidates(call)).await.map(|token| (Some(token), false))
+        self.fetch_token(self.candidates(request)).await.map(|token| (Some(token), false))
     }
 
     async fn fetch_token(&self, candidates: usize) -> Result<String, CliError> {
@@ -407,7 +408,7 @@ impl Client {
             Auth::Credential { .. } => self.fetch_token(self.agents.len()).await?,
             Auth::Token(token) => {
                 // The request carries the token, so that it ends at an agent to which the browser may send it too.
-                self.send(&ApiCall { public: false, ..ApiCall::identity() }).await?;
+                self.send(&ApiRequest { public: false, ..ApiRequest::identity() }).await?;
                 token.clone()
             }
             Auth::Nobody | Auth::Recovery(_) => {
@@ -432,9 +433,9 @@ impl Client {
     }
 
     /// Opens an event stream and returns the response body, which is read as it arrives.
-    pub async fn stream(&self, call: ApiCall, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
+    pub async fn stream(&self, request: ApiRequest, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
-        let mut response = self.send(&ApiCall { is_stream: true, last_event_id, ..call }).await?;
+        let mut response = self.send(&ApiRequest { is_stream: true, last_event_id, ..request }).await?;
         response.stream.take().ok_or_else(|| self.refusal(&response))
     }
 
@@ -444,11 +445,11 @@ impl Client {
         (first..candidates).chain(0..first)
     }
 
-    fn target_of(&self, call: &ApiCall) -> Option<PeerId> {
-        call.at.or(self.target)
+    fn target_of(&self, request: &ApiRequest) -> Option<PeerId> {
+        request.at.or(self.target)
     }
 
-    fn prepared(&self, call: &ApiCall, token: Option<&str>) -> Result<PreparedRequest, CliError> {
+    fn prepared(&self, request: &ApiRequest, token: Option<&str>) -> Result<PreparedRequest, CliError> {
         let secret = |text: String, what: &str| {
             let value = HeaderValue::from_str(&text);
             let mut value = value.map_err(|_| {
@@ -458,45 +459,45 @@ impl Client {
             Ok::<_, CliError>(value)
         };
         let mut headers = plain_headers();
-        if call.is_stream {
+        if request.is_stream {
             headers.insert(ACCEPT, HeaderValue::from_static("text/event-stream"));
         }
-        if let Some(id) = call.last_event_id.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
+        if let Some(id) = request.last_event_id.as_ref().and_then(|id| HeaderValue::from_str(id).ok()) {
             headers.insert("last-event-id", id);
         }
         if let Some(token) = token {
             headers.insert(AUTHORIZATION, secret(format!("Bearer {token}"), "the access token")?);
         }
-        let target = self.target_of(call);
+        let target = self.target_of(request);
         let of_client = match &self.auth {
-            Auth::Recovery(token) if !call.public || target.is_some() => Some(token),
+            Auth::Recovery(token) if !request.public || target.is_some() => Some(token),
             _ => None,
         };
-        if let Some(token) = call.recovery_token.as_ref().or(of_client) {
+        if let Some(token) = request.recovery_token.as_ref().or(of_client) {
             headers.insert(RECOVERY_HEADER, secret(token.clone(), "the recovery token")?);
         }
         if let Some(peer) = target {
             headers.insert(TARGET_HEADER, secret(peer.to_string(), "the peer id")?);
         }
-        if let Some(version) = call.if_match {
+        if let Some(version) = request.if_match {
             headers.insert(IF_MATCH, HeaderValue::from(version));
         }
-        if let Some(preference) = call.preference {
+        if let Some(preference) = request.preference {
             headers.insert("prefer", HeaderValue::from_static(preference));
         }
-        if let (Some(token), false) = (&*self.lock.borrow(), call.is_get()) {
+        if let (Some(token), false) = (&*self.lock.borrow(), request.is_get()) {
             headers.insert(LOCK_HEADER, secret(token.reveal().to_owned(), "the lock token")?);
         }
-        if call.body.is_some() {
+        if request.body.is_some() {
             headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
         }
-        let body = Bytes::from(call.body.clone().unwrap_or_default());
+        let body = Bytes::from(request.body.clone().unwrap_or_default());
         Ok(PreparedRequest {
-            method: call.method.clone(),
-            path: call.path.clone(),
+            method: request.method.clone(),
+            path: request.path.clone(),
             headers,
             body,
-            is_stream: call.is_stream,
+            is_stream: request.is_stream,
         })
     }
 

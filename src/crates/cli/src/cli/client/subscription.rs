@@ -1,7 +1,7 @@
 //! Reads an agent's stream of events or log lines (api.md §8): either the past entries that it has stored, or new
 //! entries as they arrive.
 
-use super::{ApiCall, compat::BACKLOG_SILENCE, read};
+use super::{ApiRequest, compat::BACKLOG_SILENCE, read};
 use crate::cli::{
     errors::{CliError, Exit},
     output::Noun,
@@ -92,8 +92,8 @@ impl<T: Response> Subscription<T> {
     }
 
     async fn open(&self, session: &CliSession, last_id: Option<&str>) -> Result<Stream, CliError> {
-        let call = ApiCall::get(self.path).with_query(&self.query);
-        let body = session.client.stream(call, last_id).await.map_err(|e| session.explain_guess(e))?;
+        let request = ApiRequest::get(self.path).with_query(&self.query);
+        let body = session.client.stream(request, last_id).await.map_err(|e| session.explain_guess(e))?;
         Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, heartbeats: 0 })
     }
 }

@@ -6,7 +6,7 @@
 
 use crate::cli::{
     args::{Globals, LoginArgs},
-    client::{ApiCall, Auth, exchange::is_of_this_host, this_host, tokens::claim_of, trust::is_member},
+    client::{ApiRequest, Auth, exchange::is_of_this_host, this_host, tokens::claim_of, trust::is_member},
     config::{ClusterEntry, Config, PeerEntry, peer_entry, restricted_id},
     errors::{CliError, Exit},
     names::Named,
@@ -111,7 +111,7 @@ pub async fn keep_login(
     }
     let peer_id = session.confirmed_id(&cluster_id, identity.peer_id).await?;
     let issuer = restricted_id(&peer_id);
-    let license: LicenseState = session.call(ApiCall::get("/v1/license")).await?;
+    let license: LicenseState = session.send(ApiRequest::get("/v1/license")).await?;
     let mut peers = match session.peers().await {
         // The credential may lack the scope to list peers, and a suspended agent lists none. The connected agent alone
         // is enough.
@@ -221,7 +221,7 @@ pub async fn replace(globals: &Globals) -> Result<(), CliError> {
     session.client.prove().await?;
     // The issuer of the old credential must learn about the new one before it is asked to revoke the old one.
     sync_cluster(&session, None).await;
-    let ended = session.call_as_newcomer::<Value>(|| ApiCall::delete(format!("/v1/credentials/{old}"))).await;
+    let ended = session.send_as_newcomer::<Value>(|| ApiRequest::delete(format!("/v1/credentials/{old}"))).await;
     ended.map_err(|e| e.with_fact("stored", &client_id).with_hint(format!("arctic credentials revoke {old}")))?;
     sync_cluster(&session, None).await;
     let text = format!("Credential {old} was revoked. Its replacement {client_id} is stored in the config file");
@@ -236,7 +236,7 @@ pub struct IssuerCredentials {
 
 impl IssuerCredentials {
     pub async fn with(session: &CliSession, issuer: &str) -> Result<IssuerCredentials, CliError> {
-        let all = match session.call::<CredentialList>(ApiCall::get("/v1/credentials")).await {
+        let all = match session.send::<CredentialList>(ApiRequest::get("/v1/credentials")).await {
             Err(e) if cannot_list(&e) => {
                 session.log.warn(&format!(
                     "cannot list the credentials that become invalid when the peer is removed: {}",
@@ -390,11 +390,11 @@ pub(super) fn own_description() -> String {
 /// `None`.
 async fn issue(session: &CliSession, at: Option<PeerId>) -> Result<IssuedCredential, CliError> {
     let body = json!({ "description": own_description() });
-    let call = || at.into_iter().fold(ApiCall::post("/v1/credentials", &body), ApiCall::at);
-    let made: NewCredential = match session.write(call()).await {
+    let request = || at.into_iter().fold(ApiRequest::post("/v1/credentials", &body), ApiRequest::at);
+    let made: NewCredential = match session.write(request()).await {
         Err(e) if e.code == "UNAUTHORIZED" && at.is_some() => {
             sync_cluster(session, None).await;
-            session.call_as_newcomer(|| session.writing.call(call())).await
+            session.send_as_newcomer(|| session.writing.apply_to(request())).await
         }
         made => made,
     }?;
@@ -432,7 +432,7 @@ pub fn listed(session: &CliSession, peer: &Peer) -> PeerEntry {
 /// Triggers a cluster sync, so that every peer learns about new and revoked credentials immediately. A failure is
 /// ignored, because the next heartbeats spread the changes anyway.
 pub async fn sync_cluster(session: &CliSession, at: Option<PeerId>) {
-    if let Err(e) = session.call::<Value>(at.into_iter().fold(ApiCall::sync(), ApiCall::at)).await {
+    if let Err(e) = session.send::<Value>(at.into_iter().fold(ApiRequest::sync(), ApiRequest::at)).await {
         session.log.debug(&format!("cluster sync failed: {}", e.text));
     }
 }

@@ -3,7 +3,7 @@
 use crate::cli::{
     args::{BootstrapArgs, Globals},
     client::{
-        ApiCall, Client,
+        ApiRequest, Client,
         exchange::{is_loopback, is_of_this_host},
         this_host,
     },
@@ -38,9 +38,9 @@ pub struct BootstrapRequest<'a> {
 }
 
 impl BootstrapRequest<'_> {
-    pub fn call(&self) -> ApiCall {
+    pub fn to_api_request(&self) -> ApiRequest {
         let body = serde_json::to_string(self).expect("strings and raw JSON always serialize");
-        ApiCall::post("/v1/bootstrap", &body).public()
+        ApiRequest::post("/v1/bootstrap", &body).public()
     }
 }
 
@@ -53,8 +53,12 @@ pub fn given_recovery_token(globals: &Globals) -> Result<Option<String>, CliErro
 }
 
 /// Sends a bootstrap request, and makes the client trust the identity key that the agent has created.
-pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&str>) -> Result<Bootstrapped, CliError> {
-    let made = send_with_token(client, call, token).await?;
+pub async fn send(
+    client: &Client,
+    request: impl Fn() -> ApiRequest,
+    token: Option<&str>,
+) -> Result<Bootstrapped, CliError> {
+    let made = send_with_token(client, request, token).await?;
     if let Some(agent) = client.agent().filter(|_| made.peer_public_key.is_some()) {
         client.trust.note_bootstrap(agent, &made);
         client.trust.warn_if_unencrypted(agent, client.log).await;
@@ -66,7 +70,7 @@ pub async fn send(client: &Client, call: impl Fn() -> ApiCall, token: Option<&st
 /// from the agent's token file.
 async fn send_with_token(
     client: &Client,
-    call: impl Fn() -> ApiCall,
+    request: impl Fn() -> ApiRequest,
     token: Option<&str>,
 ) -> Result<Bootstrapped, CliError> {
     let needs_token = |e: &CliError| {
@@ -74,7 +78,7 @@ async fn send_with_token(
             .as_ref()
             .is_some_and(|a| matches!(a[key!(ErrorBody.details)]["needs"].as_str(), Some("recovery_token")))
     };
-    let refused = match client.json(call().with_recovery_token(token)).await {
+    let refused = match client.json(request().with_recovery_token(token)).await {
         Err(e) if needs_token(&e) => e,
         response => return response.map_err(with_exact_text),
     };
@@ -83,7 +87,7 @@ async fn send_with_token(
         _ => return Err(refused),
     }
     match this_host::recovery_token().await {
-        Ok(token) => client.json(call().with_recovery_token(Some(&token))).await.map_err(with_exact_text),
+        Ok(token) => client.json(request().with_recovery_token(Some(&token))).await.map_err(with_exact_text),
         Err((file, reason)) => Err(refused.with_fact(&file, reason)),
     }
 }
@@ -107,7 +111,8 @@ pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError
     // Check the config file first, because the agent returns the client secret only once.
     let session = CliSession::for_bootstrap(&Globals { is_pinning: true, ..globals.clone() }, agent.clone())?;
     let token = given_recovery_token(globals)?;
-    let response = send(&session.client, || session.writing.call(request.call()), token.as_deref()).await?;
+    let response =
+        send(&session.client, || session.writing.apply_to(request.to_api_request()), token.as_deref()).await?;
     if session.writing.dry_run {
         session.log.hint("Dry run: nothing was changed.");
     }

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{CaptureCommand, Globals},
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     errors::CliError,
     session::CliSession,
 };
@@ -17,8 +17,8 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
     let (response, verb) = match command {
         CaptureCommand::Get => (get(&session).await, "is"),
         CaptureCommand::Set { mode } => {
-            let call = ApiCall::put(PATH, &json!({ key!(CaptureMode.mode): mode })).no_failover().applied();
-            (session.write(call).await, if session.writing.dry_run { "would be" } else { "is now" })
+            let request = ApiRequest::put(PATH, &json!({ key!(CaptureMode.mode): mode })).no_failover().applied();
+            (session.write(request).await, if session.writing.dry_run { "would be" } else { "is now" })
         }
     };
     let capture = response.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
@@ -36,7 +36,7 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
 }
 
 async fn get(session: &CliSession) -> Result<CaptureMode, CliError> {
-    session.call(ApiCall::get(PATH).no_failover()).await
+    session.send(ApiRequest::get(PATH).no_failover()).await
 }
 
 /// Names the rules that the host's firewall lacks. An agent of 0.3.0 or earlier cannot tell.

@@ -3,7 +3,7 @@
 use super::{access, peers::approval};
 use crate::cli::{
     args::{ClusterCommand, Globals, LockCommand},
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     names::Named,
     output::{
@@ -47,7 +47,7 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
 }
 
 async fn lock_status(session: &CliSession) -> Result<(), CliError> {
-    let response: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
+    let response: LockState = session.send(ApiRequest::get("/v1/cluster/lock")).await?;
     let text = match &response.lock {
         None => "The cluster is not locked".to_owned(),
         Some(lock) => output::labelled(LOCK_ROWS.map(|(label, key)| (label, output::plain(&lock.json[key])))),
@@ -57,14 +57,14 @@ async fn lock_status(session: &CliSession) -> Result<(), CliError> {
 
 async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
     if force && must_ask(globals)? {
-        let held: LockState = session.call(ApiCall::get("/v1/cluster/lock")).await?;
+        let held: LockState = session.send(ApiRequest::get("/v1/cluster/lock")).await?;
         if let Some(lock) = &held.lock {
             let text = format!("the lock held by {}", lock_text(lock));
             confirm("Clear the cluster lock? Its holder may still be applying changes.", &[text])?;
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };
-    let response: ClearedLock = session.write(ApiCall::delete(path)).await?;
+    let response: ClearedLock = session.write(ApiRequest::delete(path)).await?;
     let text = match &response.cleared {
         None => "The cluster is not locked".to_owned(),
         Some(lock) => format!("Cluster lock cleared: {}", lock_text(lock)),
@@ -78,7 +78,7 @@ fn lock_text(lock: &ClusterLock) -> String {
 }
 
 async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
-    let init = ApiCall::post("/v1/cluster/init", &json!({ "force": force }));
+    let init = ApiRequest::post("/v1/cluster/init", &json!({ "force": force }));
     if !force {
         let response: ClusterInit = session.write(init).await?;
         return session.print_result(&response.message, response.json);
@@ -103,7 +103,7 @@ async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<()
 
 /// Lists what `cluster init --force` removes from the connected agent.
 async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
-    let status: ClusterStatus = session.call(ApiCall::get("/v1/cluster/status")).await?;
+    let status: ClusterStatus = session.send(ApiRequest::get("/v1/cluster/status")).await?;
     let peers = session.peers().await?;
     let others = peers.iter().filter(|p| !p.is_local);
     let mut removals = vec![format!("membership in cluster {}", status.cluster_id)];
@@ -114,7 +114,7 @@ async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
 }
 
 async fn sync(session: &CliSession) -> Result<(), CliError> {
-    let Synced { json, peers, reached, .. } = session.write(ApiCall::sync()).await?;
+    let Synced { json, peers, reached, .. } = session.write(ApiRequest::sync()).await?;
     session.print_result("Cluster sync triggered", json)?;
     if reached < peers {
         session.log.warn(&format!("only {reached} of {peers} peers were reached; see `arctic peers list`"));
@@ -123,7 +123,7 @@ async fn sync(session: &CliSession) -> Result<(), CliError> {
 }
 
 async fn status(session: &CliSession) -> Result<(), CliError> {
-    let status: ClusterStatus = session.call(ApiCall::get("/v1/cluster/status")).await?;
+    let status: ClusterStatus = session.send(ApiRequest::get("/v1/cluster/status")).await?;
     session.log.warn_all(&status.warnings);
     session.print_result(&status_text(&status), status.json)
 }

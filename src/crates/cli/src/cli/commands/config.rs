@@ -4,7 +4,7 @@ use super::fields::CONFIG;
 use crate::{
     cli::{
         args::{ColorWhen, ConfigCommand, Globals},
-        client::ApiCall,
+        client::ApiRequest,
         config::{self, ClusterEntry, Config, peer_entry},
         errors::{CliError, Exit},
         output::{
@@ -210,7 +210,7 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let endpoints: Vec<Endpoint> = urls.iter().map(|url| agent_address(url)).collect::<Result<_, _>>()?;
     let asked = Globals { url: Some(urls[0].clone()), cluster: None, peer: None, is_pinning: true, ..globals.clone() };
     let session = CliSession::open(&asked).await?;
-    let Identity { peer_id, cluster_id, .. } = session.call(ApiCall::identity()).await?;
+    let Identity { peer_id, cluster_id, .. } = session.send(ApiRequest::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
         let error = CliError::new(
             Exit::General,

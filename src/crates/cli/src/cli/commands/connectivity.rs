@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, PingArgs, TestArgs},
-    client::{ApiCall, compat::explain_missing_endpoint},
+    client::{ApiRequest, compat::explain_missing_endpoint},
     errors::{CliError, Exit},
     output::{self, Column, Noun, View, amounts::ms, cell_plain, or_else, or_empty},
     session::CliSession,
@@ -50,9 +50,9 @@ fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
 pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
-    let call = ApiCall::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
+    let request = ApiRequest::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
     let Ping { peer_name: name, planes, .. } =
-        session.call(call.min_timeout(PING_TIMEOUT)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+        session.send(request.min_timeout(PING_TIMEOUT)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     let count = |status: &str| planes.iter().filter(|plane| plane.status == status).count();
     let (ok, silent) = (count("ok"), count("silent"));
     session.print_list(&PLANE, planes, "")?;
@@ -71,8 +71,8 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
 pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let body = json!({ "dest": args.dest, "src": args.src });
-    let call = ApiCall::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
-    let response: ConnectionTest = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let request = ApiRequest::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
+    let response: ConnectionTest = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     session.print_result(&hops_text(&response), response.json.clone())?;
     let ConnectionTest { source, dest, message, .. } = &response;
     let target = or_empty(&response.target_peer_name);

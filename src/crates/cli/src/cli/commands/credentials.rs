@@ -3,7 +3,7 @@
 use super::access;
 use crate::cli::{
     args::{CredentialsCommand, Globals},
-    client::ApiCall,
+    client::ApiRequest,
     config::Config,
     errors::CliError,
     names,
@@ -48,7 +48,7 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
 }
 
 async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
-    let CredentialList { credentials: mut list, .. } = session.call(ApiCall::get("/v1/credentials")).await?;
+    let CredentialList { credentials: mut list, .. } = session.send(ApiRequest::get("/v1/credentials")).await?;
     sorting::sort_by(&mut list, |a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
@@ -72,7 +72,7 @@ async fn create(session: &CliSession, scopes: &[String], description: Option<&st
         body.insert("scopes".to_owned(), json!(scopes));
     }
     body.extend(description.map(|d| ("description".to_owned(), json!(d))));
-    let made = session.write(ApiCall::post("/v1/credentials", &Value::Object(body))).await?;
+    let made = session.write(ApiRequest::post("/v1/credentials", &Value::Object(body))).await?;
     show_secret(
         session,
         made,
@@ -107,12 +107,14 @@ async fn revoke(globals: &Globals, argument: &str) -> Result<(), CliError> {
         confirm(&format!("Revoke credential {id}?"), &removals)?;
     }
     let response: Value =
-        session.write(ApiCall::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| match e.code.as_str() {
-            "CANNOT_REVOKE_CURRENT" => e.with_hint(
-                "use `arctic credentials replace`, which stores a new credential before it revokes the one \
+        session.write(ApiRequest::delete(format!("/v1/credentials/{id}"))).await.map_err(|e| {
+            match e.code.as_str() {
+                "CANNOT_REVOKE_CURRENT" => e.with_hint(
+                    "use `arctic credentials replace`, which stores a new credential before it revokes the one \
                      that you are using",
-            ),
-            _ => e,
+                ),
+                _ => e,
+            }
         })?;
     session.print_deleted("Credential", &id, &response)
 }
@@ -124,8 +126,8 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
     if update_config && place.is_none() {
         return Err(CliError::config("--update-config requires a config file that lists this cluster"));
     }
-    let call = ApiCall::post_empty("/v1/cluster/credentials/rotate");
-    let response: RotatedCredential = session.write(call).await?;
+    let request = ApiRequest::post_empty("/v1/cluster/credentials/rotate");
+    let response: RotatedCredential = session.write(request).await?;
     let labels = [
         ("Client ID", key!(RotatedCredential.client_id)),
         ("Client Secret", key!(RotatedCredential.client_secret)),

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::cli::{
     args::Globals,
-    client::{ApiCall, compat, exchange::is_of_this_host},
+    client::{ApiRequest, compat, exchange::is_of_this_host},
     errors::{CliError, Exit},
     output::{self, Column, Noun, cell_plain, or_else, or_empty},
     session::{CliSession, print},
@@ -67,7 +67,7 @@ const HOST: Noun<Host> = Noun {
 pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
-    let probed = session.call(ApiCall::get("/v1/doctor").probing_all()).await;
+    let probed = session.send(ApiRequest::get("/v1/doctor").probing_all()).await;
     let explain = |e| compat::explain_missing_endpoint(&session, e);
     let CheckList { checks, .. } = probed.map_err(explain)?;
     let mut hosts = hosts::list(&session).await.map_err(explain)?;
@@ -135,7 +135,7 @@ fn screen_of_all(hosts: &[Host]) -> String {
 async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
     let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
     let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));
-    let identity: Identity = match session.client.json(ApiCall::identity().no_failover()).await {
+    let identity: Identity = match session.client.json(ApiRequest::identity().no_failover()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let agent = session.client.agent();
@@ -172,7 +172,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
         }
         return Ok((checks, true));
     }
-    match session.client.json(ApiCall::get("/v1/doctor").probing_all().no_failover()).await {
+    match session.client.json(ApiRequest::get("/v1/doctor").probing_all().no_failover()).await {
         Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
         Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{AuditCommand, EventsArgs, Globals},
-    client::{ApiCall, subscription::Subscription},
+    client::{ApiRequest, subscription::Subscription},
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain, cell_time, named, or_else},
     session::CliSession,
@@ -60,8 +60,8 @@ fn cell_about(event: &Event, _: &'static str, _: &View) -> String {
 pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliError> {
     let AuditCommand::List { limit } = command;
     let session = CliSession::open(globals).await?;
-    let call = ApiCall::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
-    let AuditList { entries, .. } = session.call(call).await?;
+    let request = ApiRequest::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
+    let AuditList { entries, .. } = session.send(request).await?;
     session.print_list(&AUDIT, entries, "The audit log is empty.")
 }
 

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{FlowsArgs, Format, Globals},
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     output::{
         self, Column, Noun, View,
@@ -72,12 +72,12 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
         let state = args.state.as_ref().map(|state| ("state", state.to_lowercase()));
         let service = service.clone().map(|id| ("service_id", id));
         let query: Vec<_> = [state, service, Some(("limit", limit.to_string()))].into_iter().flatten().collect();
-        ApiCall::get("/v1/flows").with_query(&query)
+        ApiRequest::get("/v1/flows").with_query(&query)
     };
     if args.follow {
         return follow(&mut session, || asked(FOLLOWED_MAX)).await;
     }
-    let FlowList { flows, open, .. } = session.call(asked(args.limit)).await?;
+    let FlowList { flows, open, .. } = session.send(asked(args.limit)).await?;
     let shown = flows.iter().filter(|flow| flow.state == "open").count();
     session.print_list(&FLOW, flows, &format!("No flows. {OTHER_AGENTS_HINT}"))?;
     if shown > 0 && shown < open && !session.view.is_structured() {
@@ -89,7 +89,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
 /// Prints a hint to query the source peer if the connected agent is neither a source nor a target peer of the service,
 /// because only those peers see the service's flows.
 async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliError> {
-    let service: Service = session.call(ApiCall::get(format!("/v1/services/{id}"))).await?;
+    let service: Service = session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?;
     // An explicit null means that the agent is not an end of the service. A missing field allows no conclusion.
     if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
         let (name, source, target) =
@@ -103,10 +103,10 @@ async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliEr
 }
 
 /// Prints each flow that opens, ends or is refused, until the operator interrupts the command.
-async fn follow(session: &mut CliSession, call: impl Fn() -> ApiCall) -> Result<(), CliError> {
+async fn follow(session: &mut CliSession, request: impl Fn() -> ApiRequest) -> Result<(), CliError> {
     let mut known: Option<BTreeSet<String>> = None;
     loop {
-        let FlowList { flows, .. } = session.call(call()).await?;
+        let FlowList { flows, .. } = session.send(request()).await?;
         // Disable failover, because another agent would report different flows.
         session.client.pin_agent();
         let change = |flow: &Flow| format!("{} {}", flow.id, flow.state);

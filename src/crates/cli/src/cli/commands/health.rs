@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::Globals,
-    client::{ApiCall, read},
+    client::{ApiRequest, read},
     errors::{CliError, Exit},
     names::sort_by_name,
     output::{self, or_empty},
@@ -22,8 +22,11 @@ const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let path = if readyz { "/readyz" } else { "/livez" };
-    let response =
-        session.client.send(&ApiCall::get(path).public().no_failover()).await.map_err(|e| session.explain_guess(e))?;
+    let response = session
+        .client
+        .send(&ApiRequest::get(path).public().no_failover())
+        .await
+        .map_err(|e| session.explain_guess(e))?;
     let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
     if !body.is_object() || body[key!(ErrorBody.error)].is_string() {
         return Err(CliError::from_response(response.status, &response.body, response.header("x-request-id")));

@@ -1,7 +1,7 @@
 //! Describes what the hosts have reported, for `arctic status` and `arctic doctor --all`.
 
 use crate::cli::{
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     output::{age_text, visible},
     session::CliSession,
@@ -10,7 +10,7 @@ use crate::cli::{
 use arctic_agent::api::responses::{Host, HostList, HostUplink, Problem};
 
 pub async fn list(session: &CliSession) -> Result<Vec<Host>, CliError> {
-    session.client.json(ApiCall::get("/v1/cluster/hosts")).await.map(|HostList { hosts, .. }| hosts)
+    session.client.json(ApiRequest::get("/v1/cluster/hosts")).await.map(|HostList { hosts, .. }| hosts)
 }
 
 /// Returns the host's name, with the age of its report if that may be out of date.

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, NotificationsCommand},
-    client::{ApiCall, compat, percent_encoded},
+    client::{ApiRequest, compat, percent_encoded},
     errors::{CliError, Exit},
     files,
     output::{Column, Noun, cell_plain, or_else},
@@ -29,7 +29,7 @@ pub async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<()
     let session = CliSession::open(globals).await?;
     // A restricted member refuses this request, so it never gets to see a new URL.
     let WebhookList { webhooks, .. } =
-        session.call(ApiCall::get(PATH)).await.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
+        session.send(ApiRequest::get(PATH)).await.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
     match command {
         NotificationsCommand::List => {
             session.print_list(&WEBHOOK, webhooks, &format!("The cluster has no webhooks. To add one, run: {ADD}"))
@@ -40,7 +40,7 @@ pub async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<()
             test(&session, webhooks.into_iter().map(|webhook| webhook.id).collect()).await
         }
         NotificationsCommand::Delete { id } => {
-            let response: Value = session.write(ApiCall::delete(path_of(id)?)).await?;
+            let response: Value = session.write(ApiRequest::delete(path_of(id)?)).await?;
             session.print_deleted("Webhook", id, &response)
         }
     }
@@ -61,7 +61,7 @@ async fn add(session: &CliSession, url: &str) -> Result<(), CliError> {
         url => url.to_owned(),
     };
     let Webhook { id, origin, json, .. } =
-        session.write(ApiCall::post(PATH, &json!({"webhook_url": url.trim()}))).await?;
+        session.write(ApiRequest::post(PATH, &json!({"webhook_url": url.trim()}))).await?;
     let text = match session.writing.dry_run {
         true => format!("The cluster would post its problems to {origin}"),
         false => format!("Webhook {id} posts to {origin}. To try it, run: arctic notifications test"),
@@ -75,7 +75,7 @@ async fn test(session: &CliSession, ids: Vec<String>) -> Result<(), CliError> {
     }
     let mut results: Vec<Webhook> = vec![];
     for id in &ids {
-        results.push(session.write(ApiCall::post(format!("{}/test", path_of(id)?), &json!({}))).await?);
+        results.push(session.write(ApiRequest::post(format!("{}/test", path_of(id)?), &json!({}))).await?);
     }
     let failed = results.iter().filter(|webhook| webhook.failure.is_some()).count();
     session.print_list(&WEBHOOK, results, "")?;

@@ -4,7 +4,7 @@ use super::access;
 use crate::{
     cli::{
         args::{Globals, PolicyCommand, RuleArgs},
-        client::{ApiCall, compat, read, this_host},
+        client::{ApiRequest, compat, read, this_host},
         errors::CliError,
         files,
         output::{
@@ -91,7 +91,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
     let needs_root = path == PATH && !matches!(command, PolicyCommand::List(_));
     let session = if needs_root { open_as_root(globals).await? } else { CliSession::open(globals).await? };
     let explain = if path == PATH { compat::explain_missing_sites } else { compat::explain_missing_site_limits };
-    let old: Policy = session.call(ApiCall::get(path).no_failover()).await.map_err(explain)?;
+    let old: Policy = session.send(ApiRequest::get(path).no_failover()).await.map_err(explain)?;
     let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
     let was_closed = old.enabled && allows_nothing(&rules);
     let edit = match command {
@@ -126,11 +126,11 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
         confirm(&question, &[])
             .map_err(|e| e.with_hint("first allow the traffic that should pass, with `arctic policy allow`"))?;
     }
-    let call = match edit.filter(|_| version_of(&old).is_some()) {
-        Some(edit) => ApiCall::put(path, &edit),
+    let request = match edit.filter(|_| version_of(&old).is_some()) {
+        Some(edit) => ApiRequest::put(path, &edit),
         None => replacement(path, &Some(rules), version_of(&old)),
     };
-    write(&session, path, call).await
+    write(&session, path, request).await
 }
 
 /// An agent before release 0.4.0 gives no version. It can only replace the whole policy, without a condition.
@@ -139,8 +139,8 @@ fn version_of(policy: &Policy) -> Option<u64> {
 }
 
 /// Returns a request that replaces the policy only if it still has the version that was read.
-pub fn replacement(path: &str, rules: &Option<Vec<String>>, version: Option<u64>) -> ApiCall {
-    version.into_iter().fold(ApiCall::put(path, &json!({ "rules": rules })), ApiCall::if_match)
+pub fn replacement(path: &str, rules: &Option<Vec<String>>, version: Option<u64>) -> ApiRequest {
+    version.into_iter().fold(ApiRequest::put(path, &json!({ "rules": rules })), ApiRequest::if_match)
 }
 
 fn enforcer(path: &str) -> &'static str {
@@ -196,8 +196,8 @@ async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<
     Ok(given.fold(action.to_owned(), |line, (keyword, values)| format!("{line} {keyword} {}", values.join(","))))
 }
 
-async fn write(session: &CliSession, path: &str, call: ApiCall) -> Result<(), CliError> {
-    let policy: Policy = session.write(call.applied()).await?;
+async fn write(session: &CliSession, path: &str, request: ApiRequest) -> Result<(), CliError> {
+    let policy: Policy = session.write(request.applied()).await?;
     if policy.enabled && !policy.rules.iter().any(|rule| rule.rule.starts_with("allow")) {
         let host = enforcer(path);
         session.log.warn(&format!("the policy has no allow rule, so {host} refuses all traffic from other peers"));

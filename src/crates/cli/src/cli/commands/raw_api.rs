@@ -3,7 +3,7 @@
 
 use crate::cli::{
     args::{ApiArgs, Globals},
-    client::ApiCall,
+    client::ApiRequest,
     errors::{CliError, Exit},
     files, output,
     session::{CliSession, print},
@@ -28,13 +28,13 @@ pub async fn run(globals: &Globals, args: &ApiArgs) -> Result<(), CliError> {
     let body = args.data.as_deref().map(body_of).transpose()?;
     let session = CliSession::open(globals).await?;
     let is_get = method == Method::GET;
-    let mut call = ApiCall::new(method, args.path.as_str(), body).applied();
+    let mut request = ApiRequest::new(method, args.path.as_str(), body).applied();
     if !is_get {
-        call = session.writing.call(call);
+        request = session.writing.apply_to(request);
     } else if PUBLIC_PATHS.contains(&args.path.as_str()) {
-        call = call.public();
+        request = request.public();
     }
-    let response = session.client.send(&call).await.map_err(|e| session.explain_guess(e))?;
+    let response = session.client.send(&request).await.map_err(|e| session.explain_guess(e))?;
     if !response.is_success() {
         return Err(session.client.refusal(&response));
     }

@@ -5,7 +5,7 @@ use crate::cli::{
         Globals, ServiceFields, ServicesCommand, ServicesCreateArgs, ServicesDeleteArgs, ServicesListArgs,
         ServicesUpdateArgs,
     },
-    client::{ApiCall, compat::explain_refused_field},
+    client::{ApiRequest, compat::explain_refused_field},
     errors::{CliError, Exit},
     names::{check_name, service_line, sort_by_name},
     output::{
@@ -127,7 +127,7 @@ async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliEr
 
 async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
-    print_service(session, session.call(ApiCall::get(format!("/v1/services/{id}"))).await?)
+    print_service(session, session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?)
 }
 
 fn print_service(session: &CliSession, mut service: Service) -> Result<(), CliError> {
@@ -152,7 +152,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         body["source_peer_id"] = json!(source);
     }
     let service: Service =
-        session.write(ApiCall::post("/v1/services", &body).applied()).await.map_err(explain_refused_field)?;
+        session.write(ApiRequest::post("/v1/services", &body).applied()).await.map_err(explain_refused_field)?;
     let Service { id, name, .. } = &service;
     if session.view.is_structured() {
         session.print_one(&SERVICE, service.clone())?;
@@ -182,8 +182,8 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
     let id = session.service_id(&args.service).await?;
     let mut body = args.fields.fail_open.added_to(args.fields.class.added_to(json!(settings)));
     add_fallbacks(&session, &args.fields, &mut body).await?;
-    let call = ApiCall::put(format!("/v1/services/{id}"), &body).applied();
-    let service: Service = session.write(call).await.map_err(explain_refused_field)?;
+    let request = ApiRequest::put(format!("/v1/services/{id}"), &body).applied();
+    let service: Service = session.write(request).await.map_err(explain_refused_field)?;
     print_service(&session, service.clone())?;
     session.writing.check(&service.json)
 }
@@ -236,7 +236,7 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
     for service in &to_delete {
         let id = &service.id;
-        match session.write::<Value>(ApiCall::delete(format!("/v1/services/{id}")).applied()).await {
+        match session.write::<Value>(ApiRequest::delete(format!("/v1/services/{id}")).applied()).await {
             Ok(response) => {
                 waiting = waiting.and(session.writing.check(&response));
                 session.print_name(service);

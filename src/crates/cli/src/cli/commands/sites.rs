@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, SitesCommand},
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     errors::CliError,
     output::{self, Column, Noun, cell_plain},
     session::CliSession,
@@ -58,8 +58,8 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             return print(&session, site);
         }
         SitesCommand::Forget(held) => {
-            let call = ApiCall::put("/v1/site", &json!({ "forget": held.networks }));
-            return print(&session, session.write(call).await.map_err(compat::explain_missing_site_limits)?);
+            let request = ApiRequest::put("/v1/site", &json!({ "forget": held.networks }));
+            return print(&session, session.write(request).await.map_err(compat::explain_missing_site_limits)?);
         }
         SitesCommand::Advertise(more) => advertising([offered(&session).await?, more.networks.clone()].concat()),
         SitesCommand::Withdraw(gone) => {
@@ -75,9 +75,9 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
         SitesCommand::Update(_) => SiteSettings::default(),
         SitesCommand::Grant { member, networks, clear } => {
             let path = format!("/v1/peers/{}/grant", session.peer_id_for_write("peer", member).await?);
-            let call =
-                if *clear { ApiCall::delete(path) } else { ApiCall::put(path, &json!({ "networks": networks })) };
-            return print(&session, session.write(call).await.map_err(compat::explain_missing_site_limits)?);
+            let request =
+                if *clear { ApiRequest::delete(path) } else { ApiRequest::put(path, &json!({ "networks": networks })) };
+            return print(&session, session.write(request).await.map_err(compat::explain_missing_site_limits)?);
         }
     };
     let site = update(&session, &settings, &options).await?;
@@ -110,7 +110,7 @@ fn advertising(networks: Vec<IpNet>) -> SiteSettings {
 }
 
 pub(super) async fn list(session: &CliSession) -> Result<SiteList, CliError> {
-    session.call(ApiCall::get("/v1/sites").no_failover()).await.map_err(compat::explain_missing_sites)
+    session.send(ApiRequest::get("/v1/sites").no_failover()).await.map_err(compat::explain_missing_sites)
 }
 
 pub(super) async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
@@ -130,7 +130,7 @@ pub(super) async fn update(session: &CliSession, settings: &SiteSettings, option
     options.as_object().into_iter().flatten().for_each(|(key, value)| body[key] = value.clone());
     let has_options = *options != json!({});
     let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
-    let site: Site = session.write(ApiCall::put("/v1/site", &body)).await.map_err(explain)?;
+    let site: Site = session.write(ApiRequest::put("/v1/site", &body)).await.map_err(explain)?;
     if has_options && !site.accept_routes {
         session
             .log
@@ -154,7 +154,7 @@ pub(super) async fn review_offers(
     // A new member learns each peer's offers only after their handshake. A restricted one may not ask the inviter, whose
     // grant limits its offers.
     if let Some(inviter) = inviter.filter(|_| !own.restricted) {
-        match session.call::<SiteList>(ApiCall::get("/v1/sites").at(inviter)).await {
+        match session.send::<SiteList>(ApiRequest::get("/v1/sites").at(inviter)).await {
             Ok(known) => sites.extend(known.sites),
             // This is normal with a recovery token, and with an inviter that is internal or of version 0.1.0.
             Err(e) => {

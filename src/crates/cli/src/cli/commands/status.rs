@@ -3,7 +3,7 @@
 use super::hosts;
 use crate::cli::{
     args::Globals,
-    client::{ApiCall, failover_warning},
+    client::{ApiRequest, failover_warning},
     errors::{CliError, Exit},
     names::Named,
     output::{self, or_empty},
@@ -127,7 +127,7 @@ fn not_ready(state: &str, text: &str) -> Option<CliError> {
 
 /// Fills in the report of `arctic status` from the agent, and returns the error that the command exits with, if any.
 async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliError> {
-    let identity: Identity = match session.client.json(ApiCall::identity()).await {
+    let identity: Identity = match session.client.json(ApiRequest::identity()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
             let explained = session.explain_guess(e);
@@ -162,7 +162,7 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
 
 /// Returns why an agent is in no cluster, and what to do about that.
 pub(super) async fn why_no_member(session: &CliSession) -> (&'static str, &'static str) {
-    let readiness = session.client.send(&ApiCall::get("/readyz").public()).await;
+    let readiness = session.client.send(&ApiRequest::get("/readyz").public()).await;
     match readiness.is_ok_and(|response| String::from_utf8_lossy(&response.body).contains(DATABASE_LOST)) {
         true => (
             "this host has lost its database, and drops its fail-closed traffic until it is back in its cluster",
@@ -192,7 +192,7 @@ fn is_starting(checks: &[ReadinessCheck]) -> bool {
 
 /// Adds the readiness checks from `/readyz` to the status report, and returns whether the agent is ready.
 async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
-    let Ok(response) = session.client.send(&ApiCall::get("/readyz").public()).await else { return false };
+    let Ok(response) = session.client.send(&ApiRequest::get("/readyz").public()).await else { return false };
     match Readiness::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {
         Ok(readiness) => {
             for check in readiness.checks.iter().filter(|check| check.status == "fail") {
@@ -206,14 +206,14 @@ async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
 }
 
 async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), CliError> {
-    report.license = Some(session.client.json(ApiCall::get("/v1/license")).await?);
-    let cluster: ClusterStatus = session.client.json(ApiCall::get("/v1/cluster/status")).await?;
+    report.license = Some(session.client.json(ApiRequest::get("/v1/license")).await?);
+    let cluster: ClusterStatus = session.client.json(ApiRequest::get("/v1/cluster/status")).await?;
     cluster.warnings.iter().for_each(|warning| report.warn(warning.clone()));
     report.findings.clone_from(&cluster.findings);
     report.cluster = Some(cluster);
     // The status is useful without the `doctor` checks, so it is not an error if the agent cannot provide them. They
     // come before the services, whose state the probes bring up to date.
-    if let Ok(CheckList { checks, .. }) = session.client.json(ApiCall::get("/v1/doctor").probing()).await {
+    if let Ok(CheckList { checks, .. }) = session.client.json(ApiRequest::get("/v1/doctor").probing()).await {
         report.worst = checks
             .iter()
             .find(|check| check.status == "fail" || (check.status == "warn" && !is_advisory(&check.id)))

@@ -3,7 +3,7 @@
 use super::flows::address_of;
 use crate::cli::{
     args::Globals,
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     errors::{CliError, Exit},
     output::{
         amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
@@ -141,7 +141,7 @@ async fn fetch(session: &CliSession, seen: &mut Snapshot, flows: usize) -> Resul
         None => compat::traffic_from_services(session).await?,
     };
     let query = [("busiest", "true".to_owned()), ("limit", flows.to_string())];
-    let response: FlowList = session.call(ApiCall::get("/v1/flows").with_query(&query)).await?;
+    let response: FlowList = session.send(ApiRequest::get("/v1/flows").with_query(&query)).await?;
     (seen.services, seen.flows, seen.open) = (services, response.flows, response.open);
     Ok(())
 }

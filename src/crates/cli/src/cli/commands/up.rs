@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, UpArgs},
-    client::{ApiCall, Auth, compat, this_host},
+    client::{ApiRequest, Auth, compat, this_host},
     config,
     errors::{CliError, Exit},
     names,
@@ -155,7 +155,7 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     let description = Some(super::access::own_description());
     let endpoints = Some(args.public_address.as_slice()).filter(|given| !given.is_empty());
     let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints, description };
-    let made = bootstrap::send(&new.client, || request.call().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
+    let made = bootstrap::send(&new.client, || request.to_api_request().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
     made.map_err(compat::explain_failed_join)
 }
 
@@ -236,7 +236,7 @@ async fn join(
         }
         Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
-            Some(peers::join(session, ApiCall::post("/v1/peers", &body).joining()).await.map_err(with_retry_hint)?)
+            Some(peers::join(session, ApiRequest::post("/v1/peers", &body).joining()).await.map_err(with_retry_hint)?)
         }
     };
     let own = session.own_peer().await?;

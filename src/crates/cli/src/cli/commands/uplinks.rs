@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, UplinkArgs, UplinksCommand},
-    client::{ApiCall, percent_encoded},
+    client::{ApiRequest, percent_encoded},
     errors::CliError,
     output::{
         Column, Noun,
@@ -66,7 +66,7 @@ pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliE
         }
         UplinksCommand::Add(args) | UplinksCommand::Update(args) => put(&session, args, has(&args.interface)).await,
         UplinksCommand::Delete { interface } => {
-            let response: Value = session.write(ApiCall::delete(path_of(interface))).await?;
+            let response: Value = session.write(ApiRequest::delete(path_of(interface))).await?;
             session.print_deleted("Uplink", interface, &response)
         }
     }
@@ -76,7 +76,7 @@ pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliE
 pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Result<(), CliError> {
     let mut warnings = None;
     for name in interfaces {
-        let uplink: Uplink = session.write(ApiCall::put(path_of(name.trim()), &json!({})).no_failover()).await?;
+        let uplink: Uplink = session.write(ApiRequest::put(path_of(name.trim()), &json!({})).no_failover()).await?;
         session.log.hint(&format!("{} is an uplink with the role {}.", uplink.name, uplink.role));
         session.log.warn_all(uplink.reason.iter());
         // Those about the first uplink name the lines that are still to come.
@@ -87,7 +87,7 @@ pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Resu
 }
 
 async fn list(session: &CliSession) -> Result<Vec<Uplink>, CliError> {
-    let list = session.call::<UplinkList>(ApiCall::get(PATH).no_failover()).await;
+    let list = session.send::<UplinkList>(ApiRequest::get(PATH).no_failover()).await;
     list.map(|list| list.uplinks).map_err(crate::cli::client::compat::explain_missing_uplinks)
 }
 
@@ -104,7 +104,7 @@ async fn put(session: &CliSession, args: &UplinkArgs, exists: bool) -> Result<()
     ];
     let body: Map<_, _> = given.into_iter().filter(|(_, value)| !value.is_null()).map(|(k, v)| (k.into(), v)).collect();
     let uplink: Uplink =
-        session.write(ApiCall::put(path_of(&args.interface), &Value::Object(body)).no_failover()).await?;
+        session.write(ApiRequest::put(path_of(&args.interface), &Value::Object(body)).no_failover()).await?;
     session.log.warn_all(uplink.warnings.iter().flatten());
     let (verb, done) =
         (if session.writing.dry_run { "would be" } else { "was" }, if exists { "updated" } else { "added" });

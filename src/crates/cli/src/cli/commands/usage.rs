@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{DAY_S, Format, Globals, UsageArgs},
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     output::{Column, Noun, amounts::bytes_text, cell_plain, or_else, or_empty},
     session::CliSession,
@@ -52,7 +52,7 @@ pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
         if e.code == "NOT_FOUND" { e.with_hint("agents record their usage since Arctic 0.4.0") } else { e }
     };
     let report: UsageReport =
-        session.call(ApiCall::get("/v1/usage").with_query(&query).no_failover()).await.map_err(too_old)?;
+        session.send(ApiRequest::get("/v1/usage").with_query(&query).no_failover()).await.map_err(too_old)?;
     let UsageReport { since, until, has_clients, total_bytes, mut rows, .. } = report;
     if matches!(session.view.format, Format::Csv) {
         // A removed peer has no name any more, and CSV has no column for its id.

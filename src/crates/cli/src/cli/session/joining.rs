@@ -4,7 +4,7 @@
 //! and learns their names after a handshake with each of them.
 
 use super::{CliSession, POLL_INTERVAL};
-use crate::cli::{client::ApiCall, errors::CliError, names};
+use crate::cli::{client::ApiRequest, errors::CliError, names};
 use arctic_agent::api::responses::{ClusterStatus, Peer, PeerList};
 use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
@@ -21,7 +21,7 @@ const GOSSIP_WITHIN: Duration = Duration::from_secs(5);
 /// incomplete.
 pub(super) async fn find_peer(
     session: &CliSession,
-    list: fn() -> ApiCall,
+    list: fn() -> ApiRequest,
     kind: &str,
     argument: &str,
 ) -> Result<String, CliError> {
@@ -29,7 +29,7 @@ pub(super) async fn find_peer(
     let (started, mut has_printed_hint) = (clock.mono(), false);
     let mut was_in_sync = false;
     loop {
-        let PeerList { peers, .. } = session.call(list()).await?;
+        let PeerList { peers, .. } = session.send(list()).await?;
         let error = match names::pick(kind, PeerId::PREFIX, argument, &peers) {
             Err(e) if e.code == "NOT_FOUND" => e,
             found => return found,
@@ -51,7 +51,7 @@ pub(super) async fn find_peer(
         }
         if awaits_gossip {
             // The loop reads the peer list once more afterwards, because the list may have grown in the meantime.
-            let status = session.call::<ClusterStatus>(ApiCall::get("/v1/cluster/status").no_failover()).await;
+            let status = session.send::<ClusterStatus>(ApiRequest::get("/v1/cluster/status").no_failover()).await;
             was_in_sync = status.map_or(true, |status| status.converged && all_peers_reported(&status));
         }
         if awaits_handshake && !std::mem::replace(&mut has_printed_hint, true) {

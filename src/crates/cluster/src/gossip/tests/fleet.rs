@@ -1,7 +1,7 @@
 //! Tests how fast changes and liveness spread in large clusters. Messages are not serialized, and there is no store.
 
 use super::network::facts;
-use crate::gossip::{CallFailed, Event, Gossip, HEARTBEAT_INTERVAL, Local, Transmit};
+use crate::gossip::{Event, Gossip, HEARTBEAT_INTERVAL, Local, RequestFailed, Transmit};
 use arctic_core::{
     model::{Mono, PeerId, PeerStatus, PublicKey, Rng, SigningKey, UnixTime},
     wire::{
@@ -15,11 +15,11 @@ use std::{
     time::Duration,
 };
 
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 enum Arrival {
     Request { from: usize, to: usize, request: Request },
-    Answer { from: usize, to: usize, answer: Result<Reply, CallFailed> },
+    Answer { from: usize, to: usize, answer: Result<Reply, RequestFailed> },
 }
 
 struct Fleet {
@@ -124,9 +124,9 @@ impl Fleet {
                 *self.carried.entry(op).or_default() += 1;
                 let reply = self.machines[to].handle_request(self.ids[from], &request, self.now);
                 self.flush(to);
-                let answer = reply.map_err(|_| CallFailed { op });
+                let answer = reply.map_err(|_| RequestFailed { op });
                 let (delay, answer) = if self.is_lost(to, from) {
-                    (CALL_TIMEOUT, Err(CallFailed { op }))
+                    (REQUEST_TIMEOUT, Err(RequestFailed { op }))
                 } else {
                     (self.delay(), answer)
                 };
@@ -149,8 +149,8 @@ impl Fleet {
         while let Some(Transmit { to, request }) = self.machines[place].poll_transmit() {
             let to = self.places[&to];
             if self.dead.contains(&place) || self.is_lost(place, to) {
-                let answer = Err(CallFailed { op: request.op() });
-                self.schedule(CALL_TIMEOUT, Arrival::Answer { from: to, to: place, answer });
+                let answer = Err(RequestFailed { op: request.op() });
+                self.schedule(REQUEST_TIMEOUT, Arrival::Answer { from: to, to: place, answer });
             } else {
                 let delay = self.delay();
                 self.schedule(delay, Arrival::Request { from: place, to, request });

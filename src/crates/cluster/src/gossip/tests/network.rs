@@ -1,7 +1,7 @@
 //! A simulated cluster for tests: gossip state machines with one store each, a lossy network, and an event queue in
 //! virtual time.
 
-use crate::gossip::{CallFailed, Event, Facts, Gossip, Local, RevocationStatus, Revocations, Transmit};
+use crate::gossip::{Event, Facts, Gossip, Local, RequestFailed, RevocationStatus, Revocations, Transmit};
 use arctic_core::{
     model::{ApiAccess, DataPorts, Endpoint, LicenseId, Mono, PeerId, PublicKey, Rng, SigningKey, UnixTime},
     wire::{
@@ -16,7 +16,7 @@ use std::{
 };
 
 /// A request that gets no response fails after this time.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub struct Identity {
     pub id: PeerId,
@@ -114,7 +114,7 @@ impl Faults {
 enum Arrival {
     Repeat { from: usize, to: usize, request: Request },
     Request { from: usize, to: usize, request: Request },
-    Answer { from: usize, to: usize, answer: Result<Reply, CallFailed> },
+    Answer { from: usize, to: usize, answer: Result<Reply, RequestFailed> },
 }
 
 pub struct Node {
@@ -381,7 +381,7 @@ impl Network {
                 let reply = self.nodes[to].gossip.handle_request(sender, &request, self.now);
                 self.trace.push(format!("{:?} {from}>{to} {} {}", self.now, op.text(), reply.is_ok()));
                 self.flush(to);
-                let answer = reply.map_err(|_| CallFailed { op });
+                let answer = reply.map_err(|_| RequestFailed { op });
                 self.carry_answer(to, from, answer);
             }
             Arrival::Repeat { from, to, request } => {
@@ -408,9 +408,9 @@ impl Network {
         }
         while let Some(Transmit { to, request }) = self.nodes[node].gossip.poll_transmit() {
             let to = self.nodes.iter().position(|n| n.who.id == to).unwrap();
-            let failed = Err(CallFailed { op: request.op() });
+            let failed = Err(RequestFailed { op: request.op() });
             if self.cut.contains(&(node, to)) || self.unreachable.contains(&(node, to)) || self.lost() {
-                self.schedule(CALL_TIMEOUT, Arrival::Answer { from: to, to: node, answer: failed });
+                self.schedule(REQUEST_TIMEOUT, Arrival::Answer { from: to, to: node, answer: failed });
             } else {
                 if self.below(100) < self.faults.repeat_percent {
                     let late = 3 * self.delay();
@@ -468,10 +468,11 @@ impl Network {
         }
     }
 
-    fn carry_answer(&mut self, from: usize, to: usize, answer: Result<Reply, CallFailed>) {
+    fn carry_answer(&mut self, from: usize, to: usize, answer: Result<Reply, RequestFailed>) {
         let op = answer.as_ref().map_or_else(|failed| failed.op, Reply::op);
         let is_lost = self.cut.contains(&(from, to)) || self.lost();
-        let (delay, answer) = if is_lost { (CALL_TIMEOUT, Err(CallFailed { op })) } else { (self.delay(), answer) };
+        let (delay, answer) =
+            if is_lost { (REQUEST_TIMEOUT, Err(RequestFailed { op })) } else { (self.delay(), answer) };
         self.schedule(delay, Arrival::Answer { from, to, answer });
     }
 

@@ -1,14 +1,16 @@
 //! Tests which records and messages are accepted, with one rule per test.
 
 use super::network::{Identity, keys, machine};
-use crate::gossip::{CallFailed, Drops, Event, Gossip, HEARTBEAT_INTERVAL, REJOIN_GRACE, Refusal, Reject, TRUST_GRACE};
+use crate::gossip::{
+    Drops, Event, Gossip, HEARTBEAT_INTERVAL, REJOIN_GRACE, Refusal, Reject, RequestFailed, TRUST_GRACE,
+};
 use arctic_core::{
     model::{CustomerId, Endpoint, Mono, Rng, UnixTime},
     wire::{
         gossip::{
             ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Digest, Op, PushReply, PushRequest, ReconcileReply, ReconcileRequest,
             Records, Registry, Reply, Request, VERSION_MAX,
-            life::{LIVES_MAX, Life, Lives, Tail},
+            liveness::{LIVENESS_UPDATES_MAX, LivenessUpdate, LivenessUpdates, Tail},
             range::{FANOUT, LEAF_MAX_RECORDS, Part, Prefix, Salt, Short, ShortHead, TriePath},
         },
         record::{AnsweredRevocation, RECORD_MAX_BYTES, ReadmissionBody, Record, RevocationReason, Voucher, kind},
@@ -460,10 +462,10 @@ fn rejects_a_response_without_a_pending_request() {
     let digests = gossip.digests();
     let reply = Reply::Push(PushReply { dropped: 0, digests });
     assert_eq!(gossip.handle_reply(c.a.id, Ok(&reply), T), Err(Reject::Unexpected));
-    assert_eq!(gossip.handle_reply(c.a.id, Err(CallFailed { op: Op::Heartbeat }), T), Err(Reject::Unexpected));
+    assert_eq!(gossip.handle_reply(c.a.id, Err(RequestFailed { op: Op::Heartbeat }), T), Err(Reject::Unexpected));
     assert_eq!(gossip.handle_reply(c.stranger.id, Ok(&reply), T), Err(Reject::NotTrusted));
     gossip.handle_timeout(Mono::from_ms(1000));
-    assert_eq!(gossip.handle_reply(c.a.id, Err(CallFailed { op: Op::Heartbeat }), Mono::from_ms(1001)), Ok(()));
+    assert_eq!(gossip.handle_reply(c.a.id, Err(RequestFailed { op: Op::Heartbeat }), Mono::from_ms(1001)), Ok(()));
 }
 
 #[test]
@@ -508,11 +510,11 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
         let transmit = gossip.poll_transmit().unwrap();
         if let Request::Heartbeat(h) = transmit.request { h } else { panic!("the first request must be a heartbeat") }
     };
-    let life = |hops| Life { of: Tail::of(c.b.id), age: std::time::Duration::ZERO, hops };
+    let update = |hops| LivenessUpdate { of: Tail::of(c.b.id), age: std::time::Duration::ZERO, hops };
     let mut lively = heartbeat.clone();
-    lively.lives = Lives(vec![life(1); LIVES_MAX + 1]);
+    lively.lives = LivenessUpdates(vec![update(1); LIVENESS_UPDATES_MAX + 1]);
     let mut own_word = heartbeat.clone();
-    own_word.lives = Lives(vec![life(0)]);
+    own_word.lives = LivenessUpdates(vec![update(0)]);
     let mut long = heartbeat.clone();
     long.facts.license_state = "x".repeat(65);
     let mut crowded = heartbeat.clone();
@@ -556,7 +558,7 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
 fn comparing(c: &Cast) -> Gossip {
     let mut gossip = c.machine();
     gossip.handle_timeout(Mono::from_ms(1000));
-    let theirs = gossip.heartbeat(Lives::default());
+    let theirs = gossip.heartbeat(LivenessUpdates::default());
     let request = Request::Heartbeat(theirs);
     let Reply::Heartbeat(mut answer) = c.machine().handle_request(c.a.id, &request, T).unwrap() else { panic!() };
     answer.digests.services = Digest([1; 32]);

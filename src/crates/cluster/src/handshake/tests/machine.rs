@@ -344,16 +344,16 @@ impl Network {
     fn drive(&mut self, n: usize) -> Result<(), TestCaseError> {
         let Dial { from, machine, target, request } = &mut self.dials[n];
         let from = *from;
-        if let Some(call) = machine.poll_transmit() {
-            if let Request::Finish(finish) = &call.request {
+        if let Some(outgoing) = machine.poll_transmit() {
+            if let Request::Finish(finish) = &outgoing.request {
                 self.finished.insert(finish.session, (from, (**finish).clone()));
             }
-            *request = Some(call.request.clone());
-            self.sent.push(call.request.clone());
-            let Some(Site::Agent(to)) = self.world.sites.get(&call.endpoint).copied() else {
+            *request = Some(outgoing.request.clone());
+            self.sent.push(outgoing.request.clone());
+            let Some(Site::Agent(to)) = self.world.sites.get(&outgoing.endpoint).copied() else {
                 return Err(TestCaseError::fail("the request went to an endpoint without an agent"));
             };
-            self.flights.push(Flight::Request { dial: Some(n), to, request: call.request });
+            self.flights.push(Flight::Request { dial: Some(n), to, request: outgoing.request });
         }
         match machine.poll_event() {
             Some(Event::Done(accepted)) => {

@@ -288,7 +288,7 @@ impl World {
         None
     }
 
-    fn deliver(&mut self, from: usize, call: &HandshakeCall) -> Result<Reply, Reason> {
+    fn deliver(&mut self, from: usize, call: &HandshakeRequest) -> Result<Reply, Reason> {
         self.calls.push((self.now, call.endpoint.clone(), call.request.path()));
         let loss = if self.losses.is_empty() { None } else { self.losses.remove(0) };
         if let Some(Loss::Request(failure)) = loss {

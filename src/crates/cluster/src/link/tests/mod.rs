@@ -186,7 +186,7 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
     let (start, mut link) = (Mono::from_ms(0), Link::new(Mono::from_ms(0)));
     link.set_candidates(vec![endpoint(TARGET)], vec![], start);
     assert_eq!(link.poll_action(), None, "a link dials only when it is needed");
-    link.handle_call(Need::Any, start);
+    link.handle_request(Need::Any, start);
     let Some(Action::Dial(id, _)) = link.poll_action() else { panic!("a call makes the link dial") };
     link.handle_opened(id, start);
     link.handle_echo(id, 0, start);
@@ -195,16 +195,16 @@ fn a_channel_that_nothing_needs_is_closed_after_a_minute() {
 }
 
 #[test]
-fn a_call_that_an_open_channel_has_served_dials_nothing_after_that_channel_has_idled() {
-    let (start, called_at) = (Mono::from_ms(1000), Mono::from_ms(2000));
+fn a_request_that_an_open_channel_has_served_dials_nothing_after_that_channel_has_idled() {
+    let (start, needed_at) = (Mono::from_ms(1000), Mono::from_ms(2000));
     let mut link = Link::new(start);
     link.set_candidates(vec!["192.0.2.1:8080".parse().unwrap()], vec![relay(0)], start);
-    link.handle_call(Need::Heartbeat, start);
+    link.handle_request(Need::Heartbeat, start);
     let Some(Action::Dial(id, _)) = link.poll_action() else { panic!("a call makes the link dial") };
     link.handle_opened(id, start);
     link.handle_echo(id, 0, start);
-    link.handle_call(Need::Heartbeat, called_at);
-    link.handle_timeout(called_at + IDLE_LIMIT);
+    link.handle_request(Need::Heartbeat, needed_at);
+    link.handle_timeout(needed_at + IDLE_LIMIT);
     assert_eq!(std::iter::from_fn(|| link.poll_action()).last(), Some(Action::Retire(id)));
 }
 

@@ -149,7 +149,7 @@ impl Network {
 
     /// Returns whether the channel that a host has chosen really reaches the other host.
     pub fn works(&self, host: usize) -> bool {
-        let chosen = self.links[host].for_calls().map(|(id, _)| id);
+        let chosen = self.links[host].for_requests().map(|(id, _)| id);
         let wire = self.wires.iter().find(|wire| chosen.is_some() && wire.ends[host] == chosen);
         wire.is_some_and(|wire| wire.ends[1 - host].is_some() && !wire.is_forgotten && self.carries(&wire.path))
     }
@@ -184,7 +184,7 @@ impl Network {
     }
 
     fn begin_heartbeat(&mut self, host: usize) {
-        self.links[host].handle_call(Need::Any, self.now);
+        self.links[host].handle_request(Need::Any, self.now);
         self.waits_for_heartbeat[host] = true;
     }
 
@@ -197,7 +197,7 @@ impl Network {
     }
 
     fn act(&mut self, host: usize) {
-        if let Some((id, _)) = self.links[host].for_calls().filter(|_| self.waits_for_heartbeat[host]) {
+        if let Some((id, _)) = self.links[host].for_requests().filter(|_| self.waits_for_heartbeat[host]) {
             self.waits_for_heartbeat[host] = false;
             self.links[host].handle_sent(id, self.now);
             self.send(self.wire_of(host, id).unwrap(), host, Message::Request);

@@ -11,40 +11,40 @@ fn with_session(inbound: Inbound, is_bonded: bool) -> Network {
     network
 }
 
-fn calls_in_session(network: &Network) -> bool {
-    let is_in_session = |host: usize| matches!(network.links[host].for_calls(), Some((_, ChannelPath::Session)));
+fn requests_in_session(network: &Network) -> bool {
+    let is_in_session = |host: usize| matches!(network.links[host].for_requests(), Some((_, ChannelPath::Session)));
     [SOURCE, TARGET].into_iter().all(|host| is_in_session(host) && network.works(host))
 }
 
 #[test]
-fn calls_take_the_session_if_it_is_bonded_or_tcp_is_relayed_and_connections_never_do() {
+fn requests_take_the_session_if_it_is_bonded_or_tcp_is_relayed_and_connections_never_do() {
     for (inbound, is_bonded) in [(Inbound::Accept, false), (Inbound::Accept, true), (Inbound::Drop, false)] {
         let mut network = with_session(inbound, is_bonded);
         network.run(secs(600));
         let (link, is_relayed) = (&network.links[SOURCE], inbound == Inbound::Drop);
-        assert_eq!(calls_in_session(&network), is_bonded || is_relayed);
+        assert_eq!(requests_in_session(&network), is_bonded || is_relayed);
         assert_ne!(link.channel_for(Need::Tcp, network.now).unwrap().1, &ChannelPath::Session);
         assert_eq!(link.indirect_path(), is_relayed.then_some(&ChannelPath::Relay(relay(0))));
     }
 }
 
 #[test]
-fn a_failover_between_uplinks_does_not_delay_a_call() {
+fn a_failover_between_uplinks_does_not_delay_a_request() {
     let mut network = with_session(Inbound::Accept, true);
     let since = network.now;
     network.blocks_tcp = true;
     network.links[SOURCE].handle_new_uplink(since);
-    network.links.iter_mut().for_each(|link| link.handle_call(Need::Confirmed, since));
+    network.links.iter_mut().for_each(|link| link.handle_request(Need::Confirmed, since));
     network.run(network.round_trip);
     assert!(network.links.iter().all(|link| link.channel_for(Need::Confirmed, since).is_some()));
 }
 
 #[test]
-fn a_target_without_tcp_is_called_in_the_session_and_yields_until_tcp_is_back() {
+fn a_target_without_tcp_is_asked_in_the_session_and_yields_until_tcp_is_back() {
     let mut network = with_session(Inbound::Accept, false);
     network.blocks_tcp = true;
     assert!(!network.run_until(secs(100), is_down));
-    assert!(calls_in_session(&network) && network.links[SOURCE].has_only_session(network.now));
+    assert!(requests_in_session(&network) && network.links[SOURCE].has_only_session(network.now));
     assert_eq!(network.links[SOURCE].state(), PathState::Recovering);
     network.blocks_tcp = false;
     network.run(secs(35));
@@ -53,7 +53,7 @@ fn a_target_without_tcp_is_called_in_the_session_and_yields_until_tcp_is_back() 
 }
 
 #[test]
-fn a_call_opens_a_session_only_if_it_needs_one() {
+fn a_request_opens_a_session_only_if_it_needs_one() {
     for blocks_tcp in [false, true] {
         let mut network = Network::new(ms(100), [Inbound::Accept; 2], 0);
         network.blocks_tcp = blocks_tcp;
@@ -86,12 +86,12 @@ fn a_target_whose_session_is_silent_is_down_only_if_tcp_is_silent_too() {
         assert_eq!([network.run_until(ms(100), is_down), !network.works(SOURCE)], [blocks_tcp; 2]);
         network.run(secs(60));
         network.set_session(SessionState::OverUdp, true);
-        assert!(!is_down(&network) && network.run_until(ms(200), calls_in_session));
+        assert!(!is_down(&network) && network.run_until(ms(200), requests_in_session));
     }
 }
 
 #[test]
-fn calls_work_whenever_tcp_or_the_session_does() {
+fn requests_work_whenever_tcp_or_the_session_does() {
     for seed in 0..200 {
         let mut rng = Rng::from_seed([seed; 32]);
         let mut network = with_session([Inbound::Accept, Inbound::Refuse, Inbound::Drop][usize::from(seed % 3)], false);

@@ -6,7 +6,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         request::Request,
     },
-    node::PeerCall,
+    node::PeerRequest,
     store::PeerRow,
 };
 use arctic_core::model::{Code, PeerId, PeerStatus, Refused};
@@ -65,8 +65,8 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
     if r.node().peer_health(peer).status != PeerStatus::Healthy {
         return Err(failed("it is not healthy"));
     }
-    let call = PeerCall { answer_timeout: FETCH_TIMEOUT, ..PeerCall::get("/metrics") };
-    let answer = timeout(FETCH_TIMEOUT, r.node().call_peer(peer, &call, None))
+    let request = PeerRequest { answer_timeout: FETCH_TIMEOUT, ..PeerRequest::get("/metrics") };
+    let answer = timeout(FETCH_TIMEOUT, r.node().call_peer(peer, &request, None))
         .await
         .map_err(|_| failed("it does not respond"))??;
     if answer.status != 200 {

@@ -8,7 +8,7 @@ use crate::{
         applied::wait_until_applied_locally,
         fields::Fields,
         request::Request,
-        requests::{PeerRequest, Settable},
+        requests::{AddPeerRequest, Settable},
         responses::{Extended, PeerDelayView, PeerHistoryView, PeerIntervalView, PeerList, PeerView, key},
         transaction,
     },
@@ -198,8 +198,8 @@ pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
 
 /// Parses a request to add a peer. The deprecated `address` field is used only if `endpoints` is absent.
 pub(in crate::api) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
-    let fields = Fields::parse(body)?.only(PeerRequest::KEYS)?.without_nulls();
-    let PeerRequest { endpoints, address, name, public_key } = PeerRequest::read(&fields)?;
+    let fields = Fields::parse(body)?.only(AddPeerRequest::KEYS)?.without_nulls();
+    let AddPeerRequest { endpoints, address, name, public_key } = AddPeerRequest::read(&fields)?;
     let endpoints = match (endpoints, address) {
         (Some(list), _) if list.is_empty() => return Err(fields.wrong("endpoints", "a list of at least 1 entry")),
         (Some(list), _) => list,

@@ -2,7 +2,7 @@
 
 use super::ConfirmTimer;
 use crate::{
-    node::{PeerCall, state::STORE_RETRY},
+    node::{PeerRequest, state::STORE_RETRY},
     store::{StoreError, View},
 };
 use arctic_core::model::PeerId;
@@ -90,7 +90,7 @@ impl ConfirmTimer {
             for peer in witnesses.into_iter().take(std::mem::replace(&mut count, usize::MAX)) {
                 let reachability = self.reachability.clone();
                 probes.spawn(async move {
-                    reachability.call_peer(peer, &PeerCall::get("/livez"), None).await.is_ok()
+                    reachability.send_request(peer, &PeerRequest::get("/livez"), None).await.is_ok()
                         && (!of_uplinks || reachability.can_reconnect(peer).await)
                 });
             }

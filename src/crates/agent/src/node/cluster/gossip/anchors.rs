@@ -2,7 +2,7 @@
 
 use super::GossipDriver;
 use crate::node::{
-    reachability::{link::Need, peer_client::PeerCall},
+    reachability::{link::Need, peer_client::PeerRequest},
     state::not_bootstrapped,
 };
 use arctic_cluster::gossip::{Roster, RosterNote};
@@ -52,11 +52,11 @@ impl GossipDriver {
 
     pub(super) async fn fetch_roster(&self, anchor: PeerId, known_version: u64) {
         let fetching = async {
-            let (link, call) = (
+            let (link, request) = (
                 self.reachability.link(anchor)?,
-                PeerCall::post(Roster::PATH, json!(RosterRequest { known_version }).to_string()),
+                PeerRequest::post(Roster::PATH, json!(RosterRequest { known_version }).to_string()),
             );
-            let answer = self.reachability.gossip(anchor, Some(&link), Need::Heartbeat, &call).await.ok()?;
+            let answer = self.reachability.gossip(anchor, Some(&link), Need::Heartbeat, &request).await.ok()?;
             serde_json::from_slice(&answer.body).ok()
         };
         let roster: Option<Roster> = fetching.await;

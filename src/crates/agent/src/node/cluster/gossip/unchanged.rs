@@ -4,7 +4,7 @@
 use super::GossipDriver;
 use crate::node::reachability::{
     link::{Need, PeerLink},
-    peer_client::{PeerAnswer, PeerCall},
+    peer_client::{PeerAnswer, PeerRequest},
 };
 use arctic_core::{
     model::{Code, PeerId, Refused, UnixTime, hex},
@@ -33,17 +33,17 @@ impl GossipDriver {
         Some(Heartbeat { facts: view.heard?, digests: view.registries?, lives: Default::default(), stopping: false })
     }
 
-    /// Sends `heartbeat`, for which `whole` is the call, and returns a response with the peer's whole heartbeat.
+    /// Sends `heartbeat`, for which `whole` is the request, and returns a response with the peer's whole heartbeat.
     pub(super) async fn send_heartbeat(
         &self,
         link: &PeerLink,
         heartbeat: &Heartbeat,
-        whole: &PeerCall,
+        whole: &PeerRequest,
     ) -> Result<PeerAnswer, Refused> {
-        let send = async |call: &PeerCall| {
-            let mut call = call.clone();
-            call.passed_on.extend(self.roster_note(link.peer));
-            let answer = self.reachability.gossip(link.peer, Some(link), Need::Heartbeat, &call).await?;
+        let send = async |request: &PeerRequest| {
+            let mut request = request.clone();
+            request.passed_on.extend(self.roster_note(link.peer));
+            let answer = self.reachability.gossip(link.peer, Some(link), Need::Heartbeat, &request).await?;
             self.take_roster_note(link.peer, &answer.headers);
             Ok(answer)
         };
@@ -53,7 +53,7 @@ impl GossipDriver {
         else {
             return send(whole).await;
         };
-        let mut short = PeerCall::post(Op::Heartbeat.path(), "");
+        let mut short = PeerRequest::post(Op::Heartbeat.path(), "");
         let fingerprints = format!("{} {}", fingerprint(heartbeat), fingerprint(&expected));
         let fingerprints = HeaderValue::try_from(fingerprints).map_err(Refused::internal)?;
         short.passed_on.push((HeaderName::from_static(HEADER_UNCHANGED), fingerprints));

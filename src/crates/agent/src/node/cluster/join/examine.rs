@@ -27,10 +27,10 @@ impl Handshakes {
         let mut rng = self.ids.fork_rng();
         let mut machine = self.initiator(self.target_of(request, Purpose::Look).await?)?;
         let mut found = None;
-        while let Some(call) = machine.poll_transmit().filter(|call| call.request == Request::Identity) {
-            let reply = self.make_call(&call, None).await;
+        while let Some(outgoing) = machine.poll_transmit().filter(|outgoing| outgoing.request == Request::Identity) {
+            let reply = self.send_handshake_request(&outgoing, None).await;
             if let Ok(Reply::Identity(identity)) = &reply {
-                found = Some((call.endpoint, identity.clone()));
+                found = Some((outgoing.endpoint, identity.clone()));
             }
             self.take_handshake_reply(&mut machine, reply, &mut rng)?;
         }

@@ -5,7 +5,7 @@ use crate::{
     node::{
         cluster::{invite::invitation_refused, join::dial_failure, licensing::Licensed},
         process::identity::{self, Identity},
-        reachability::peer_client::PeerCall,
+        reachability::peer_client::PeerRequest,
     },
     store::StoreError,
 };
@@ -179,8 +179,8 @@ impl Membership {
         let (mut refusal, mut tried) = (None, Vec::new());
         for endpoint in &invitation.endpoints {
             let asking = Asking::new(invitation, &own.key, &mut rng);
-            let call = PeerCall::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
-            let reason = match self.reachability.client().call(endpoint, &call).await {
+            let request = PeerRequest::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
+            let reason = match self.reachability.client().send(endpoint, &request).await {
                 Err(e) => dial_failure(e),
                 Ok(answer) => match decode::<Redeemed>(&answer.body) {
                     Ok(redeemed) => match asking.license_in(&redeemed) {

@@ -7,7 +7,7 @@ use crate::{
             identity::Identity,
             lifecycle::{self, Exit},
         },
-        reachability::peer_client::PeerCall,
+        reachability::peer_client::PeerRequest,
         state::not_bootstrapped,
     },
     store::StoreError,
@@ -95,17 +95,17 @@ impl Membership {
         // they consider the other one real.
         let instance = String::new();
         let push = Request::Push(PushRequest { instance, records: last_words.into(), hops, digests });
-        let call = Arc::new(PeerCall::post(push.op().path(), push.encode()));
-        let mut calls = JoinSet::new();
+        let request = Arc::new(PeerRequest::post(push.op().path(), push.encode()));
+        let mut requests = JoinSet::new();
         for peer in &others {
-            let (this, peer, call) = (self.clone(), *peer, call.clone());
-            calls.spawn(async move {
-                this.reachability.call_peer(peer, &call, None).await.is_ok_and(|answer| answer.status == 200)
+            let (this, peer, request) = (self.clone(), *peer, request.clone());
+            requests.spawn(async move {
+                this.reachability.send_request(peer, &request, None).await.is_ok_and(|answer| answer.status == 200)
             });
         }
         let mut told = 0;
         let all = async {
-            while let Some(outcome) = calls.join_next().await {
+            while let Some(outcome) = requests.join_next().await {
                 told += usize::from(outcome.unwrap_or(false));
             }
         };

@@ -40,14 +40,14 @@ impl Other {
     }
 
     pub async fn state(&mut self) -> io::Result<State> {
-        self.call(&Request::State).await
+        self.ask(&Request::State).await
     }
 
     /// Asks the running agent to hand over for a reload, and returns once that agent has released its ports, its data
     /// directory and its control of the kernel state. It has no timeout, because the request cannot be taken back.
     pub async fn retire(&mut self) -> io::Result<()> {
         if self.state().await?.knows_routing_lock {
-            self.call::<()>(&Request::KeepRoutingLock).await?;
+            self.ask::<()>(&Request::KeepRoutingLock).await?;
         }
         self.send(&Request::Retire).await?;
         read_message(&mut self.0).await
@@ -64,7 +64,7 @@ impl Other {
         write_message(&mut self.0, request).await
     }
 
-    pub(super) async fn call<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<T> {
+    pub(super) async fn ask<T: DeserializeOwned>(&mut self, request: &Request) -> io::Result<T> {
         let answer = async {
             self.send(request).await?;
             read_message(&mut self.0).await

@@ -27,7 +27,7 @@ impl NewProcess {
     pub async fn take_over(mut predecessor: Other, pid: u32) -> io::Result<Self> {
         let earlier = predecessor.state().await?.retired_before;
         if earlier.is_some() {
-            predecessor.call::<()>(&Request::WillReach).await?;
+            predecessor.ask::<()>(&Request::WillReach).await?;
         }
         predecessor.retire().await?;
         let retired = earlier.map(|earlier| [vec![pid], earlier].concat()).unwrap_or_default();
@@ -37,7 +37,7 @@ impl NewProcess {
     /// Tells the old process of a reload that the new process is serving, and starts to keep all draining processes
     /// informed of the trusted peers and the services.
     pub(super) async fn complete(mut self, forwarding: &Publisher) {
-        if let Err(e) = self.predecessor.call::<()>(&Request::Serves).await {
+        if let Err(e) = self.predecessor.ask::<()>(&Request::Serves).await {
             tracing::warn!(error = %e, "the previous agent process did not confirm the reload; if it has exited, its connections were lost");
         }
         let earlier = self.retired.iter().skip(1).filter_map(|pid| Other::reach(*pid).ok());

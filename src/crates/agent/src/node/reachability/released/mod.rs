@@ -3,15 +3,15 @@
 //!
 //! | Module | Job | Needed by |
 //! |---|---|---|
-//! | `calls` | Finds a connection for each signed request in plain HTTP. | 0.1.0 |
+//! | `requests` | Finds a connection for each signed request in plain HTTP. | 0.1.0 |
 //! | `reverse` | Keeps and holds spare reverse connections. | 0.1.0 |
 //! | `monitor`, `path_monitor` | Watches a target with `GET /livez`. | 0.1.0 |
 //! | `bridges` | Carries datagrams over TCP, by way of a loopback socket. | 0.1.0 and 0.2.0 |
 
 mod bridges;
-mod calls;
 mod monitor;
 mod path_monitor;
+mod requests;
 mod reverse;
 
 pub use monitor::Line;
@@ -19,9 +19,9 @@ pub use path_monitor::PathMonitor;
 
 use super::{
     Reachability,
-    calls::unreachable,
-    peer_client::{CallError, Connection, PeerAnswer, PeerCall, Via},
+    peer_client::{Connection, PeerAnswer, PeerRequest, RequestError, Via},
     relay::Purpose,
+    requests::unreachable,
     switched::Switched,
 };
 use crate::node::state::peers;
@@ -32,7 +32,7 @@ use arctic_core::{
     wire::detour::{DATAGRAMS_PATH, DatagramPort, Datagrams, HEADER_CALL_BACK, READY, REVERSE_PATH},
 };
 use arctic_host::env::BoxStream;
-use calls::{Answered, Unanswered};
+use requests::{Answered, Unanswered};
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::io::AsyncWriteExt;
 use tokio_util::sync::CancellationToken;
@@ -53,12 +53,12 @@ impl Reachability {
         ask: impl Fn(Via) -> F,
     ) -> Result<(PeerAnswer, T), Refused>
     where
-        F: Future<Output = Result<(PeerAnswer, T), CallError>>,
+        F: Future<Output = Result<(PeerAnswer, T), RequestError>>,
     {
         let ask = |stream, host| {
             let asked = ask(Via::Plain(Connection { stream, host }));
             async move {
-                let failed = |e: CallError| Unanswered {
+                let failed = |e: RequestError| Unanswered {
                     reason: e.to_string(),
                     may_have_acted: changes && e.may_have_been_sent(),
                 };
@@ -67,7 +67,7 @@ impl Reachability {
                 Ok(Answered { round_trip: answer.0.round_trip, wants_reverse, answer })
             }
         };
-        calls::call(self, peer, ask).await.map_err(|e| unreachable(peer, &e.reason, e.may_have_acted))
+        requests::send(self, peer, ask).await.map_err(|e| unreachable(peer, &e.reason, e.may_have_acted))
     }
 
     pub async fn probe_in_plain_http(
@@ -91,7 +91,7 @@ impl Reachability {
         reverse::drive(self, stop).await;
     }
 
-    /// Handles `POST /v1/gossip/reverse`, which offers a connection for calls to the peer.
+    /// Handles `POST /v1/gossip/reverse`, which offers a connection for requests to the peer.
     pub fn hold_reverse(self: &Arc<Self>, peer: PeerId, switched: Switched) {
         let this = self.clone();
         tokio::spawn(async move {
@@ -158,7 +158,7 @@ impl Reachability {
 
     /// Connects over a reverse connection or via a relay.
     async fn dial_around(self: &Arc<Self>, peer: PeerId) -> io::Result<(BoxStream, Detour)> {
-        let (connection, detour) = self.connect_around(peer, Purpose::Call).await.map_err(io::Error::other)?;
+        let (connection, detour) = self.connect_around(peer, Purpose::Request).await.map_err(io::Error::other)?;
         Ok((connection.stream, detour))
     }
 
@@ -166,17 +166,17 @@ impl Reachability {
     async fn open_reverse(&self, peer: PeerId, within: Duration) -> io::Result<bool> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let connection = self.connect_to_endpoint(peer, false).await.map_err(io::Error::other)?;
-        let call = PeerCall::post(REVERSE_PATH, "");
+        let request = PeerRequest::post(REVERSE_PATH, "");
         let mut stream =
-            self.client.switch(Some((&identity, peer)), connection, &call).await.map_err(io::Error::other)?;
+            self.client.switch(Some((&identity, peer)), connection, &request).await.map_err(io::Error::other)?;
         stream.write_all(&[READY]).await?;
         self.serve_dialled(stream, within).await.map_err(io::Error::other)
     }
 
     /// Opens a connection that the peer joins to one of its engines.
     async fn open_datagrams(self: Arc<Self>, peer: PeerId, port: DatagramPort) -> io::Result<BoxStream> {
-        let call = PeerCall::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
-        let opened = async { self.switch(peer, self.open_connection(peer, Purpose::Call).await?, call).await };
+        let request = PeerRequest::post(DATAGRAMS_PATH, serde_json::to_vec(&Datagrams { port })?);
+        let opened = async { self.switch(peer, self.open_connection(peer, Purpose::Request).await?, request).await };
         let mut stream = opened.await.map_err(io::Error::other)?;
         self.meter.count(peer, &mut stream);
         Ok(stream)

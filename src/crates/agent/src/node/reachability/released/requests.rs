@@ -19,7 +19,7 @@ pub struct Unanswered {
 }
 
 /// Makes a request over the first path that reaches a peer. `ask` gets a connection and the value of the `Host` header.
-pub async fn call<T, F>(
+pub async fn send<T, F>(
     agent: &Arc<Reachability>,
     peer: PeerId,
     ask: impl Fn(BoxStream, String) -> F,

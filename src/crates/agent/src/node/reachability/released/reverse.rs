@@ -1,5 +1,5 @@
 //! Spare reverse connections (cluster.md §12). A host that its peer cannot dial keeps some connections open to that peer,
-//! which uses each for one call or one stream.
+//! which uses each for one request or one stream.
 
 use super::Reachability;
 use arctic_core::model::{Mono, PeerId, lock};
@@ -28,13 +28,13 @@ const LATELY: Duration = Duration::from_secs(2);
 const REPLACED_AFTER: Duration = Duration::from_secs(55);
 const RETRY_FIRST: Duration = Duration::from_millis(250);
 const RETRY_LONGEST: Duration = Duration::from_secs(4);
-/// How long a call waits for the next connection of a peer that keeps some open.
+/// How long a request waits for the next connection of a peer that keeps some open.
 const NEXT_WITHIN: Duration = Duration::from_secs(2);
 
 /// The state of both ends of spare reverse connections.
 #[derive(Default)]
 pub struct Reverse {
-    /// The connections that peers have opened for calls to them.
+    /// The connections that peers have opened for requests to them.
     held: Mutex<BTreeMap<PeerId, IdleStreams>>,
     added: watch::Sender<()>,
     /// The peers that cannot dial this host.
@@ -78,7 +78,7 @@ impl Reverse {
         self.added.send_replace(());
     }
 
-    /// Returns whether `peer` can call this host only on connections that this host opens.
+    /// Returns whether `peer` can send requests to this host only on connections that this host opens.
     pub fn is_wished(&self, peer: PeerId) -> bool {
         self.wished.borrow().contains(&peer)
     }

@@ -4,7 +4,7 @@
 
 use super::Trust;
 use crate::cli::{
-    client::{ApiCall, exchange::is_of_this_host},
+    client::{ApiRequest, exchange::is_of_this_host},
     config::{ClusterEntry, Config, PeerEntry, restricted_id},
     output::log::Log,
 };
@@ -39,7 +39,7 @@ impl Trust {
             && is_of_this_host(address).await
         {
             let client = self.client_for(entry, vec![address.clone()], limit, log);
-            client.send(&ApiCall::identity()).await.ok()?;
+            client.send(&ApiRequest::identity()).await.ok()?;
             if client.agent_key().is_some_and(|key| entry.pinned_keys.get(&member.peer_id) == Some(&key.to_string())) {
                 return Some(true);
             }

@@ -10,7 +10,7 @@ pub use policy::Purpose;
 pub use restricted::AGENT_RESTRICTED;
 
 use super::{
-    ApiCall, Client,
+    ApiRequest, Client,
     exchange::{Connection, ExchangeError, PreparedRequest, connect, exchange, is_loopback, is_of_this_host},
     tokens::TokenCache,
 };
@@ -284,7 +284,7 @@ impl Trust {
             .filter(|peer| !peer.is_restricted() && cluster.pinned_keys.contains_key(&peer.peer_id));
         let agents = pinned.flat_map(PeerEntry::addresses).filter(|address| address != unknown).collect();
         let client = self.client_for(cluster, agents, limit, log);
-        let listed = Box::pin(client.json::<PeerList>(ApiCall::get("/v1/peers"))).await;
+        let listed = Box::pin(client.json::<PeerList>(ApiRequest::get("/v1/peers"))).await;
         let peers = listed.inspect_err(|e| log.debug(&format!("no member confirms the key: {}", e.text))).ok()?.peers;
         Some(peers.into_iter().filter(is_member).collect())
     }

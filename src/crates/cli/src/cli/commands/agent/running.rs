@@ -8,7 +8,7 @@ use super::{
 use crate::{
     cli::{
         args::Globals,
-        client::{ApiCall, compat},
+        client::{ApiRequest, compat},
         errors::{CliError, Exit},
         session::{CliSession, agent_address, given, output_of, print_result},
     },
@@ -103,7 +103,7 @@ fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
 async fn open_connections(globals: &Globals, port: u16) -> Option<u64> {
     let here = agent_address(&format!("http://localhost:{port}"));
     let session = here.and_then(|agent| CliSession::for_bootstrap(globals, agent)).ok()?;
-    let page = session.client.send(&ApiCall::get("/metrics").public().min_timeout(METRICS_TIMEOUT)).await;
+    let page = session.client.send(&ApiRequest::get("/metrics").public().min_timeout(METRICS_TIMEOUT)).await;
     let page = page.ok().filter(|response| response.is_success())?;
     let page = String::from_utf8_lossy(&page.body);
     let of_services = page.lines().filter(|line| line.starts_with("arctic_service_connections{"));

@@ -13,7 +13,7 @@ use super::{
 use crate::{
     cli::{
         args::{ApplyArgs, DiffArgs, EnvArg, Globals, ReachArgs},
-        client::ApiCall,
+        client::ApiRequest,
         errors::{CliError, Exit},
         files,
         output::prompt::{confirm, must_ask},
@@ -277,7 +277,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     if !job.is_rollback {
         refuse_unconfirmed(&survey.session).await?;
     }
-    survey.session.call::<Value>(ApiCall::sync()).await?;
+    survey.session.send::<Value>(ApiRequest::sync()).await?;
     survey.live = survey::of_session(&survey.session).await?;
     if !job.is_rollback {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;
@@ -315,7 +315,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
 /// would revert the new changes too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
-    let response: PendingList = session.call(ApiCall::get(PENDING_CONFIRM)).await.unwrap_or_default();
+    let response: PendingList = session.send(ApiRequest::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = response.pending.first() else { return Ok(()) };
     let text = "cannot make changes while an earlier change is waiting for confirmation";
     let error = CliError::new(Exit::General, "CONFLICT", text);
@@ -335,7 +335,7 @@ fn removals_of(plan: &Plan) -> Vec<String> {
 
 /// Returns how many more services the license allows.
 async fn spare_services(session: &CliSession) -> Result<Option<u64>, CliError> {
-    let LicenseState { services, .. } = session.call(ApiCall::get("/v1/license")).await?;
+    let LicenseState { services, .. } = session.send(ApiRequest::get("/v1/license")).await?;
     Ok(services.has(key!(Usage.max)).then(|| u64::from(services.max).saturating_sub(services.used as u64)))
 }
 

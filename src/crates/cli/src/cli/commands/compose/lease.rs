@@ -2,7 +2,7 @@
 //! killed, the next run on this machine can release the abandoned lock.
 
 use crate::cli::{
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     files::{self, FileLock},
     session::CliSession,
@@ -83,13 +83,13 @@ impl Lease {
         }
         self.renewed.set(now);
         session
-            .call::<Value>(ApiCall::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
+            .send::<Value>(ApiRequest::post("/v1/cluster/lock", &json!({ "token": self.token, "ttl_s": self.ttl_s })))
             .await
             .map(drop)
     }
 
     pub async fn release_lock(self, session: &CliSession) -> Result<(), CliError> {
-        let released = session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await;
+        let released = session.send::<Value>(ApiRequest::delete("/v1/cluster/lock")).await;
         session.client.lock.take();
         if let (Ok(_), Some(note)) = (&released, &self.note) {
             let _ = fs::remove_file(&note.path);
@@ -104,11 +104,13 @@ async fn claim(session: &CliSession, body: &Value) -> Result<LockState, CliError
     let clock = SystemClock::new();
     let started = clock.mono();
     loop {
-        let refused = match session.call(ApiCall::post("/v1/cluster/lock", body)).await {
+        let refused = match session.send(ApiRequest::post("/v1/cluster/lock", body)).await {
             Err(e) if e.code == LOCKED => e,
             other => return other,
         };
-        let Ok(held) = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await else { return Err(refused) };
+        let Ok(held) = session.send::<LockState>(ApiRequest::get("/v1/cluster/lock")).await else {
+            return Err(refused);
+        };
         if held.lock.is_some() || clock.mono() - started > RELEASED_WITHIN {
             return Err(refused);
         }
@@ -136,14 +138,14 @@ fn keep(session: &CliSession, note: Option<&Note>, text: Option<&str>) {
 /// with that text is then released without a token, and the agent authorizes this by the caller's credential.
 async fn end(session: &CliSession, note: &str) -> bool {
     let Some(purpose) = note.strip_prefix(ASKED) else { return release(session, note).await.is_ok() };
-    let held = session.call::<LockState>(ApiCall::get("/v1/cluster/lock")).await;
+    let held = session.send::<LockState>(ApiRequest::get("/v1/cluster/lock")).await;
     let is_its = held.is_ok_and(|held| held.lock.is_some_and(|lock| lock.purpose == purpose));
-    is_its && session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await.is_ok()
+    is_its && session.send::<Value>(ApiRequest::delete("/v1/cluster/lock")).await.is_ok()
 }
 
 async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
     *session.client.lock.borrow_mut() = Some(Secret::from_input(token));
-    let released = session.call::<Value>(ApiCall::delete("/v1/cluster/lock")).await;
+    let released = session.send::<Value>(ApiRequest::delete("/v1/cluster/lock")).await;
     session.client.lock.take();
     released.map(drop)
 }

@@ -27,7 +27,7 @@ mod uplinks;
 
 use crate::cli::{
     args::{ComposeCommand, Globals},
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     session::{CliSession, given},
 };
@@ -62,7 +62,7 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let response: Confirmed = session.write(ApiCall::delete(PENDING_CONFIRM)).await?;
+    let response: Confirmed = session.write(ApiRequest::delete(PENDING_CONFIRM)).await?;
     for peer in &response.unreached {
         session.log.warn(&format!(
             "peer {peer} could not be reached, so it will revert its changes if it has unconfirmed ones"

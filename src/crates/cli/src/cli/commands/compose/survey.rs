@@ -5,7 +5,7 @@ use crate::{
     cli::{
         args::{Globals, ReachArgs},
         client::{
-            ApiCall, Auth, Client,
+            ApiRequest, Auth, Client,
             together::together,
             tokens::TokenCache,
             trust::{AGENT_RESTRICTED, is_member},
@@ -139,7 +139,7 @@ impl Survey {
     /// NAT.
     async fn reach_through_agent(&mut self, file: &ClusterFile) {
         let hidden = hidden_members(file, &self.contacts, &self.live);
-        let asked = hidden.iter().map(|(_, id)| self.session.call::<Identity>(ApiCall::identity().at(*id)));
+        let asked = hidden.iter().map(|(_, id)| self.session.send::<Identity>(ApiRequest::identity().at(*id)));
         let responses = together(asked, hidden.len()).await;
         for ((place, id), response) in hidden.into_iter().zip(responses) {
             let name = &file.peers[place].name;
@@ -406,7 +406,7 @@ pub fn public_client(session: &CliSession, agents: Vec<Endpoint>, is_pinning: bo
 }
 
 async fn identify(client: &Client) -> Result<Identified, CliError> {
-    let Identity { peer_id, cluster_id, .. } = client.json(ApiCall::identity()).await?;
+    let Identity { peer_id, cluster_id, .. } = client.json(ApiRequest::identity()).await?;
     if let Some(member) = client.restricted_responder().filter(|_| client.agent_key().is_some()) {
         return Ok((Contact::Bootstrapped(member), cluster_id));
     }
@@ -416,7 +416,7 @@ async fn identify(client: &Client) -> Result<Identified, CliError> {
 
 /// Fetches the list of peers that the peer `viewer` knows, via the connected agent.
 pub async fn peers_at(session: &CliSession, viewer: PeerId) -> Result<Vec<PeerRow>, CliError> {
-    let response: PeerList = session.call_as_newcomer(|| ApiCall::get("/v1/peers").at(viewer)).await?;
+    let response: PeerList = session.send_as_newcomer(|| ApiRequest::get("/v1/peers").at(viewer)).await?;
     Ok(response.peers)
 }
 
@@ -427,7 +427,7 @@ pub async fn all_views(session: &CliSession, live: &mut Live) {
         if live.peers.iter().any(|p| p.views.contains_key(&id)) {
             continue;
         }
-        let seen = session.call::<PeerList>(ApiCall::get("/v1/peers").at(id)).await;
+        let seen = session.send::<PeerList>(ApiRequest::get("/v1/peers").at(id)).await;
         if let Err(e) = seen.and_then(|response| add_view(live, id, &response.peers)) {
             session.log.debug(&format!("cannot read the peer list of {id}: {}", e.text));
         }

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{
-        client::{ApiCall, compat::explain_missing_uplinks},
+        client::{ApiRequest, compat::explain_missing_uplinks},
         commands::uplinks::{PATH, path_of},
         errors::CliError,
         session::CliSession,
@@ -16,7 +16,7 @@ use serde_json::Value;
 /// Adds the uplinks of a member to the cluster state.
 pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(), CliError> {
     let Some(peer) = live.peers.iter_mut().find(|peer| peer.id == id) else { return Ok(()) };
-    let list: UplinkList = session.call(ApiCall::get(PATH).at(id)).await.map_err(explain_missing_uplinks)?;
+    let list: UplinkList = session.send(ApiRequest::get(PATH).at(id)).await.map_err(explain_missing_uplinks)?;
     let uplinks = list.uplinks.into_iter().map(|uplink| Uplink {
         role: UplinkRole::from_text(&uplink.role).unwrap_or_default(),
         metered: uplink.metered,
@@ -30,7 +30,7 @@ pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(
 
 /// Gives an uplink of a peer the settings in `body`, or deletes it if there are none.
 pub async fn write(session: &CliSession, peer: PeerId, name: &str, body: Option<&Value>) -> Result<(), CliError> {
-    let call =
-        || body.map_or_else(|| ApiCall::delete(path_of(name)), |body| ApiCall::put(path_of(name), body)).at(peer);
-    session.show_notices(&session.call_as_newcomer::<Value>(call).await?)
+    let request =
+        || body.map_or_else(|| ApiRequest::delete(path_of(name)), |body| ApiRequest::put(path_of(name), body)).at(peer);
+    session.show_notices(&session.send_as_newcomer::<Value>(request).await?)
 }

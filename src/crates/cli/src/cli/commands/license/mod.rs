@@ -5,7 +5,7 @@ pub(super) mod self_signed;
 use super::bootstrap::read_license;
 use crate::cli::{
     args::{Globals, LicenseCommand, LicenseUpdateArgs},
-    client::{ApiCall, trust::AGENT_RESTRICTED},
+    client::{ApiRequest, trust::AGENT_RESTRICTED},
     errors::CliError,
     names::sort_by_name,
     output::{self, Column, Noun, cell_plain},
@@ -56,7 +56,7 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
     if matches!(command, LicenseCommand::Status) {
         session.client.without_license_warning();
     }
-    match (command, session.call::<LicenseState>(ApiCall::get("/v1/license")).await) {
+    match (command, session.send::<LicenseState>(ApiRequest::get("/v1/license")).await) {
         (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.license),
         (_, Ok(response)) => status(&session, response),
         (_, Err(e)) if NO_CREDENTIAL.contains(&e.code.as_str()) && given(&globals.url).is_some() => {
@@ -90,7 +90,7 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
 
 /// Uploads the license byte for byte, because serializing it again could invalidate its signature.
 async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, CliError> {
-    session.write(ApiCall::put("/v1/license", &license.get())).await
+    session.write(ApiRequest::put("/v1/license", &license.get())).await
 }
 
 /// Installs a new license on all other peers via the connected agent, which has already accepted it.

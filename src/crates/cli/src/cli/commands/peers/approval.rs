@@ -1,7 +1,7 @@
 //! `arctic cluster admission` and `arctic peers pending|approve|reject` (api.md §4).
 
 use crate::cli::{
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     errors::CliError,
     names::Named,
     output::{self, Column, Noun, cell_plain, cell_time},
@@ -30,7 +30,7 @@ const WAITING_HOST: Noun<WaitingHost> = Noun {
 /// Runs `cluster admission`, which shows or sets the admission mode.
 pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
     let response = match mode {
-        Some(mode) => session.write(ApiCall::put(MODE_PATH, &json!({ "mode": mode }))).await,
+        Some(mode) => session.write(ApiRequest::put(MODE_PATH, &json!({ "mode": mode }))).await,
         None => read_mode(session).await,
     };
     let response = response.map_err(compat::explain_missing_admission)?;
@@ -49,13 +49,13 @@ pub(super) async fn pending(session: &CliSession) -> Result<(), CliError> {
 }
 
 pub(super) async fn approve(session: &CliSession, host: &str) -> Result<(), CliError> {
-    let call = ApiCall::post_empty(format!("{HOSTS_PATH}/{}/approve", find(session, host).await?));
-    print_decision(session, session.write(call.min_timeout(super::ADD_TIMEOUT)).await?)
+    let request = ApiRequest::post_empty(format!("{HOSTS_PATH}/{}/approve", find(session, host).await?));
+    print_decision(session, session.write(request.min_timeout(super::ADD_TIMEOUT)).await?)
 }
 
 pub(super) async fn reject(session: &CliSession, host: &str) -> Result<(), CliError> {
-    let call = ApiCall::post_empty(format!("{HOSTS_PATH}/{}/reject", find(session, host).await?));
-    print_decision(session, session.write(call).await?)
+    let request = ApiRequest::post_empty(format!("{HOSTS_PATH}/{}/reject", find(session, host).await?));
+    print_decision(session, session.write(request).await?)
 }
 
 fn print_decision(session: &CliSession, host: WaitingHost) -> Result<(), CliError> {
@@ -69,7 +69,7 @@ fn print_decision(session: &CliSession, host: WaitingHost) -> Result<(), CliErro
 }
 
 pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliError> {
-    session.call(ApiCall::get(MODE_PATH)).await
+    session.send(ApiRequest::get(MODE_PATH)).await
 }
 
 /// Tells the operator that deleting a peer has switched the admission mode to `approval`, and warns about agents that
@@ -94,7 +94,7 @@ pub(super) fn report_mode_after_delete(session: &CliSession, deleted: &str, befo
 }
 
 async fn hosts(session: &CliSession) -> Result<Vec<WaitingHost>, CliError> {
-    let list = session.call::<WaitingHostList>(ApiCall::get(HOSTS_PATH)).await;
+    let list = session.send::<WaitingHostList>(ApiRequest::get(HOSTS_PATH)).await;
     Ok(list.map_err(compat::explain_missing_admission)?.hosts)
 }
 

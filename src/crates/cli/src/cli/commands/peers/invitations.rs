@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, InvitationsCommand, InviteArgs},
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     commands::sites::given_options,
     errors::CliError,
     output::{Column, Noun, cell_plain, or_empty},
@@ -42,11 +42,11 @@ pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError
     let mut terms = given_options(json!({ "networks": networks, "uses": args.uses, "valid_for_s": args.valid_for }));
     let made = if terms != json!({}) {
         terms["restricted"] = json!(args.restricted);
-        let call = ApiCall::post("/v1/invitations/custom", &terms).min_timeout(RESTRICTED_TIMEOUT);
-        session.write(call).await.map_err(compat::explain_missing_site_limits)?
+        let request = ApiRequest::post("/v1/invitations/custom", &terms).min_timeout(RESTRICTED_TIMEOUT);
+        session.write(request).await.map_err(compat::explain_missing_site_limits)?
     } else if args.restricted {
-        let call = ApiCall::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT);
-        session.write(call).await.map_err(compat::explain_missing_sites)?
+        let request = ApiRequest::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT);
+        session.write(request).await.map_err(compat::explain_missing_sites)?
     } else {
         make(&session).await?
     };
@@ -78,12 +78,12 @@ pub async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), 
         return Err(CliError::not_found("this agent has no invitation with that id")
             .with_hint("see `arctic peers invitations list`, with --peer for those that another host has created"));
     };
-    let response: Value = session.write(ApiCall::delete(format!("/v1/invitations/{id}"))).await?;
+    let response: Value = session.write(ApiRequest::delete(format!("/v1/invitations/{id}"))).await?;
     session.print_deleted("Invitation", id, &response)
 }
 
 async fn list(session: &CliSession) -> Result<Vec<Issued>, CliError> {
-    let listed = session.call::<InvitationList>(ApiCall::get("/v1/invitations").no_failover()).await;
+    let listed = session.send::<InvitationList>(ApiRequest::get("/v1/invitations").no_failover()).await;
     Ok(listed.map_err(compat::explain_missing_site_limits)?.invitations)
 }
 
@@ -97,7 +97,7 @@ pub async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<
 }
 
 pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
-    session.write(ApiCall::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
+    session.write(ApiRequest::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
 }
 
 /// Returns the `arctic up --join` command for an invitation. The operator can paste it unchanged on any host, because

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
-    client::ApiCall,
+    client::ApiRequest,
     config::{ClusterEntry, Config, SharedCredential},
     errors::CliError,
     names::{Named, check_name, service_line, sort_by_name},
@@ -100,7 +100,7 @@ async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError
 
 async fn get(session: &CliSession, peer: &str) -> Result<(), CliError> {
     let id = session.peer_id("peer", peer).await?;
-    let peer = session.call(ApiCall::get(format!("/v1/peers/{id}")).probing()).await?;
+    let peer = session.send(ApiRequest::get(format!("/v1/peers/{id}")).probing()).await?;
     session.print_one(&PEER, peer)
 }
 
@@ -108,13 +108,13 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
     let body = new_peer(args)?;
     let session = CliSession::open(globals).await?;
     session.log.debug(&format!("starting the handshake with {}", args.endpoints.join(", ")));
-    let peer = join(&session, ApiCall::post("/v1/peers", &body)).await?;
+    let peer = join(&session, ApiRequest::post("/v1/peers", &body)).await?;
     session.print_one(&PEER, peer)
 }
 
 /// Adds another agent as a peer of the connected agent, and updates the config file to match.
-pub(super) async fn join(session: &CliSession, call: ApiCall) -> Result<Peer, CliError> {
-    let peer: Peer = session.write(call.min_timeout(ADD_TIMEOUT)).await?;
+pub(super) async fn join(session: &CliSession, request: ApiRequest) -> Result<Peer, CliError> {
+    let peer: Peer = session.write(request.min_timeout(ADD_TIMEOUT)).await?;
     session.log.warn_all(peer.warnings.iter().flatten());
     if session.writing.dry_run {
         return Ok(peer);
@@ -207,7 +207,7 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     }
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_for_write("peer", &args.argument.peer).await?;
-    let peer: Peer = session.write(ApiCall::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
+    let peer: Peer = session.write(ApiRequest::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
     {
@@ -253,7 +253,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
         }
         ending.keep_access(&session).await?;
     }
-    let response: Value = session.write(ApiCall::delete(format!("/v1/peers/{id}"))).await?;
+    let response: Value = session.write(ApiRequest::delete(format!("/v1/peers/{id}"))).await?;
     forget_in_config(&session, &id);
     if let Some(gone) = &gone {
         session.print_name(gone);
@@ -301,7 +301,7 @@ pub async fn remove_self(globals: &Globals) -> Result<(), CliError> {
     }
     ending.keep_access(&session).await?;
     let warnings = policy::warnings_for_removal(&session, &id).await;
-    let announcement = session.write(ApiCall::delete("/v1/peers/self")).await?;
+    let announcement = session.write(ApiRequest::delete("/v1/peers/self")).await?;
     forget_in_config(&session, &id);
     session.print_name(&leaving);
     session.log.warn_all(&warnings);

@@ -4,7 +4,7 @@ pub(super) mod call;
 
 use crate::cli::{
     args::{Globals, PerfArgs},
-    client::{ApiCall, compat::explain_missing_endpoint},
+    client::{ApiRequest, compat::explain_missing_endpoint},
     errors::{CliError, Exit},
     output::{self, amounts::ms, or_else, or_empty},
     session::CliSession,
@@ -23,8 +23,8 @@ pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let peer = session.peer_id("peer", &args.peer).await?;
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
     let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
-    let call = ApiCall::post(format!("/v1/peers/{peer}/perf"), &body).min_timeout(PERF_TIMEOUT);
-    let response: Perf = session.call(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let request = ApiRequest::post(format!("/v1/peers/{peer}/perf"), &body).min_timeout(PERF_TIMEOUT);
+    let response: Perf = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     session.print_result(&rates(&response), response.json.clone())?;
     if response.ways.iter().any(|way| way.status == "ok") {
         return Ok(());

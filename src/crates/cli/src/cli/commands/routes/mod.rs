@@ -5,7 +5,7 @@ mod via;
 
 use crate::cli::{
     args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
-    client::ApiCall,
+    client::ApiRequest,
     errors::CliError,
     names::Named,
     output::{
@@ -69,7 +69,7 @@ pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliEr
 
 /// Fetches the routes of a service, which the agent returns in evaluation order.
 async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>, CliError> {
-    Ok(session.call::<RouteList>(ApiCall::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
+    Ok(session.send::<RouteList>(ApiRequest::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
 }
 
 async fn list(session: &CliSession, service: &str) -> Result<(), CliError> {
@@ -175,26 +175,26 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     if is_for_everything(args) && route.source_cidr.is_none() {
         routes.push(RouteSettings { dest_cidr: Some(Some(Family::V6.everything())), ..route.clone() });
     }
-    let call = |routes: &[RouteSettings]| {
+    let request = |routes: &[RouteSettings]| {
         let routes = Vec::from_iter(routes.iter().map(|route| args.direct.added_to(args.class.added_to(json!(route)))));
-        ApiCall::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied()
+        ApiRequest::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied()
     };
-    let mut added = session.write::<AddedRoutes>(call(&routes)).await;
+    let mut added = session.write::<AddedRoutes>(request(&routes)).await;
     if routes.len() > 1 && added.as_ref().is_err_and(|e| e.code == "ALREADY_EXISTS") {
         let (existing, is_direct) = (routes_of(session, id).await?, args.direct.given() == Some(true));
         routes.retain(|new| !existing.iter().any(|old| is_same_route(old, new, is_direct)));
         if routes.len() == 1 {
             session.log.hint("The route for one address family exists already, and stays unchanged.");
-            added = session.write(call(&routes)).await;
+            added = session.write(request(&routes)).await;
         }
     }
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let response = added.map_err(failed).map_err(crate::cli::client::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
     if args.fail_open.given().is_some() && !session.writing.dry_run {
-        let call = ApiCall::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
+        let request = ApiRequest::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
         let failed = |e| crate::cli::client::compat::explain_refused_field(e).with_fact("done", "the route was added");
-        session.write::<Service>(call).await.map_err(failed)?;
+        session.write::<Service>(request).await.map_err(failed)?;
     }
     let route_id = Vec::from_iter(response.route_ids.iter().map(u32::to_string)).join(",");
     let text = match session.writing.dry_run {
@@ -254,12 +254,12 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    let call = ApiCall::put(
+    let request = ApiRequest::put(
         format!("/v1/services/{id}/routes/{route}"),
         &args.direct.added_to(args.class.added_to(json!(settings))),
     )
     .applied();
-    let response: Route = session.write(call).await.map_err(crate::cli::client::compat::explain_refused_field)?;
+    let response: Route = session.write(request).await.map_err(crate::cli::client::compat::explain_refused_field)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)
 }
@@ -287,7 +287,7 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
     if let Some(iface) = &args.iface {
         body["iface"] = json!(iface);
     }
-    let response: Explanation = session.call(ApiCall::post("/v1/routes/explain", &body)).await?;
+    let response: Explanation = session.send(ApiRequest::post("/v1/routes/explain", &body)).await?;
     session.print_result(&explain_text(&response), response.json)
 }
 
@@ -346,7 +346,8 @@ async fn delete_one(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), Cl
         let what = routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), description);
         confirm(&format!("Delete {what} of service {}?", service.title()), &[])?;
     }
-    let response: Value = session.write(ApiCall::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
+    let response: Value =
+        session.write(ApiRequest::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
     session.print_name(&service);
     session.print_deleted("Route", route, &response)
 }

@@ -1,7 +1,7 @@
 //! `routes add NETWORK --via PEER`: finds or creates the service that carries the route.
 
 use crate::cli::{
-    client::{ApiCall, compat},
+    client::{ApiRequest, compat},
     errors::{CliError, Exit},
     session::CliSession,
 };
@@ -31,13 +31,13 @@ pub fn check(route: &RouteSettings) -> Result<(), CliError> {
 pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliError {
     let path = format!("/v1/services/{id}");
     let deleted = async {
-        let service: Service = session.call(ApiCall::get(&path).no_failover()).await?;
+        let service: Service = session.send(ApiRequest::get(&path).no_failover()).await?;
         if service.routes.as_ref().is_some_and(|routes| !routes.is_empty()) {
             return Ok(false);
         }
-        let call = ApiCall::delete(&path);
-        let call = if service.has(key!(Service.version)) { call.if_match(service.version) } else { call };
-        session.call::<Value>(call).await.map(|_| true)
+        let request = ApiRequest::delete(&path);
+        let request = if service.has(key!(Service.version)) { request.if_match(service.version) } else { request };
+        session.send::<Value>(request).await.map(|_| true)
     };
     match deleted.await {
         Ok(false) => error,

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     cli::{
         args::{Globals, ReachArgs},
-        client::{ApiCall, Auth, trust::is_member},
+        client::{ApiRequest, Auth, trust::is_member},
         commands::{
             access::sync_cluster,
             bootstrap::{self, BootstrapRequest, entry_of},
@@ -326,8 +326,8 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn write<T: Response>(&self, call: ApiCall) -> Result<T, CliError> {
-        let response: T = self.session.call(self.session.writing.call(call.applied())).await?;
+    async fn write<T: Response>(&self, request: ApiRequest) -> Result<T, CliError> {
+        let response: T = self.session.send(self.session.writing.apply_to(request.applied())).await?;
         self.session.show_notices(response.json())?;
         if let Err(e) = self.session.writing.check(response.json()) {
             self.not_applied.borrow_mut().get_or_insert(e);
@@ -376,7 +376,7 @@ impl<'a> Run<'a> {
             description: None,
         };
         let client = survey::public_client(self.session, peer.endpoints.clone(), true);
-        let response = bootstrap::send(&client, || request.call(), None).await?;
+        let response = bootstrap::send(&client, || request.to_api_request(), None).await?;
         let id: PeerId = id_of(or_empty(&response.peer_id))?;
         self.peers.insert(name.to_owned(), id);
         let agent = client.agent().or(peer.endpoints.first());
@@ -405,7 +405,8 @@ impl<'a> Run<'a> {
             return Ok(());
         }
         let body = json!({ "endpoints": peer.endpoints, "name": name });
-        match self.session.call::<responses::Peer>(ApiCall::post("/v1/peers", &body).min_timeout(ADD_TIMEOUT)).await {
+        match self.session.send::<responses::Peer>(ApiRequest::post("/v1/peers", &body).min_timeout(ADD_TIMEOUT)).await
+        {
             Ok(added) => {
                 let id: PeerId = id_of(&added.id)?;
                 self.peers.insert(name.to_owned(), id);
@@ -444,17 +445,17 @@ impl<'a> Run<'a> {
                 qos_enabled: (id != viewer && seen.qos_enabled != peer.qos_enabled).then_some(peer.qos_enabled),
             };
             if settings != PeerSettings::default() {
-                let call = ApiCall::put(format!("/v1/peers/{id}"), &json!(settings));
-                self.session.call::<Value>(self.at(call, viewer)).await?;
+                let request = ApiRequest::put(format!("/v1/peers/{id}"), &json!(settings));
+                self.session.send::<Value>(self.at(request, viewer)).await?;
             }
         }
         Ok(())
     }
 
-    /// Addresses the API request `call` to `peer`. The connected agent forwards the request, unless the connected agent
+    /// Addresses `request` to `peer`. The connected agent forwards the request, unless the connected agent
     /// is `peer`.
-    fn at(&self, call: ApiCall, peer: PeerId) -> ApiCall {
-        if Some(peer) == self.control_peer { call } else { call.at(peer) }
+    fn at(&self, request: ApiRequest, peer: PeerId) -> ApiRequest {
+        if Some(peer) == self.control_peer { request } else { request.at(peer) }
     }
 
     async fn rows_once_known(

@@ -2,7 +2,7 @@
 
 use super::{super::PENDING_CONFIRM, Run};
 use crate::{
-    cli::{client::ApiCall, errors::CliError},
+    cli::{client::ApiRequest, errors::CliError},
     compose::{Step, Work},
 };
 use arctic_agent::api::responses::{Confirmed, NewPendingChange};
@@ -55,8 +55,8 @@ impl Run<'_> {
             if let Some(revert) = &revert {
                 body["id"] = json!(revert.id);
             }
-            let call = ApiCall::post(PENDING_CONFIRM, &body);
-            match self.session.call::<NewPendingChange>(self.at(call, owner)).await {
+            let request = ApiRequest::post(PENDING_CONFIRM, &body);
+            match self.session.send::<NewPendingChange>(self.at(request, owner)).await {
                 Ok(armed) => {
                     let new = || PendingRevert { id: armed.pending.id, owners: Vec::new() };
                     revert.get_or_insert_with(new).owners.push(owner);
@@ -78,7 +78,7 @@ impl Run<'_> {
     /// scheduled, the revert would undo changes that others make before its deadline.
     pub(super) async fn disarm(&self, revert: &PendingRevert) {
         let ended =
-            self.session.call::<Confirmed>(ApiCall::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
+            self.session.send::<Confirmed>(ApiRequest::delete(format!("{PENDING_CONFIRM}?id={}", revert.id))).await;
         let is_kept_at = |response: &Confirmed, owner: &PeerId| response.unreached.contains(&owner.to_string());
         let is_ended = ended.is_ok_and(|response| !revert.owners.iter().any(|owner| is_kept_at(&response, owner)));
         if !is_ended {

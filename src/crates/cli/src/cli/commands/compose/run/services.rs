@@ -3,7 +3,7 @@
 use super::{NotDone, POLL_INTERVAL, Run};
 use crate::{
     cli::{
-        client::{ApiCall, compat, together::together},
+        client::{ApiRequest, compat, together::together},
         commands::{
             compose::{id_of, survey::API_ACCESS_INTERNAL},
             sites,
@@ -57,9 +57,9 @@ impl Run<'_> {
             return Ok(());
         }
         let followed = async {
-            self.session.call::<Value>(self.at(ApiCall::sync(), id)).await?;
+            self.session.send::<Value>(self.at(ApiRequest::sync(), id)).await?;
             // An agent updates its automatic services before it forgets held networks, even if the list is empty.
-            self.session.call::<Value>(self.at(ApiCall::put("/v1/site", &json!({ "forget": [] })), id)).await
+            self.session.send::<Value>(self.at(ApiRequest::put("/v1/site", &json!({ "forget": [] })), id)).await
         };
         match followed.await {
             Err(e) if e.code == API_ACCESS_INTERNAL || e.text.starts_with("unknown field ") => {
@@ -95,14 +95,14 @@ impl Run<'_> {
                 body.insert("source_peer_id".to_owned(), json!(self.peer_id(source)?));
                 body.insert("target_peer_id".to_owned(), json!(self.peer_id(target)?));
                 let body = Value::Object(body);
-                let made: Service = self.write_once_free(|| ApiCall::post("/v1/services", &body)).await?;
+                let made: Service = self.write_once_free(|| ApiRequest::post("/v1/services", &body)).await?;
                 self.services.borrow_mut().insert(name.clone(), id_of(&made.id)?);
                 Ok(())
             }
             Work::Update { id, route, version, body } => {
                 let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
                 let version = self.expected(*id, *route, *version);
-                let put = || version.into_iter().fold(ApiCall::put(path.clone(), &body), ApiCall::if_match);
+                let put = || version.into_iter().fold(ApiRequest::put(path.clone(), &body), ApiRequest::if_match);
                 self.write_once_free::<Value>(put).await?;
                 self.written.borrow_mut().insert(*id);
                 self.freed_any.set(self.freed_any.get() || body["name"].is_string());
@@ -110,7 +110,8 @@ impl Run<'_> {
             }
             Work::Delete { id, route, version } => {
                 let version = self.expected(*id, *route, *version);
-                self.gone(version.into_iter().fold(ApiCall::delete(path_of(*id, *route)), ApiCall::if_match)).await?;
+                self.gone(version.into_iter().fold(ApiRequest::delete(path_of(*id, *route)), ApiRequest::if_match))
+                    .await?;
                 self.written.borrow_mut().insert(*id);
                 self.freed_any.set(self.freed_any.get() || route.is_none());
                 Ok(())
@@ -120,7 +121,7 @@ impl Run<'_> {
                 let id = id.or_else(|| self.services.borrow().get(service).copied());
                 let id = id.ok_or_else(|| CliError::not_found(format!("service {service} was not created")))?;
                 let (path, body) = (format!("/v1/services/{id}/routes"), json!({ "routes": routes }));
-                let add = || ApiCall::post(path.clone(), &body);
+                let add = || ApiRequest::post(path.clone(), &body);
                 // The source peer limits how many large request bodies it reads at once, so retry if it is busy.
                 let is_early = |code: &str| code == "RATE_LIMITED" || (is_new && code == "NOT_FOUND");
                 self.write_once_propagated::<Value>(add, is_early).await?;
@@ -131,8 +132,8 @@ impl Run<'_> {
             Work::Site { peer, settings, options } => {
                 let mut body = json!(settings);
                 options.iter().for_each(|(key, value)| body[key] = value.clone());
-                let call = self.at(ApiCall::put("/v1/site", &body), self.peer_id(peer)?);
-                let site = self.session.call(call).await.map_err(compat::explain_missing_site_limits);
+                let request = self.at(ApiRequest::put("/v1/site", &body), self.peer_id(peer)?);
+                let site = self.session.send(request).await.map_err(compat::explain_missing_site_limits);
                 site.map(|site| sites::warn_of_grant(self.session, &site))
             }
             Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Policy(_) | Work::Uplink { .. } => {
@@ -167,7 +168,7 @@ impl Run<'_> {
             }
         }
         let body = json!({ "source_peer_id": self.peer_id(source)?, "delete": delete, "create": create });
-        let replaced = self.write_once_free::<Value>(|| ApiCall::post("/v1/services/replace", &body)).await;
+        let replaced = self.write_once_free::<Value>(|| ApiRequest::post("/v1/services/replace", &body)).await;
         replaced.map_err(compat::explain_missing_replacement)?;
         self.freed_any.set(true);
         Ok(())
@@ -175,22 +176,22 @@ impl Run<'_> {
 
     /// Sends an API write request that may need the name or the license slot of a service that this compose run
     /// deleted or renamed. Retries for a limited time while the agent has not yet learned of that.
-    async fn write_once_free<T: Response>(&self, call: impl Fn() -> ApiCall) -> Result<T, CliError> {
+    async fn write_once_free<T: Response>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
-        self.write_once_propagated(call, |code| self.freed_any.get() && is_taken(code)).await
+        self.write_once_propagated(request, |code| self.freed_any.get() && is_taken(code)).await
     }
 
     /// Sends an API write request that depends on an earlier write of this compose run, which may take a moment to
     /// reach the responsible agent. Retries while `is_early` returns true for the error code.
     async fn write_once_propagated<T: Response>(
         &self,
-        call: impl Fn() -> ApiCall,
+        request: impl Fn() -> ApiRequest,
         is_early: impl Fn(&str) -> bool,
     ) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
-            match self.write(call()).await {
+            match self.write(request()).await {
                 Err(e) if is_early(&e.code) && clock.mono() - started <= PROPAGATED_WITHIN => {}
                 other => return other,
             }
@@ -200,8 +201,8 @@ impl Run<'_> {
     }
 
     /// Sends an API DELETE request. It also succeeds if someone else has already deleted the object.
-    async fn gone(&self, call: ApiCall) -> Result<(), CliError> {
-        match self.write::<Value>(call).await {
+    async fn gone(&self, request: ApiRequest) -> Result<(), CliError> {
+        match self.write::<Value>(request).await {
             Err(e) if e.code != "NOT_FOUND" => Err(e),
             _ => Ok(()),
         }
