@@ -252,7 +252,7 @@ impl World {
     /// disk can make the first attempt fail. The other peers list such a node as unhealthy, because it never announced
     /// that it left.
     fn bootstrap_what_was_wiped(&mut self, n: usize) {
-        let is_due = self.witness.wiped.contains(&n) && !self.witness.left.contains(&n);
+        let is_due = self.checker.wiped.contains(&n) && !self.checker.left.contains(&n);
         if is_due && self.nodes[n].disk.read(|s| s.facts.cluster.is_none()) {
             sometimes!("a bootstrap is retried after the faults end");
             let _refused_or_dead = self.bootstrap(n);
@@ -321,7 +321,7 @@ impl World {
         disk.replace(state);
         let index = self.nodes.len();
         let rng = self.rng.fork();
-        self.witness.clones.insert(index, n);
+        self.checker.clones.insert(index, n);
         self.put_node(index, author, customer, license, disk, rng);
         self.nodes[index].is_clone_of = Some(n);
     }

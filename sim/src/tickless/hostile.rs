@@ -33,7 +33,7 @@ impl World {
         }
         let instance = self.nodes[n].instance();
         self.fire(Kind::Hostile);
-        self.witness.hostile.insert(own);
+        self.checker.hostile.insert(own);
         if how == Hostility::Forges {
             self.impersonate(n);
         }

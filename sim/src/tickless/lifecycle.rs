@@ -86,8 +86,8 @@ impl World {
         });
         if self.nodes[index].is_clone_of.is_none() {
             let (id, customer) = (self.nodes[index].id(), self.nodes[index].customer);
-            self.witness.index_of.entry(id).or_insert(index);
-            self.witness.customer_of.insert(id, customer);
+            self.checker.index_of.entry(id).or_insert(index);
+            self.checker.customer_of.insert(id, customer);
         }
         self.start(index);
     }
@@ -103,7 +103,7 @@ impl World {
             return self.set_damaged_aside(index);
         }
         if node.disk.read(|s| s.facts.leaving) {
-            self.witness_left(index);
+            self.observe_left(index);
             self.clear_membership(index);
         }
         let node = &mut self.nodes[index];
@@ -135,7 +135,7 @@ impl World {
             self.crash(index);
             return self.restart_after(index, Duration::from_secs(2));
         }
-        self.witness_start(index);
+        self.observe_start(index);
         self.settle(index);
     }
 
@@ -228,7 +228,7 @@ impl World {
         match written {
             Ok(()) => {
                 self.begin_membership(index, license, clock);
-                self.witness_birth(index);
+                self.observe_birth(index);
                 self.settle(index);
                 Ok(())
             }
@@ -265,7 +265,7 @@ impl World {
             });
             grown.expect("a disk without faults");
         }
-        self.witness.acked.clear();
+        self.checker.acked.clear();
         for n in 0..self.nodes.len() {
             drop(self.nodes[n].disk.take_changes());
             self.start(n);
@@ -283,7 +283,7 @@ impl World {
         if self.nodes[index].process.take().is_some() {
             self.trace.line(self.now, format_args!("crash n{}", index + 1));
             self.nodes[index].disk.crash();
-            self.witness_crash(index);
+            self.observe_crash(index);
         }
     }
 
@@ -310,7 +310,7 @@ impl World {
     /// Simulates a data loss by giving a node that is down an older or empty disk.
     pub fn replace_disk(&mut self, index: usize, state: State) {
         self.put_disk(index, state);
-        self.witness.wiped.insert(index);
+        self.checker.wiped.insert(index);
     }
 
     /// Replaces the disk contents of a node that is down.
@@ -318,7 +318,7 @@ impl World {
         self.check_node(index);
         self.trace.line(self.now, format_args!("disk n{} replaced", index + 1));
         self.nodes[index].disk.replace(state);
-        self.witness_disk_replaced(index);
+        self.observe_disk_replaced(index);
     }
 }
 

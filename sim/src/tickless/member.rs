@@ -232,7 +232,7 @@ impl World {
             Some(Auth { sender: node.author.peer_id, timestamp: Default::default(), nonce: [0; 16], signature })
         });
         if let Some(auth) = auth.as_ref().filter(|_| self.options.authenticates) {
-            self.witness_minted(n, auth.nonce);
+            self.observe_minted(n, auth.nonce);
         }
         let message = Message { path: PeerOp::Gossip(op), auth, body };
         let size = message.size();
@@ -445,7 +445,7 @@ impl World {
     pub(super) fn accept(&mut self, n: usize, accepted: handshake::Accepted, begun: By) -> Result<(), NoResult> {
         let now = self.nodes[n].clock.unix(self.now);
         let (peer, readmitted, by_operator) = (accepted.peer_id, accepted.readmitted, matches!(begun, By::Operator(_)));
-        let merge = self.witness_merge(n, &accepted);
+        let merge = self.observe_merge(n, &accepted);
         let acceptance = Acceptance { accepted, begun, now };
         let stored = self.write(n, |tx, own| Ok(Member::accept(tx, own, &acceptance)?));
         self.check_merge(n, merge, stored.as_ref().map(drop));
@@ -455,7 +455,7 @@ impl World {
             self.die(n);
         }
         let steps = stored?;
-        self.witness_accept(n, peer, readmitted, by_operator);
+        self.observe_accept(n, peer, readmitted, by_operator);
         self.follow(n, steps);
         Ok(())
     }

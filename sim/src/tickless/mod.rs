@@ -5,7 +5,7 @@
 //! faults, work ─┐                              ┌─ node: Gossip, Responder, Initiators, license ── Disk ── FakeKernel
 //!               ├─> World: (time, seq, event) ─┤        wired as in `node`, with decisions by `membership`
 //! requests ─────┘        │                     └─ node …
-//!                        └─ Witness: checks invariants after each event, after convergence, and over the run
+//!                        └─ InvariantChecker: runs after each event, after convergence, and over the run
 //! ```
 
 mod chaos;

@@ -37,7 +37,7 @@ pub fn begin(
 ) {
     let request_id = world.next_request_id;
     world.next_request_id += 1;
-    world.witness_request(node, request_id, purpose, &message);
+    world.observe_request(node, request_id, purpose, &message);
     let mut rest: VecDeque<Endpoint> = endpoints.into();
     let now = world.now;
     let Some(process) = world.nodes[node].process.as_mut() else { return };
@@ -104,7 +104,7 @@ fn serve_time(world: &mut World, node: usize) -> Duration {
 
 /// Sends a response over the simulated network.
 pub fn reply(world: &mut World, from: usize, to: ReplyTo, response: PeerReply) {
-    world.witness_response(from, to, &response);
+    world.observe_response(from, to, &response);
     let response = response.encoded(world.options.encoding);
     let copies = world.network.carry(&mut world.rng, world.now, (from, to.node), Leg::Response, response.size());
     // A TCP stream never delivers its bytes twice, so only the first copy counts.

@@ -50,7 +50,7 @@ impl World {
                 let was_trusted = self.nodes[n].disk.trusted_key(self.nodes[reply_to.node].id()).is_some();
                 let answer = self.serve_gossip(n, op, message);
                 if let Some(Ok(_)) = answer {
-                    self.witness_gossiped(n, reply_to.node, was_trusted);
+                    self.observe_gossiped(n, reply_to.node, was_trusted);
                 }
                 answer
             }
@@ -90,7 +90,7 @@ impl World {
         let mut rng = process.rng.fork();
         let before = verifications();
         let response = process.responder.handle_init(here(&context, &self.roots), source, &init, mono, &mut rng);
-        self.witness_session(n, &init, response.as_ref().ok(), verifications() - before);
+        self.observe_session(n, &init, response.as_ref().ok(), verifications() - before);
         if response.is_ok() {
             self.follow(n, vec![FollowUp::Contacted(init.peer_id)]);
         }
@@ -120,7 +120,7 @@ impl World {
         let process = node.process.as_mut()?;
         let before = verifications();
         let outcome = process.responder.handle_finish(here(&context, &self.roots), &finish, mono);
-        self.witness_finish(n, reply_to.request_id, &finish, outcome.as_ref(), verifications() - before);
+        self.observe_finish(n, reply_to.request_id, &finish, outcome.as_ref(), verifications() - before);
         let pending = match outcome {
             Ok(pending) => pending,
             Err(refusal) => return Some(Err(self.refusal(refusal))),
@@ -173,7 +173,7 @@ impl World {
         };
         reverse.answers.push(ReverseAnswer { endpoint: endpoint.clone(), result: result.clone() });
         let session = reverse.pending.session;
-        self.witness_called_back(n, &session, result.as_ref().ok());
+        self.observe_called_back(n, &session, result.as_ref().ok());
         self.call_back(n, id);
     }
 
@@ -206,10 +206,10 @@ impl World {
             &mut rng,
         );
         let replayed = process.responder.handle_finish(here(&context, &self.roots), &replay_of(session), mono).err();
-        self.witness_over(n, &session, replayed.map(|refusal| refusal.reason));
+        self.observe_over(n, &session, replayed.map(|refusal| refusal.reason));
         sometimes!(confirmed.is_err(), "the callback of a handshake fails");
         let (response, accepted) = confirmed?;
-        self.witness_confirmed(n, &session, reverse.pending.peer_id);
+        self.observe_confirmed(n, &session, reverse.pending.peer_id);
         match self.accept(n, accepted, By::Peer) {
             Ok(()) => Ok(PeerReply::Finish(response)),
             Err(NoResult::Refused(refused)) => Err(refused),
@@ -297,7 +297,7 @@ impl World {
             sometimes!(refusal == NonceRefusal::Seen, "a duplicated request is served only once");
             return Err(unauthorized(&refusal.to_string()));
         }
-        self.witness_nonce(n, auth.sender, auth.nonce);
+        self.observe_nonce(n, auth.sender, auth.nonce);
         Ok(auth.sender)
     }
 }

@@ -71,7 +71,7 @@ fn detects_a_lost_acknowledged_write_even_after_a_later_write() {
     let (mut world, service) = converged_cluster();
     edited(&world, 0, |disk| disk.forget_record(&service));
     assert_eq!(found_after_convergence(&world), Some("D1"));
-    world.witness_ack(0);
+    world.observe_ack(0);
     assert_eq!(found_after_convergence(&world), Some("D1"), "a later acknowledgement must not hide the loss");
     assert_eq!(found_by_event(&mut world), Some("D1"));
 }
@@ -119,7 +119,7 @@ fn detects_a_conflict_in_which_the_smaller_hash_wins() {
     let (mut world, _) = converged_cluster();
     let author = world.nodes[0].author.clone();
     // Only a hostile owner writes two records with the same version.
-    world.witness.hostile.insert(author.peer_id);
+    world.checker.hostile.insert(author.peer_id);
     let content = |text| Record::sign(&author.key, author.peer_id, kind::STATUS, "x", 900, text).expect("small");
     let mut both = [content(json!("one")), content(json!("other"))];
     both.sort_by_key(|record| record.head().map(|head| head.hash).ok());

@@ -151,7 +151,7 @@ impl World {
                 Ok(())
             }
         };
-        self.witness_work(n, work.group(), entitlement.state, done.is_ok());
+        self.observe_work(n, work.group(), entitlement.state, done.is_ok());
         match done {
             Err(NoResult::Dead) => self.die(n),
             Err(NoResult::Refused(refused)) => {
@@ -161,7 +161,7 @@ impl World {
                 sometimes!("an operator is told that the disk failed");
                 self.trace.line(self.now, format_args!("n{} not written: {reason}", n + 1));
             }
-            Ok(()) => self.witness_ack(n),
+            Ok(()) => self.observe_ack(n),
         }
         self.settle(n);
     }
@@ -171,7 +171,7 @@ impl World {
         let id = self.nodes[other].id();
         let was_revoked = self.nodes[n].disk.revoked_identities().is_ok_and(|r| r.iter().any(|(peer, _)| *peer == id));
         if was_revoked {
-            self.witness_readmission(n, id);
+            self.observe_readmission(n, id);
         }
         let target = Target { endpoints, pinned_key: None, expected_peer: None, purpose: Purpose::Add };
         self.begin_handshake(n, target, Why::Add(work.clone()));
@@ -181,7 +181,7 @@ impl World {
     pub(super) fn work_done(&mut self, n: usize, work: &Work, succeeded: bool) {
         self.trace.line(self.now, format_args!("n{} {work:?} {}", n + 1, if succeeded { "done" } else { "failed" }));
         if succeeded {
-            self.witness_ack(n);
+            self.observe_ack(n);
         }
     }
 
@@ -245,7 +245,7 @@ impl World {
             Ok(())
         });
         if !deletes && matches!(written, Ok(()) | Err(NoResult::Dead)) {
-            self.witness_service_written(n, &id);
+            self.observe_service_written(n, &id);
         }
         written
     }
@@ -259,7 +259,7 @@ impl World {
             steps.ok_or_else(|| Refused::new(Code::NotFound, "no such peer").into())
         })?;
         sometimes!("an operator removes a peer");
-        self.witness_removal(n, subject);
+        self.observe_removal(n, subject);
         Ok(())
     }
 
@@ -276,7 +276,7 @@ impl World {
         })?;
         let (Some(departure), Some(digests)) = (departure, digests) else { return Ok(()) };
         sometimes!("a peer removes itself");
-        self.witness_left(n);
+        self.observe_left(n);
         self.check_node(n);
         let peers: Vec<PeerId> = self.nodes[n].disk.trusted_keys().into_keys().filter(|peer| *peer != own).collect();
         let hops = if peers.len() > arctic_cluster::gossip::PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };

@@ -2,7 +2,7 @@
 
 use super::{
     faults::{Fault, Kind},
-    invariants::{Violation, Witness},
+    invariants::{InvariantChecker, Violation},
     message::{Encoding, Message, PeerReply},
     network::Network,
     node::{Node, ReplyTo},
@@ -141,7 +141,7 @@ pub struct World {
     pub network: Network,
     pub rng: Rng,
     pub trace: Trace,
-    pub witness: Witness,
+    pub checker: InvariantChecker,
     pub failure: Option<Violation>,
     pub faults: Vec<Fault>,
     pub work: Vec<Op>,
@@ -175,7 +175,7 @@ impl World {
             network: Network::default(),
             rng: Rng::from_seed(derive(options.seed, "world", 0)),
             trace: Trace::new(options.detail),
-            witness: Witness::default(),
+            checker: InvariantChecker::default(),
             failure: None,
             faults: Vec::new(),
             work: Vec::new(),
@@ -321,7 +321,7 @@ impl World {
     }
 
     pub fn node_of_peer(&self, peer: arctic_core::model::PeerId) -> Option<usize> {
-        self.witness.index_of.get(&peer).copied()
+        self.checker.index_of.get(&peer).copied()
     }
 
     /// Returns the name of a peer's node, such as `n3`, or the peer id if no node has that id.

@@ -88,7 +88,7 @@ impl World {
         }
         let names = format!("n{} and n{}", a + 1, b + 1);
         let Some(theirs) = other.member() else {
-            if self.witness.left.contains(&b) {
+            if self.checker.left.contains(&b) {
                 // Node `b` left while no peer could hear its announcement, so an operator has to delete it.
                 return None;
             }
@@ -113,7 +113,7 @@ impl World {
         // of their peers' clocks. One of `a` and `b` may still trust such a node while the other can never complete a
         // handshake with it, and so stores none of its records (cluster.md §4).
         let is_silent = |c: &usize| {
-            let has_left = self.witness.left.contains(c) && self.nodes[*c].member().is_none();
+            let has_left = self.checker.left.contains(c) && self.nodes[*c].member().is_none();
             has_left || self.outside.contains(c) || self.adopted_future_time(*c)
         };
         let apart = |c: &usize| self.trusts(a, *c) != self.trusts(b, *c);
@@ -151,14 +151,14 @@ impl World {
     /// Returns whether some node lost its database during the run, and node `n` already trusts as many peers as its
     /// license allows. In that case `n` is not required to trust the additional peers that the wiped node has admitted.
     pub(super) fn is_at_node_limit(&self, n: usize) -> bool {
-        !self.witness.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
+        !self.checker.wiped.is_empty() && self.nodes[n].disk.trusted_keys().len() >= self.options.max_nodes as usize
     }
 
     /// Returns whether node `b` needs an operator's approval to admit node `a` again. This is the case if `b` lost its
     /// database, no longer trusts `a`, and is in the admission mode `approval`.
     pub(super) fn needs_approval(&self, a: usize, b: usize) -> bool {
         let requires_it = || admission_mode(&self.nodes[b].disk).is_ok_and(|mode| mode == AdmissionMode::Approval);
-        self.witness.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
+        self.checker.wiped.contains(&b) && !self.trusts(b, a) && requires_it()
     }
 
     /// Returns whether every endpoint that node `a` knows for node `b` belongs to a clone of `b`, which is another host
@@ -166,7 +166,7 @@ impl World {
     fn knows_only_a_copy(&self, a: usize, b: usize) -> bool {
         let row = self.nodes[a].disk.peer(self.nodes[b].id()).ok().flatten();
         let endpoints = row.map(|row| row.all_endpoints()).unwrap_or_default();
-        let is_copied = self.witness.clones.values().any(|of| *of == b);
+        let is_copied = self.checker.clones.values().any(|of| *of == b);
         is_copied && !endpoints.iter().any(|endpoint| self.network.leads_to(endpoint) == Some(b))
     }
 
@@ -255,7 +255,7 @@ impl World {
         // A wiped node needs extra time because handshakes are retried with backoff. A clone with an older start
         // counter is accepted only after an equally long silence. All other nodes must converge within the normal
         // bound.
-        let delayed: BTreeSet<usize> = self.witness.wiped.iter().chain(self.witness.clones.values()).copied().collect();
+        let delayed: BTreeSet<usize> = self.checker.wiped.iter().chain(self.checker.clones.values()).copied().collect();
         let bound = if delayed.is_empty() { bound } else { bound + RENEWAL_PAUSE_MAX };
         if !delayed.is_empty() && self.failure.is_none() && self.find_divergence().is_some() {
             let prompt: Vec<usize> = self.core().into_iter().filter(|n| !delayed.contains(n)).collect();

@@ -30,12 +30,12 @@ impl World {
         }
         let key = held[rng.below(held.len() as u64) as usize].clone();
         self.nodes[n].disk.damage(&key, |record| Record { body: flipped(&record.body), ..record.clone() });
-        self.witness.flipped.entry(n).or_default().insert(key);
+        self.checker.flipped.entry(n).or_default().insert(key);
     }
 
     /// Checks D3: a process never serves a record that was corrupted before the process started.
     pub(super) fn check_disk_is_sound(&mut self, n: usize) {
-        let Some(flipped) = self.witness.flipped.get(&n) else { return };
+        let Some(flipped) = self.checker.flipped.get(&n) else { return };
         sometimes!("a node starts after a page was flipped");
         let disk = &self.nodes[n].disk;
         let is_whole = |key: &&RecordKey| {

@@ -46,7 +46,7 @@ impl World {
 
     /// Saves the state of node `n` just before it stores a peer that has completed a handshake, to check later that the
     /// cluster merge was atomic.
-    pub(in super::super) fn witness_merge(&self, n: usize, accepted: &Accepted) -> Merge {
+    pub(in super::super) fn observe_merge(&self, n: usize, accepted: &Accepted) -> Merge {
         Merge {
             peer: accepted.peer_id,
             key: accepted.public_key,
@@ -76,7 +76,7 @@ impl World {
     /// node crashed during the merge, the check waits until the node is down.
     pub(in super::super) fn check_merge(&mut self, n: usize, merge: Merge, ending: Result<(), &NoResult>) {
         match ending {
-            Err(NoResult::Dead) => drop(self.witness.merging.insert(n, merge)),
+            Err(NoResult::Dead) => drop(self.checker.merging.insert(n, merge)),
             Ok(()) => {
                 let peer = self.peer_name(merge.peer);
                 if merge.is_too_large {

@@ -35,7 +35,7 @@ pub struct Violation {
 
 /// An observer that sees all nodes, and remembers what the invariants need to know about a run.
 #[derive(Debug, Default)]
-pub struct Witness {
+pub struct InvariantChecker {
     pub index_of: BTreeMap<PeerId, usize>,
     pub customer_of: BTreeMap<PeerId, u8>,
     /// The history of the record versions that owners have written and nodes have stored.
@@ -99,7 +99,7 @@ pub struct Witness {
     pub(super) started: BTreeMap<usize, Mono>,
 }
 
-impl Witness {
+impl InvariantChecker {
     /// Returns whether the peer is a node of this simulation that has never been hostile.
     pub fn is_honest(&self, peer: PeerId) -> bool {
         self.index_of.contains_key(&peer) && !self.hostile.contains(&peer)

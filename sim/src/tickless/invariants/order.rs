@@ -102,12 +102,12 @@ impl World {
     /// conflict counter need not include the change, which may date from before the node restarted.
     pub(super) fn check_order(&mut self, n: usize, change: &Change, is_first_check: bool) {
         let Some(after) = &change.after else {
-            if let Some(of_node) = self.witness.order.updates.get_mut(&n) {
+            if let Some(of_node) = self.checker.order.updates.get_mut(&n) {
                 of_node.remove(&change.key);
             }
             // A revocation voids the record, so that it cannot win a conflict after a readmission.
             if let Some(before) = &change.before
-                && let Some(held) = self.witness.order.conflicts.get_mut(&(change.key.clone(), before.head.version))
+                && let Some(held) = self.checker.order.conflicts.get_mut(&(change.key.clone(), before.head.version))
                 && self.nodes[n]
                     .disk
                     .revocations()
@@ -121,15 +121,15 @@ impl World {
         if is_own && after.origin == Origin::Written && change.before.as_ref() != Some(after) {
             self.check_given(n, after);
         }
-        if self.witness.order.note_content(&change.key, after.head, is_own) {
+        if self.checker.order.note_content(&change.key, after.head, is_own) {
             self.note_conflict(&change.key, after.head.version);
         }
         if let Some(before) = change.before.as_ref().filter(|before| before.head.version == after.head.version) {
             self.check_equal_versions(n, change, before, after, is_first_check);
         }
-        if !self.witness.order.conflicts.is_empty() {
+        if !self.checker.order.conflicts.is_empty() {
             let at = (change.key.clone(), after.head.version);
-            if let Some(held) = self.witness.order.conflicts.get_mut(&at) {
+            if let Some(held) = self.checker.order.conflicts.get_mut(&at) {
                 let largest = held.entry(n).or_insert(after.head.hash);
                 *largest = (*largest).max(after.head.hash);
             }
@@ -143,13 +143,13 @@ impl World {
     /// (invariant G8). The version must rise and, unless the node is hostile, skip no number.
     fn check_given(&mut self, n: usize, after: &StoredRecord) {
         let (version, owner) = (after.head.version, after.record.key.owner);
-        let before = self.witness.order.given.insert(n, version);
-        let highest = self.witness.order.highest.get(&owner).copied().unwrap_or_default();
+        let before = self.checker.order.given.insert(n, version);
+        let highest = self.checker.order.highest.get(&owner).copied().unwrap_or_default();
         let kind = &after.record.key.kind;
         if let Some(before) = before.filter(|before| *before >= version) {
             self.violate("G8", format!("n{} writes version {version} of a {kind} after version {before}", n + 1));
         }
-        if version > highest + 1 && !self.witness.hostile.contains(&owner) {
+        if version > highest + 1 && !self.checker.hostile.contains(&owner) {
             self.violate(
                 "G8",
                 format!("n{} writes version {version} of a {kind}, but its previous version was {highest}", n + 1),
@@ -186,7 +186,7 @@ impl World {
             return;
         }
         let at = (n, self.nodes[n].boots);
-        let replaced = self.witness.order.replaced.entry(at).or_default();
+        let replaced = self.checker.order.replaced.entry(at).or_default();
         *replaced += 1;
         let (happened, member) = (*replaced, self.nodes[n].member());
         if let Some(counted) = member.map(|m| m.gossip.drops().equivocations).filter(|counted| *counted < happened) {
@@ -204,7 +204,7 @@ impl World {
             let head = node.disk.read(|s| s.records.get(key).map(|held| held.head));
             held.extend(head.filter(|head| head.version == version).map(|head| (n, head.hash)));
         }
-        let known = self.witness.order.conflicts.entry((key.clone(), version)).or_default();
+        let known = self.checker.order.conflicts.entry((key.clone(), version)).or_default();
         for (n, hash) in held {
             let largest = known.entry(n).or_insert(hash);
             *largest = (*largest).max(hash);
@@ -214,7 +214,7 @@ impl World {
     /// Checks that two converged nodes resolved conflicts alike (invariant G5). If one version of a record exists with
     /// several contents, node `a` must not keep a content whose hash is smaller than one that node `b` has stored.
     pub(super) fn smaller_hash(&self, a: usize, b: usize) -> Option<String> {
-        for ((key, version), held) in &self.witness.order.conflicts {
+        for ((key, version), held) in &self.checker.order.conflicts {
             let Some(seen) = held.get(&b) else { continue };
             let head = self.nodes[a].disk.read(|s| s.records.get(key).map(|held| held.head));
             if head.is_some_and(|head| head.version == *version && head.hash < *seen) {
@@ -227,12 +227,12 @@ impl World {
     }
 
     fn note_update(&mut self, n: usize, key: &RecordKey, after: &StoredRecord) {
-        if !self.witness.order.updates.contains_key(&n) {
+        if !self.checker.order.updates.contains_key(&n) {
             let held = self.nodes[n].disk.read(|s| s.records.clone());
             let all = held.into_iter().map(|(key, held)| (key, vec![held.record])).collect();
-            self.witness.order.updates.insert(n, all);
+            self.checker.order.updates.insert(n, all);
         }
-        let Some(of_node) = self.witness.order.updates.get_mut(&n) else { return };
+        let Some(of_node) = self.checker.order.updates.get_mut(&n) else { return };
         match of_node.get_mut(key) {
             Some(updates) => updates.push(after.record.clone()),
             None => drop(of_node.insert(key.clone(), vec![after.record.clone()])),
@@ -242,8 +242,8 @@ impl World {
     /// Counts a commit of node `n`. Once in every `COMMITS_REPLAYED_ONE_IN` commits, checks that the node's state does
     /// not depend on the order in which record updates arrive (invariant G2).
     pub(super) fn sample_merge(&mut self, n: usize) {
-        self.witness.order.commits += 1;
-        if self.witness.order.commits.is_multiple_of(COMMITS_REPLAYED_ONE_IN) {
+        self.checker.order.commits += 1;
+        if self.checker.order.commits.is_multiple_of(COMMITS_REPLAYED_ONE_IN) {
             self.check_merge_order(n);
         }
     }
@@ -291,7 +291,7 @@ impl World {
 
     /// Picks some of the records of node `n`, and returns all their updates in order.
     fn some_updates(&self, n: usize, rng: &mut Rng) -> Vec<Arc<Record>> {
-        let Some(of_node) = self.witness.order.updates.get(&n) else { return Vec::new() };
+        let Some(of_node) = self.checker.order.updates.get(&n) else { return Vec::new() };
         // Records with several updates come first, because a single update tests little.
         let (old, young): (Vec<_>, Vec<_>) = of_node.values().partition(|updates| updates.len() > 1);
         let mut chosen = Vec::new();

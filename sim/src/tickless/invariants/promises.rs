@@ -14,7 +14,7 @@ use arctic_core::{
 
 impl World {
     /// Notes that node `n` acknowledged a write to an operator. All of its own records must be durable from now on.
-    pub(in super::super) fn witness_ack(&mut self, n: usize) {
+    pub(in super::super) fn observe_ack(&mut self, n: usize) {
         let own = self.nodes[n].id();
         let heads: Vec<(RecordKey, RecordHead)> = self.nodes[n].disk.read(|s| {
             let own = s.records.iter().filter(|(key, held)| key.owner == own && !held.record.deleted);
@@ -22,25 +22,25 @@ impl World {
         });
         // A record that was acknowledged earlier and has vanished stays in the list, so that its loss is still
         // reported.
-        self.witness.acked.entry(n).or_default().extend(heads);
+        self.checker.acked.entry(n).or_default().extend(heads);
     }
 
-    pub(in super::super) fn witness_birth(&mut self, n: usize) {
-        self.witness_ack(n);
+    pub(in super::super) fn observe_birth(&mut self, n: usize) {
+        self.observe_ack(n);
     }
 
-    pub(in super::super) fn witness_start(&mut self, n: usize) {
-        self.witness.started.insert(n, self.now);
-        self.witness.seen_revision.remove(&n);
+    pub(in super::super) fn observe_start(&mut self, n: usize) {
+        self.checker.started.insert(n, self.now);
+        self.checker.seen_revision.remove(&n);
         self.check_disk_is_sound(n);
     }
 
     /// Checks that acknowledged writes survive (invariant D1). Returns a description of a record that node `n` wrote,
     /// acknowledged to an operator, and no longer has on its disk.
     pub(super) fn lost_write(&self, n: usize) -> Option<String> {
-        let acked = self.witness.acked.get(&n)?;
+        let acked = self.checker.acked.get(&n)?;
         // After a data loss, a peer may return an earlier version of a record that was written since.
-        let is_old = |held: RecordHead, acked: RecordHead| held < acked && !self.witness.wiped.contains(&n);
+        let is_old = |held: RecordHead, acked: RecordHead| held < acked && !self.checker.wiped.contains(&n);
         self.nodes[n].disk.read(|s| {
             let is_lost = |(key, head): &(&_, &RecordHead)| {
                 s.records.get(*key).is_none_or(|held| held.record.deleted || is_old(held.head, **head))
@@ -53,7 +53,7 @@ impl World {
     /// Reports a violation of invariant D1 if node `n` has dropped one of its own records whose write it had
     /// acknowledged to an operator. A node that has lost its disk is excused.
     pub(super) fn check_own_forgotten(&mut self, n: usize, key: &RecordKey, head: RecordHead) {
-        if !self.witness.wiped.contains(&n) && self.witness.acked.get(&n).is_some_and(|acked| acked.contains_key(key)) {
+        if !self.checker.wiped.contains(&n) && self.checker.acked.get(&n).is_some_and(|acked| acked.contains_key(key)) {
             let (version, kind) = (head.version, &key.kind);
             self.violate("D1", format!("n{} forgot version {version} of its {kind}, which was acknowledged", n + 1));
         }
@@ -66,10 +66,10 @@ impl World {
         let Some(owner) = self.node_of_peer(key.owner) else { return true };
         let stands = |held: &StoredRecord| !held.record.deleted && held.head >= head;
         let is_held = self.nodes[owner].disk.read(|s| s.records.get(key).is_some_and(stands));
-        let was_deleted = self.witness.tombstones.get(key).is_some_and(|version| *version > head.version);
-        let may_be_lost = self.witness.wiped.contains(&owner)
-            || self.witness.left.contains(&owner)
-            || self.witness.hostile.contains(&key.owner);
+        let was_deleted = self.checker.tombstones.get(key).is_some_and(|version| *version > head.version);
+        let may_be_lost = self.checker.wiped.contains(&owner)
+            || self.checker.left.contains(&owner)
+            || self.checker.hostile.contains(&key.owner);
         is_held || !was_deleted && !may_be_lost
     }
 
@@ -81,16 +81,16 @@ impl World {
             (_, Some(after)) if after.record.deleted => {
                 let version = after.head.version;
                 if key.owner == own {
-                    self.witness.tombstones.insert(key.clone(), version);
-                    if let Some(acked) = self.witness.acked.get_mut(&n) {
+                    self.checker.tombstones.insert(key.clone(), version);
+                    if let Some(acked) = self.checker.acked.get_mut(&n) {
                         acked.remove(key);
                     }
                 }
                 if is_service {
-                    self.witness.knew_deleted.insert((n, key.clone()));
+                    self.checker.knew_deleted.insert((n, key.clone()));
                     // A deletion by a clone counts only once the original node has learned of it.
                     if key.owner == own && self.nodes[n].is_clone_of.is_none() {
-                        self.witness.deleted.insert(key.clone());
+                        self.checker.deleted.insert(key.clone());
                     }
                 }
             }
@@ -106,7 +106,7 @@ impl World {
                 let disk = &self.nodes[n].disk;
                 let is_clear = disk.revocations().is_ok_and(|r| r.standing(key.owner, None) == RevocationStatus::Clear);
                 if !is_clear || disk.trusted_key(key.owner).is_none() {
-                    self.witness.knew_deleted.remove(&(n, key.clone()));
+                    self.checker.knew_deleted.remove(&(n, key.clone()));
                 }
             }
             _ => {}
@@ -114,8 +114,8 @@ impl World {
     }
 
     fn is_back(&self, n: usize, key: &RecordKey) -> bool {
-        let is_honest = self.witness.is_honest(key.owner);
-        is_honest && self.witness.deleted.contains(key) && self.witness.knew_deleted.contains(&(n, key.clone()))
+        let is_honest = self.checker.is_honest(key.owner);
+        is_honest && self.checker.deleted.contains(key) && self.checker.knew_deleted.contains(&(n, key.clone()))
     }
 
     /// Checks after convergence that deleted services stay deleted (invariant R1). Returns a description of a deleted
@@ -129,7 +129,7 @@ impl World {
         if !is_member(n) {
             return None;
         }
-        let deleted = self.witness.deleted.iter().filter(|key| self.witness.is_honest(key.owner));
+        let deleted = self.checker.deleted.iter().filter(|key| self.checker.is_honest(key.owner));
         for key in deleted {
             let Some(owner) = self.node_of_peer(key.owner).filter(|owner| is_close(*owner)) else { continue };
             if self.nodes[n].disk.read(|s| s.records.get(key).is_some_and(|held| !held.record.deleted)) {
@@ -141,19 +141,19 @@ impl World {
 
     /// Notes that an operator wrote a service of node `n`. A deleted service can reappear when a disk is lost or
     /// restored. Once an operator writes such a service, the checker no longer expects it to stay deleted.
-    pub(in super::super) fn witness_service_written(&mut self, n: usize, id: &str) {
+    pub(in super::super) fn observe_service_written(&mut self, n: usize, id: &str) {
         let key = RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: self.nodes[n].id() };
-        if self.witness.deleted.remove(&key) {
-            self.witness.knew_deleted.retain(|(_, known)| *known != key);
+        if self.checker.deleted.remove(&key) {
+            self.checker.knew_deleted.retain(|(_, known)| *known != key);
         }
     }
 
     /// Notes that the disk of node `n` was replaced. From now on, the checker accepts the loss of writes that no other
     /// node has received.
-    pub(in super::super) fn witness_disk_replaced(&mut self, n: usize) {
+    pub(in super::super) fn observe_disk_replaced(&mut self, n: usize) {
         let own = self.nodes[n].id();
         let disk = &self.nodes[n].disk;
-        if let Some(acked) = self.witness.acked.get_mut(&n) {
+        if let Some(acked) = self.checker.acked.get_mut(&n) {
             acked.retain(|key, head| {
                 let kept = disk.read(|s| s.records.get(key).filter(|held| !held.record.deleted).map(|held| held.head));
                 kept.is_some_and(|kept| {
@@ -162,32 +162,32 @@ impl World {
                 })
             });
         }
-        self.witness.order.forget(n);
-        self.witness.trusted.remove(&n);
-        self.witness.knew.retain(|(node, _)| *node != n);
-        self.witness.knew_deleted.retain(|(node, _)| *node != n);
-        self.witness.seen_revision.remove(&n);
-        let mut deleted = std::mem::take(&mut self.witness.deleted);
-        deleted.retain(|key| key.owner != own || self.witness.knew_deleted.iter().any(|(_, known)| known == key));
-        self.witness.deleted = deleted;
+        self.checker.order.forget(n);
+        self.checker.trusted.remove(&n);
+        self.checker.knew.retain(|(node, _)| *node != n);
+        self.checker.knew_deleted.retain(|(node, _)| *node != n);
+        self.checker.seen_revision.remove(&n);
+        let mut deleted = std::mem::take(&mut self.checker.deleted);
+        deleted.retain(|key| key.owner != own || self.checker.knew_deleted.iter().any(|(_, known)| known == key));
+        self.checker.deleted = deleted;
         let still_trusted = |other: usize| self.nodes[other].disk.trusted_key(own).is_some();
-        let mut members = std::mem::take(&mut self.witness.members);
+        let mut members = std::mem::take(&mut self.checker.members);
         members.retain(|(a, b)| (*a != n || still_trusted(*b)) && (*b != n || still_trusted(*a)));
-        self.witness.members = members;
+        self.checker.members = members;
     }
 
     /// Records node `n` and `peer` as members of one cluster if they now trust each other.
-    pub(super) fn witness_membership(&mut self, n: usize, peer: PeerId) {
+    pub(super) fn observe_membership(&mut self, n: usize, peer: PeerId) {
         let Some(other) = self.node_of_peer(peer).filter(|_| self.nodes[n].is_clone_of.is_none()) else { return };
         let trust = |a: usize, b: usize| self.nodes[a].disk.trusted_key(self.nodes[b].id()).is_some();
         if trust(n, other) && trust(other, n) {
-            self.witness.members.insert((n.min(other), n.max(other)));
+            self.checker.members.insert((n.min(other), n.max(other)));
         }
     }
 
     pub(super) fn forget_membership(&mut self, peer: PeerId) {
         if let Some(n) = self.node_of_peer(peer) {
-            self.witness.members.retain(|(a, b)| *a != n && *b != n);
+            self.checker.members.retain(|(a, b)| *a != n && *b != n);
         }
     }
 
@@ -197,7 +197,7 @@ impl World {
         let is_open =
             |n: usize| self.nodes[n].member().is_some() && !self.is_removed(n) && !self.adopted_future_time(n);
         let runs = |n: &usize| core.contains(n) && is_open(*n);
-        let pairs = self.witness.members.iter().filter(|(a, b)| runs(a) && runs(b));
+        let pairs = self.checker.members.iter().filter(|(a, b)| runs(a) && runs(b));
         for (a, b) in pairs.flat_map(|(a, b)| [(*a, *b), (*b, *a)]) {
             let (id, key) = (self.nodes[b].id(), self.nodes[b].author.key.public());
             let clear = |n: usize| {

@@ -68,7 +68,7 @@ impl World {
     /// Checks how node `n` responded to the first message of a handshake. Its signature must match the specification
     /// (H3), the message must have cost it little CPU time and memory (H6), and its license must permit handshakes
     /// (L5).
-    pub(in super::super) fn witness_opening(
+    pub(in super::super) fn observe_opening(
         &mut self,
         n: usize,
         init: &Init,
@@ -104,7 +104,7 @@ impl World {
             is_over: false,
         };
         let key = self.session_key(n);
-        let sessions = self.witness.handshakes.entry(key).or_default();
+        let sessions = self.checker.handshakes.entry(key).or_default();
         if sessions.len() % SESSIONS_PURGED_AT == SESSIONS_PURGED_AT - 1 {
             sessions.retain(|_, seen| opened.saturating_since(seen.opened) <= 2 * SESSION_LASTS);
         }
@@ -114,7 +114,7 @@ impl World {
     /// Checks how node `n` handled the second request of a handshake. It may accept only the peer that sent the first
     /// request and signed all fields (H1, H3), and may verify at most one signature for an unauthenticated initiator
     /// (H6).
-    pub(in super::super) fn witness_finish(
+    pub(in super::super) fn observe_finish(
         &mut self,
         n: usize,
         request_id: u64,
@@ -123,7 +123,7 @@ impl World {
         verifications: u64,
     ) {
         let (key, mono) = (self.session_key(n), self.nodes[n].clock.mono(self.now));
-        let seen = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&finish.session.0));
+        let seen = self.checker.handshakes.get_mut(&key).and_then(|open| open.get_mut(&finish.session.0));
         let Some(seen) = seen else {
             if outcome.is_ok() {
                 self.violate("H2", format!("n{} continues a session that it never opened", n + 1));
@@ -146,9 +146,9 @@ impl World {
         seen.proven = true;
         let Seen { init, .. } = seen;
         let claimed = init.peer_id;
-        let offered = self.witness.offers.get(&init.challenge.0);
+        let offered = self.checker.offers.get(&init.challenge.0);
         let is_offered = offered.is_some_and(|(by, offer)| self.nodes[*by].id() == claimed && *offer == *init);
-        self.witness.finishing.insert((n, request_id), finish.session.0);
+        self.checker.finishing.insert((n, request_id), finish.session.0);
         let name = self.peer_name(claimed);
         if age > SESSION_LASTS {
             self.violate("H2", format!("n{} uses a session of {name} that is {age:?} old", n + 1));
@@ -166,9 +166,9 @@ impl World {
 
     /// Notes whether the responder in a handshake reached the initiator when it called back one of the initiator's
     /// endpoints.
-    pub(in super::super) fn witness_called_back(&mut self, n: usize, session: &SessionId, answered: Option<&Identity>) {
+    pub(in super::super) fn observe_called_back(&mut self, n: usize, session: &SessionId, answered: Option<&Identity>) {
         let key = self.session_key(n);
-        let seen = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0));
+        let seen = self.checker.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0));
         if let (Some(seen), Some(identity)) = (seen, answered) {
             let is_it = identity.peer_id == Some(seen.init.peer_id);
             seen.reached |= is_it && identity.public_key == Some(seen.init.public_key);
@@ -178,9 +178,9 @@ impl World {
     /// Notes that a handshake session has ended, and checks that the responder has erased its keys (invariant H5).
     /// `replayed` is the responder's reason for rejecting one more request in that session. The reason must be an
     /// expired session, since a decryption failure would show that the keys still exist.
-    pub(in super::super) fn witness_over(&mut self, n: usize, session: &SessionId, replayed: Option<Reason>) {
+    pub(in super::super) fn observe_over(&mut self, n: usize, session: &SessionId, replayed: Option<Reason>) {
         let key = self.session_key(n);
-        if let Some(seen) = self.witness.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0)) {
+        if let Some(seen) = self.checker.handshakes.get_mut(&key).and_then(|open| open.get_mut(&session.0)) {
             seen.is_over = true;
         }
         if replayed != Some(Reason::SessionExpired) {
@@ -200,7 +200,7 @@ impl World {
         }
         let mono = node.clock.mono(now);
         let is_alive = |seen: &&Seen| !seen.is_over && mono.saturating_since(seen.opened) < SESSION_LASTS;
-        let sessions = self.witness.handshakes.get(&(n, node.boots));
+        let sessions = self.checker.handshakes.get(&(n, node.boots));
         let alive = sessions.map_or(0, |all| all.values().filter(is_alive).take(open).count());
         if open > alive {
             self.violate(
@@ -213,7 +213,7 @@ impl World {
     /// Checks a node's response to a handshake request. The responder must disclose nothing about other peers until it
     /// has verified the initiator's signature and called the initiator back (H4). A rejection must stay within a size
     /// limit (H6).
-    pub(in super::super) fn witness_response(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
+    pub(in super::super) fn observe_response(&mut self, from: usize, to: ReplyTo, answer: &PeerReply) {
         match answer {
             PeerReply::Finish(_) => self.check_disclosure(from, to),
             PeerReply::Refused { body, .. } if self.is_handshake(to) => self.check_refusal(from, to, body),
@@ -225,8 +225,8 @@ impl World {
     }
 
     fn check_disclosure(&mut self, from: usize, to: ReplyTo) {
-        let session = self.witness.finishing.get(&(from, to.request_id));
-        let sessions = self.witness.handshakes.get(&self.session_key(from));
+        let session = self.checker.finishing.get(&(from, to.request_id));
+        let sessions = self.checker.handshakes.get(&self.session_key(from));
         let seen = session.and_then(|session| sessions?.get(session));
         let missing = match seen {
             None => "a session",
@@ -265,7 +265,7 @@ impl World {
 
     /// Checks that node `n` responds to gossip only if it trusted the sender when the request arrived (H4), and only
     /// while its license permits gossip (L5).
-    pub(in super::super) fn witness_gossiped(&mut self, n: usize, with: usize, was_trusted: bool) {
+    pub(in super::super) fn observe_gossiped(&mut self, n: usize, with: usize, was_trusted: bool) {
         if !was_trusted {
             self.violate("H4", format!("n{} gossips with n{}, which it does not trust", n + 1, with + 1));
         }
@@ -274,13 +274,13 @@ impl World {
 
     /// Checks a request that node `n` is about to send to a peer, for example that its license permits the request and
     /// that it is signed correctly.
-    pub(in super::super) fn witness_request(&mut self, n: usize, request_id: u64, purpose: Purpose, message: &Message) {
+    pub(in super::super) fn observe_request(&mut self, n: usize, request_id: u64, purpose: Purpose, message: &Message) {
         match message.path {
             PeerOp::Identity | PeerOp::Finish => {}
             PeerOp::Init => {
                 self.check_served(n, EndpointGroup::HandshakeKnownPeer, "begins a handshake");
                 if let Ok(init) = message.as_init() {
-                    self.witness.offers.insert(init.challenge.0, (n, init));
+                    self.checker.offers.insert(init.challenge.0, (n, init));
                 }
             }
             PeerOp::Gossip(op) => {

@@ -17,7 +17,7 @@ impl World {
     /// records that the node's transactions changed are examined.
     pub(in super::super) fn check_node(&mut self, n: usize) {
         let revision = self.nodes[n].disk.revision();
-        let seen = self.witness.seen_revision.insert(n, revision);
+        let seen = self.checker.seen_revision.insert(n, revision);
         self.check_sessions(n);
         if seen == Some(revision) {
             return;
@@ -38,10 +38,10 @@ impl World {
         // A revocation and its consequences are two transactions. A node that crashes between them serves nothing, so
         // it does not violate cluster.md §8. Its next start applies the consequences first, and the check runs then.
         // The check also waits while the state machine has decisions that are not yet on disk.
-        let has_left = self.witness.left.contains(&n);
+        let has_left = self.checker.left.contains(&n);
         let waits = self.nodes[n].member().is_some_and(|m| m.is_ahead());
         if waits {
-            self.witness.seen_revision.remove(&n);
+            self.checker.seen_revision.remove(&n);
         } else if self.nodes[n].is_up() && !has_left {
             self.check_removal(n, revoking);
         }
@@ -76,15 +76,15 @@ impl World {
         }
         self.check_deletion(n, change);
         let Some(after) = after else { return };
-        let is_forged = key.owner != own && self.witness.is_honest(key.owner);
-        if is_forged && !self.witness.order.is_genuine(key, after.head) {
+        let is_forged = key.owner != own && self.checker.is_honest(key.owner);
+        if is_forged && !self.checker.order.is_genuine(key, after.head) {
             let (version, kind) = (after.head.version, &key.kind);
             self.violate(
                 "G4",
                 format!("n{name} accepted version {version} of {kind} of {owner}, which never wrote it"),
             );
         }
-        let customers = (self.witness.customer_of.get(&key.owner), self.witness.customer_of.get(&own));
+        let customers = (self.checker.customer_of.get(&key.owner), self.checker.customer_of.get(&own));
         if let (Some(theirs), Some(ours)) = customers
             && theirs != ours
         {
@@ -120,7 +120,7 @@ impl World {
         let mut standing = Vec::new();
         for (peer, key) in revocations.subjects() {
             if revocations.standing(peer, Some(&key)) == RevocationStatus::Clear {
-                self.witness.knew.remove(&(n, peer));
+                self.checker.knew.remove(&(n, peer));
                 continue;
             }
             standing.push((peer, key));
@@ -130,7 +130,7 @@ impl World {
             }
         }
         for (peer, _) in &standing {
-            self.witness.knew.insert((n, *peer));
+            self.checker.knew.insert((n, *peer));
         }
         if revoking {
             self.read_what_is_void(n, &standing, &mut wrong);
@@ -158,10 +158,10 @@ impl World {
     /// Checks C1 and H1: a node trusts only real identities of its own customer, and admits no new peer after the
     /// license's grace period.
     fn check_trust(&mut self, n: usize, is_first_check: bool) {
-        let own = self.witness.customer_of.get(&self.nodes[n].id()).copied();
+        let own = self.checker.customer_of.get(&self.nodes[n].id()).copied();
         let mut wrong = Vec::new();
         let trusted = self.nodes[n].disk.trusted_keys();
-        let known = self.witness.trusted.entry(n).or_default();
+        let known = self.checker.trusted.entry(n).or_default();
         if !known.iter().eq(trusted.keys()) {
             let known = std::mem::replace(known, trusted.keys().copied().collect());
             let is_past_grace = self.nodes[n].member().is_some_and(|m| m.entitlement.state > State::GracePeriod);
@@ -178,7 +178,7 @@ impl World {
                 Some(other) if self.nodes[other].author.key.public() != key => {
                     wrong.push(("H1", format!("n{} stores the wrong key for n{}", n + 1, other + 1)));
                 }
-                Some(other) if self.witness.customer_of.get(&peer).copied() != own => {
+                Some(other) if self.checker.customer_of.get(&peer).copied() != own => {
                     wrong.push(("C1", format!("n{} trusts n{} of another customer", n + 1, other + 1)));
                 }
                 Some(_) => {}
@@ -196,46 +196,46 @@ impl World {
         }
     }
 
-    pub(in super::super) fn witness_crash(&mut self, n: usize) {
-        self.witness.marks.remove(&n);
+    pub(in super::super) fn observe_crash(&mut self, n: usize) {
+        self.checker.marks.remove(&n);
         let died_over_it = self.check_whole_transaction(n);
-        if let Some(merge) = self.witness.merging.remove(&n).filter(|_| died_over_it) {
+        if let Some(merge) = self.checker.merging.remove(&n).filter(|_| died_over_it) {
             self.check_torn_merge(n, &merge);
         }
     }
 
-    pub(in super::super) fn witness_removal(&mut self, n: usize, peer: PeerId) {
-        self.witness.removed.insert(peer, self.now);
-        self.witness.knew.insert((n, peer));
+    pub(in super::super) fn observe_removal(&mut self, n: usize, peer: PeerId) {
+        self.checker.removed.insert(peer, self.now);
+        self.checker.knew.insert((n, peer));
         self.forget_membership(peer);
     }
 
-    pub(in super::super) fn witness_left(&mut self, n: usize) {
+    pub(in super::super) fn observe_left(&mut self, n: usize) {
         let own = self.nodes[n].id();
-        self.witness.removed.insert(own, self.now);
-        self.witness.left.insert(n);
+        self.checker.removed.insert(own, self.now);
+        self.checker.left.insert(n);
         self.forget_membership(own);
     }
 
-    pub(in super::super) fn witness_readmission(&mut self, _n: usize, peer: PeerId) {
-        self.witness.readmitted.insert(peer, self.now);
+    pub(in super::super) fn observe_readmission(&mut self, _n: usize, peer: PeerId) {
+        self.checker.readmitted.insert(peer, self.now);
     }
 
     /// Checks R4 when node `n` admits a peer: only an operator can bring back a removed peer.
-    pub(in super::super) fn witness_accept(&mut self, n: usize, peer: PeerId, readmitted: bool, by_operator: bool) {
+    pub(in super::super) fn observe_accept(&mut self, n: usize, peer: PeerId, readmitted: bool, by_operator: bool) {
         if by_operator {
             // An addition that was requested before a removal and completed after it counts as the later of the two.
-            self.witness_readmission(n, peer);
+            self.observe_readmission(n, peer);
         }
         if readmitted && !by_operator {
             self.violate("R4", format!("n{} readmits {} and no operator asked", n + 1, self.peer_name(peer)));
         }
-        let removed = self.witness.removed.get(&peer);
-        let readmission = self.witness.readmitted.get(&peer);
-        let was_known = self.witness.knew.contains(&(n, peer));
+        let removed = self.checker.removed.get(&peer);
+        let readmission = self.checker.readmitted.get(&peer);
+        let was_known = self.checker.knew.contains(&(n, peer));
         if was_known && removed.is_some_and(|at| readmission.is_none_or(|back| back < at)) {
             self.violate("R4", format!("n{} trusts {} again, and no operator asked", n + 1, self.peer_name(peer)));
         }
-        self.witness_membership(n, peer);
+        self.observe_membership(n, peer);
     }
 }

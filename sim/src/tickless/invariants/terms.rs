@@ -60,7 +60,7 @@ impl World {
     }
 
     /// Checks L5 after an operator's request: the request succeeded only if the license state permits it.
-    pub(in super::super) fn witness_work(&mut self, n: usize, group: EndpointGroup, state: State, is_done: bool) {
+    pub(in super::super) fn observe_work(&mut self, n: usize, group: EndpointGroup, state: State, is_done: bool) {
         if is_done && !is_served_by_spec(state, group, false) {
             self.violate("L5", format!("n{} does {group:?} for an operator while its license is {state}", n + 1));
         }
@@ -93,7 +93,7 @@ impl World {
             let invariant = if suspect { "L3" } else { "L1" };
             wrong.push((invariant, format!("is {state} at {time}, expires {expires_at}, expected {expected}")));
         }
-        if let Some((at_boot, before)) = self.witness.marks.insert(n, (boot, mark))
+        if let Some((at_boot, before)) = self.checker.marks.insert(n, (boot, mark))
             && at_boot == boot
             && mark < before
         {

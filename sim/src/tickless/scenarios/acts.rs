@@ -51,7 +51,7 @@ impl World {
             let Ok(Some(context)) = membership::handshake_context(&node.disk, own) else { continue };
             let before = verifications();
             let response = process.responder.handle_init(here(&context, &self.roots), source, &init, mono, &mut rng);
-            self.witness_session(n, &init, response.as_ref().ok(), verifications() - before);
+            self.observe_session(n, &init, response.as_ref().ok(), verifications() - before);
         }
         self.nodes[n].process.as_ref().map_or(0, |p| p.responder.open_sessions())
     }

@@ -45,6 +45,6 @@ fn publish(stage: &mut Stage, n: usize, site: SiteBody) {
         Ok(())
     });
     stage.require("D1", written.is_ok(), || format!("n{} could not publish its offers", n + 1));
-    stage.world.witness_ack(n);
+    stage.world.observe_ack(n);
     stage.world.settle(n);
 }

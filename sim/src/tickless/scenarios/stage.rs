@@ -122,7 +122,7 @@ impl Stage {
             Ok(())
         });
         self.require("D1", deleted.is_ok(), || format!("n{} could not delete {id}", n + 1));
-        self.world.witness_ack(n);
+        self.world.observe_ack(n);
         self.world.settle(n);
     }
 

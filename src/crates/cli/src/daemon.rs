@@ -124,7 +124,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         arctic_agent::node::hide_clients(&node);
     }
     let drained = CancellationToken::new();
-    let recording = arctic_agent::node::record_until(&node, drained.clone());
+    let recording = arctic_agent::node::record_usage_until(&node, drained.clone());
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
     joining.abort();

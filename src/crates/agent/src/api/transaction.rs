@@ -5,7 +5,7 @@ use super::{
     request::{HEADER_LOCK, Request},
 };
 use crate::{
-    node::witnesses,
+    node::confirming_peers,
     store::{Requester, StoreError, Tx},
 };
 use arctic_core::model::{PeerId, PeerStatus, Refused, relations::short_digest};
@@ -69,6 +69,6 @@ async fn is_remote(r: &Request, own: PeerId) -> Result<bool, Refused> {
         return Ok(false);
     }
     let is_own = r.node().env().kernel.read_host().await.map_err(Refused::internal)?.addresses().any(|ip| ip == source);
-    let witnesses = r.node().store().read(|v| witnesses(v, own))?;
-    Ok(!is_own && witnesses.into_iter().any(|peer| r.node().peer_health(peer).status == PeerStatus::Healthy))
+    let confirming_peers = r.node().store().read(|v| confirming_peers(v, own))?;
+    Ok(!is_own && confirming_peers.into_iter().any(|peer| r.node().peer_health(peer).status == PeerStatus::Healthy))
 }

@@ -36,7 +36,7 @@ mod tests;
 mod uplinks;
 pub(crate) mod usage;
 
-pub(crate) use apply::{applied::overridden, confirm::witnesses};
+pub(crate) use apply::{applied::overridden, confirm::confirming_peers};
 pub use apply::{
     boot::{install_stored_guards, remove_routing_lock},
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
@@ -181,8 +181,11 @@ pub fn hide_clients(node: &Node) {
 }
 
 /// Returns the work of recording the usage of an old process until it has `drained`.
-pub fn record_until(node: &Node, drained: tokio_util::sync::CancellationToken) -> impl Future<Output = ()> + use<> {
-    node.inner.diagnostics.figures.recorder.clone().record_until(drained)
+pub fn record_usage_until(
+    node: &Node,
+    drained: tokio_util::sync::CancellationToken,
+) -> impl Future<Output = ()> + use<> {
+    node.inner.diagnostics.figures.recorder.clone().record_usage_until(drained)
 }
 
 /// Returns the name and the license that an agent had before it lost its database.

@@ -52,5 +52,5 @@ pub use revert::{PolicyEdit, reverted_policy};
 pub use saved::SavedPlan;
 pub use schema::schema;
 pub(crate) use sites::{changed_options, rule_key};
-pub use steps::{Lane, Need, Scope, Step, Work, stages, steps_on_peers};
+pub use steps::{Need, Scope, ServiceSteps, Step, Work, stages, steps_on_peers};
 pub use yaml::{Document, parse};

@@ -119,7 +119,7 @@ fn split_site(whole: Step, plan: &Plan) -> (Option<Step>, Option<Step>) {
 
 /// A service that the plan creates, with the steps that create it and add its routes.
 struct Creation<'a> {
-    lane: usize,
+    change_index: usize,
     name: &'a str,
     source: &'a str,
     steps: Vec<Step>,
@@ -127,7 +127,7 @@ struct Creation<'a> {
 
 /// A service that the plan deletes.
 struct Deletion<'a> {
-    lane: usize,
+    change_index: usize,
     old: &'a LiveService,
     source: &'a str,
     step: Step,
@@ -139,7 +139,7 @@ struct Order<'a> {
     file: &'a ClusterFile,
     live: &'a Live,
     existing: BTreeMap<ServiceId, &'a LiveService>,
-    /// The changes of services. The index of each is its lane.
+    /// The changes of services. Steps with the same `change_index` run in order.
     changes: &'a [&'a Change],
     /// The services and the routes that the plan deletes.
     removed: BTreeSet<(ServiceId, Option<RouteId>)>,
@@ -147,11 +147,11 @@ struct Order<'a> {
 }
 
 impl<'a> Order<'a> {
-    fn place(&mut self, stage: Stage, lane: usize, scope: &Scope, steps: impl IntoIterator<Item = Step>) {
+    fn place(&mut self, stage: Stage, change_index: usize, scope: &Scope, steps: impl IntoIterator<Item = Step>) {
         self.placed.extend(steps.into_iter().map(|step| Step {
             releases_traffic: matches!(stage, Stage::MakeRoom | Stage::Relax | Stage::Delete)
                 || matches!(step.work, Work::Replace { .. }),
-            position: (stage as usize, lane),
+            position: (stage as usize, change_index),
             scope: Some(scope.clone()),
             ..step
         }));
@@ -159,9 +159,9 @@ impl<'a> Order<'a> {
 
     fn place_services(&mut self, spare: Option<u64>) {
         let (mut creations, mut deletions) = (vec![], vec![]);
-        for (lane, change) in self.changes.iter().enumerate() {
+        for (change_index, change) in self.changes.iter().enumerate() {
             if change.symbol == Symbol::Change {
-                self.place_update(lane, change);
+                self.place_update(change_index, change);
                 continue;
             }
             let (source, mut steps) = (change.peers[0].as_str(), vec![]);
@@ -170,7 +170,13 @@ impl<'a> Order<'a> {
                     let moved = change.fields.iter().find(|field| field.field == "source_peer");
                     let source = moved.and_then(|field| field.old.as_str()).unwrap_or(source);
                     let step = Step { makes: None, ..step };
-                    deletions.push(Deletion { lane, old: self.existing[&id], source, step, stage: Stage::Delete });
+                    deletions.push(Deletion {
+                        change_index,
+                        old: self.existing[&id],
+                        source,
+                        step,
+                        stage: Stage::Delete,
+                    });
                 } else {
                     steps.push(Step { makes: Some(Need::Service(change.name.clone())), ..step });
                 }
@@ -178,7 +184,7 @@ impl<'a> Order<'a> {
             if let Some(first) = steps.first_mut() {
                 first.needs.retain(|need| !matches!(need, Need::Gone(_)));
                 first.needs.push(Need::Gone(change.name.to_lowercase()));
-                creations.push(Creation { lane, name: &change.name, source, steps });
+                creations.push(Creation { change_index, name: &change.name, source, steps });
             }
         }
         self.choose_stages(&creations, &mut deletions, spare);
@@ -188,11 +194,11 @@ impl<'a> Order<'a> {
             let old = Vec::from_iter(deletions.extract_if(.., |d| d.source == source && d.stage == Stage::Swap));
             self.place_swap(source, old, creations.extract_if(.., |c| c.source == source).collect());
         }
-        for Creation { lane, source, steps, .. } in creations {
+        for Creation { change_index, source, steps, .. } in creations {
             for step in steps {
-                let (early, late) = self.split_routes(step, lane, false);
-                self.place(Stage::Create, lane, &Scope::Source(source.to_owned()), early);
-                self.place(Stage::Relax, lane, &Scope::Source(source.to_owned()), late);
+                let (early, late) = self.split_routes(step, change_index, false);
+                self.place(Stage::Create, change_index, &Scope::Source(source.to_owned()), early);
+                self.place(Stage::Relax, change_index, &Scope::Source(source.to_owned()), late);
             }
         }
         deletions.into_iter().for_each(|deletion| self.place_deletion(deletion));
@@ -216,7 +222,8 @@ impl<'a> Order<'a> {
             return;
         }
         for deletion in deletions.iter_mut().filter(|d| d.stage == Stage::Delete) {
-            let mut new = creations.iter().filter(|c| c.source == deletion.source).flat_map(|c| self.gained(c.lane));
+            let mut new =
+                creations.iter().filter(|c| c.source == deletion.source).flat_map(|c| self.gained(c.change_index));
             let old = || deletion.old.routes.iter().filter(|route| !route.direct);
             if !new.any(|new| old().any(|old| overlaps([old.source, old.dest], new))) {
                 deletion.stage = Stage::MakeRoom;
@@ -230,7 +237,7 @@ impl<'a> Order<'a> {
     /// Makes each name that the plan gives to a service free in time.
     fn free_names(&mut self, creations: &[Creation<'_>], deletions: &mut [Deletion<'_>]) {
         for deletion in deletions {
-            let Deletion { lane, old, source, stage, .. } = *deletion;
+            let Deletion { change_index, old, source, stage, .. } = *deletion;
             let is_same = |name: &str| name.eq_ignore_ascii_case(&old.name);
             let is_renamed = |c: &&Change| is_same(&c.name) && c.fields.iter().any(|field| field.field == "name");
             let is_deleted_in_time = match creations.iter().find(|creation| is_same(creation.name)) {
@@ -248,12 +255,13 @@ impl<'a> Order<'a> {
             let body = Map::from_iter([("name".to_owned(), json!(name))]);
             let work = Work::Update { id: old.id, route: None, version: old.version, body };
             let rename = Step { makes, needs: deletion.step.needs.clone(), ..step(title, work) };
-            self.place(Stage::Retire, lane, &Scope::Source(source.to_owned()), [rename]);
+            self.place(Stage::Retire, change_index, &Scope::Source(source.to_owned()), [rename]);
         }
     }
 
     fn place_swap(&mut self, source: &str, old: Vec<Deletion<'_>>, new: Vec<Creation<'_>>) {
-        let (stage, lane) = (if new.len() > old.len() { Stage::Create } else { Stage::Swap }, new[0].lane);
+        let (stage, change_index) =
+            (if new.len() > old.len() { Stage::Create } else { Stage::Swap }, new[0].change_index);
         let title = format!(
             "replace service {} with {}",
             Vec::from_iter(old.iter().map(|deletion| deletion.old.name.as_str())).join(", "),
@@ -262,10 +270,10 @@ impl<'a> Order<'a> {
         let steps = Vec::from_iter(old.into_iter().map(|d| d.step).chain(new.into_iter().flat_map(|c| c.steps)));
         let needs = Vec::from_iter(steps.iter().flat_map(|step| step.needs.clone()));
         let swap = Step { needs, ..step(title, Work::Replace { source: source.to_owned(), steps }) };
-        self.place(stage, lane, &Scope::Source(source.to_owned()), [swap]);
+        self.place(stage, change_index, &Scope::Source(source.to_owned()), [swap]);
     }
 
-    fn place_deletion(&mut self, Deletion { lane, old, source, step: mut deletion, stage }: Deletion<'_>) {
+    fn place_deletion(&mut self, Deletion { change_index, old, source, step: mut deletion, stage }: Deletion<'_>) {
         let scope = Scope::Source(source.to_owned());
         let is_late = stage == Stage::Delete;
         // The route that now takes a part of this traffic may be deleted before this service is, even to make room.
@@ -276,15 +284,20 @@ impl<'a> Order<'a> {
         for route in Vec::from_iter(hiding) {
             let title = format!("delete route {} of service {}", route.as_listed().words(), old.name);
             let work = Work::Delete { id: old.id, route: Some(route.id), version: route.version };
-            self.place(Stage::Extend, lane, &scope, [Step { needs: deletion.needs.clone(), ..step(title, work) }]);
+            self.place(
+                Stage::Extend,
+                change_index,
+                &scope,
+                [Step { needs: deletion.needs.clone(), ..step(title, work) }],
+            );
         }
-        if is_late && self.changes[lane].symbol == Symbol::Replace {
-            deletion.needs.push(Need::Service(self.changes[lane].name.clone()));
+        if is_late && self.changes[change_index].symbol == Symbol::Replace {
+            deletion.needs.push(Need::Service(self.changes[change_index].name.clone()));
         }
-        self.place(stage, lane, &scope, [deletion]);
+        self.place(stage, change_index, &scope, [deletion]);
     }
 
-    fn place_update(&mut self, lane: usize, change: &Change) {
+    fn place_update(&mut self, change_index: usize, change: &Change) {
         let (source, scope) = (&change.peers[0], Scope::Source(change.peers[0].clone()));
         let (mut ends_guard, mut forbids_direct) = (false, false);
         for step in &change.steps {
@@ -329,28 +342,31 @@ impl<'a> Order<'a> {
                     }
                 }
                 _ => {
-                    let (early, late) = self.split_routes(step, lane, ends_guard);
-                    self.place(Stage::Extend, lane, &scope, early);
-                    self.place(Stage::Relax, lane, &scope, late);
+                    let (early, late) = self.split_routes(step, change_index, ends_guard);
+                    self.place(Stage::Extend, change_index, &scope, early);
+                    self.place(Stage::Relax, change_index, &scope, late);
                     continue;
                 }
             };
-            self.place(stage, lane, &scope, [step]);
+            self.place(stage, change_index, &scope, [step]);
         }
-        self.place(Stage::Delete, lane, &scope, last);
+        self.place(Stage::Delete, change_index, &scope, last);
     }
 
-    /// Returns the routes that start to capture, or to capture more, through the change in `lane`.
-    fn gained(&self, lane: usize) -> impl Iterator<Item = Networks> + use<'a> {
-        let routes = self.changes[lane].routes.iter().filter(|r| matches!(r.symbol, Symbol::Create | Symbol::Change));
+    /// Returns the routes that start to capture, or to capture more, through the change at `change_index`.
+    fn gained(&self, change_index: usize) -> impl Iterator<Item = Networks> + use<'a> {
+        let routes =
+            self.changes[change_index].routes.iter().filter(|r| matches!(r.symbol, Symbol::Create | Symbol::Change));
         routes.filter(|route| route.direct != Some(true)).map(|route| [route.source_cidr, route.dest_cidr])
     }
 
     /// Takes the direct routes that must wait out of a step that adds routes. They wait for another service that takes a
     /// part of their traffic, or all of them for `must_wait`. The others stay, so that their traffic is never captured.
-    fn split_routes(&self, whole: Step, lane: usize, must_wait: bool) -> (Option<Step>, Option<Step>) {
+    fn split_routes(&self, whole: Step, change_index: usize, must_wait: bool) -> (Option<Step>, Option<Step>) {
         let Work::AddRoutes { service, id, routes } = &whole.work else { return (Some(whole), None) };
-        let is_beside = |other: &usize| *other != lane && self.changes[*other].peers[0] == self.changes[lane].peers[0];
+        let is_beside = |other: &usize| {
+            *other != change_index && self.changes[*other].peers[0] == self.changes[change_index].peers[0]
+        };
         let waits = |route: &Value| {
             let mut others = (0..self.changes.len()).filter(is_beside).flat_map(|other| {
                 // A direct route does not apply to the traffic of a service that fails closed.

@@ -9,7 +9,7 @@ use super::{
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
     sites,
     steps::{
-        Lane, create_steps, delete_step, join_steps, policy_steps, replace_steps, site_steps, update_steps, uplink_step,
+        Step, create_steps, delete_step, join_steps, policy_steps, replace_steps, site_steps, update_steps, uplink_step,
     },
 };
 use arctic_core::model::{
@@ -66,7 +66,7 @@ pub struct Change {
     pub command: Option<String>,
     /// The API write steps that execute this planned change. The function `steps` orders the steps of all changes.
     #[serde(skip)]
-    pub steps: Lane,
+    pub steps: Vec<Step>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -285,7 +285,7 @@ impl Planning<'_> {
 
     /// Returns the changes that give a peer the uplinks that the file lists, and their steps. Deletions come last, so
     /// that the host always has an uplink.
-    fn uplinks(&self, peer: &Peer, live: &[Uplink]) -> (Vec<FieldChange>, Lane) {
+    fn uplinks(&self, peer: &Peer, live: &[Uplink]) -> (Vec<FieldChange>, Vec<Step>) {
         let Some(wanted) = &peer.uplinks else { return Default::default() };
         let find = |all: &[Uplink], name: &str| all.iter().find(|uplink| uplink.name == name).cloned();
         let unlisted = live.iter().filter(|uplink| self.prune && find(wanted, &uplink.name).is_none());
@@ -531,7 +531,7 @@ pub fn left_alone(peer: &str) -> String {
     )
 }
 
-fn change(symbol: Symbol, kind: &'static str, name: &str, about: String, steps: Lane) -> Change {
+fn change(symbol: Symbol, kind: &'static str, name: &str, about: String, steps: Vec<Step>) -> Change {
     Change {
         symbol,
         kind,

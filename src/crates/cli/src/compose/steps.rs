@@ -22,8 +22,8 @@ pub struct Step {
     /// What this step of a compose plan provides for later steps, such as a created service. If this step fails, the
     /// steps that need the result are skipped.
     pub makes: Option<Need>,
-    /// When this step of a compose plan runs, as (stage, lane). Stages run one after another. A lane holds the steps
-    /// for one service, and the lanes of a stage run concurrently.
+    /// When this step of a compose plan runs, as its stage and the index of its service's change. Stages run one after
+    /// another. Within a stage, the steps for one service run in order, and different services change concurrently.
     pub position: (usize, usize),
     /// Whose traffic the step affects, if any.
     pub scope: Option<Scope>,
@@ -41,7 +41,7 @@ pub enum Scope {
 }
 
 /// The steps of a compose plan that change one service, which run in order.
-pub type Lane = Vec<Step>;
+pub type ServiceSteps = Vec<Step>;
 
 impl Step {
     /// Returns whether this step of a compose plan changes peers. Such steps run first, one at a time.
@@ -152,23 +152,23 @@ pub fn steps_on_peers(file: &ClusterFile, plan: &Plan) -> Vec<Step> {
     steps
 }
 
-/// Groups the steps on services into stages, each with one list of steps (a lane) per service. The lanes of one stage
+/// Groups the steps on services into stages, each with one list of steps per service. The lists of one stage
 /// are independent and may run concurrently. A stage starts only after the previous one has finished, because it may
 /// need the names, licensed capacity or replacement services that the previous stage provides.
-pub fn stages(steps: Vec<Step>) -> Vec<Vec<Lane>> {
-    let mut stages: BTreeMap<usize, BTreeMap<usize, Lane>> = BTreeMap::new();
+pub fn stages(steps: Vec<Step>) -> Vec<Vec<ServiceSteps>> {
+    let mut stages: BTreeMap<usize, BTreeMap<usize, ServiceSteps>> = BTreeMap::new();
     for step in steps {
-        let (stage, lane) = step.position;
-        stages.entry(stage).or_default().entry(lane).or_default().push(step);
+        let (stage, change_index) = step.position;
+        stages.entry(stage).or_default().entry(change_index).or_default().push(step);
     }
-    stages.into_values().map(|lanes| lanes.into_values().collect()).collect()
+    stages.into_values().map(|services| services.into_values().collect()).collect()
 }
 
 pub(super) fn step(title: String, work: Work) -> Step {
     Step { title, work, needs: Vec::new(), makes: None, position: (0, 0), scope: None, releases_traffic: false }
 }
 
-pub fn join_steps(peer: &str, bootstrap: bool) -> Lane {
+pub fn join_steps(peer: &str, bootstrap: bool) -> Vec<Step> {
     let (peer, license) = (peer.to_owned(), Need::License(peer.to_owned()));
     let mut steps = Vec::new();
     if bootstrap {
@@ -191,7 +191,7 @@ fn views_step(viewer: &str) -> Step {
     Step { needs: vec![Need::Peer(viewer.clone())], ..step(title, Work::Views { viewer }) }
 }
 
-pub(super) fn create_steps(service: &Service) -> Lane {
+pub(super) fn create_steps(service: &Service) -> ServiceSteps {
     let name = &service.name;
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
@@ -226,7 +226,7 @@ pub fn delete_step(live: &LiveService) -> Step {
 
 /// Returns the steps that replace a service, which [`steps`](super::steps()) puts in a safe order. The deletion is skipped
 /// if a source or target peer of the new service is unreachable or has not joined.
-pub(super) fn replace_steps(service: &Service, live: &LiveService) -> Lane {
+pub(super) fn replace_steps(service: &Service, live: &LiveService) -> ServiceSteps {
     let gone = Need::Gone(service.name.clone());
     let mut steps = create_steps(service);
     steps[0].needs.insert(0, gone.clone());
@@ -240,7 +240,12 @@ pub(super) fn replace_steps(service: &Service, live: &LiveService) -> Lane {
     steps
 }
 
-pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Value>, routes: &[RouteChange]) -> Lane {
+pub(super) fn update_steps(
+    name: &str,
+    live: &LiveService,
+    body: Map<String, Value>,
+    routes: &[RouteChange],
+) -> ServiceSteps {
     let id = live.id;
     let mut steps = Vec::new();
     // The agent refuses these settings while the service has a direct route.
@@ -266,8 +271,8 @@ pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Val
             _ => continue,
         };
         let was_direct = live.routes.iter().any(|old| old.direct && Some(old.id) == route);
-        let lane = if forbids_direct && was_direct { &mut first } else { &mut steps };
-        lane.push(step(format!("{verb} route {} of service {name}", change.words()), work));
+        let list = if forbids_direct && was_direct { &mut first } else { &mut steps };
+        list.push(step(format!("{verb} route {} of service {name}", change.words()), work));
     }
     let new = routes.iter().filter(|r| r.symbol == Symbol::Create);
     let new: Vec<Value> = new.map(new_route_body).collect();
@@ -278,11 +283,11 @@ pub(super) fn update_steps(name: &str, live: &LiveService, body: Map<String, Val
     [first, steps].concat()
 }
 
-pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Lane {
+pub fn site_steps(peer: &str, settings: SiteSettings, options: Map<String, Value>) -> Vec<Step> {
     let (title, peer) = (format!("set the offers of {peer}"), peer.to_owned());
     vec![Step { needs: vec![Need::Peer(peer.clone())], ..step(title, Work::Site { peer, settings, options }) }]
 }
 
-pub fn policy_steps(rules: Option<Vec<String>>) -> Lane {
+pub fn policy_steps(rules: Option<Vec<String>>) -> Vec<Step> {
     vec![step("set the policy of the cluster".to_owned(), Work::Policy(rules))]
 }

@@ -16,7 +16,7 @@ use std::{
 /// With up to this many peers, anchors would save nothing.
 const FEW_PEERS: usize = 3;
 const MEETING_FACTOR: u32 = 6;
-const FLEET_PEERS: usize = 12;
+const PACED_JOINS_MIN_PEERS: usize = 12;
 const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
 /// The limit on the targets of automatic services that are kept ready for a failover.
 const STANDBYS_MAX: usize = 4;
@@ -124,7 +124,7 @@ impl Gossip {
 
     /// Returns the number of peers if there are so many that their joins must be paced.
     pub fn fleet_size(&self) -> Option<u32> {
-        (self.relies_on_anchors() && self.contacts.size >= FLEET_PEERS).then_some(self.contacts.size as u32)
+        (self.relies_on_anchors() && self.contacts.size >= PACED_JOINS_MIN_PEERS).then_some(self.contacts.size as u32)
     }
 
     /// Returns how long the records that joins cause are collected. The work that follows them grows with the fleet.

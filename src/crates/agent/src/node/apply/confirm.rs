@@ -3,7 +3,7 @@
 
 mod remote;
 
-pub(crate) use remote::witnesses;
+pub(crate) use remote::confirming_peers;
 
 use crate::{
     node::{

@@ -64,7 +64,7 @@ struct State {
     elsewhere: Vec<IpNet>,
     silent_peers: BTreeSet<PeerId>,
     /// Whether the only session is with a peer that responds in no way, which may as well be the peer's fault.
-    lacks_witness: bool,
+    only_peer_is_silent: bool,
     ration: reserve::Ration,
     /// The period of the reserve and its uplinks, while it is open.
     reserve: Option<(Mono, Vec<InterfaceId>)>,
@@ -207,7 +207,7 @@ impl Uplinks {
         let has_stopped = |peer| self.member.status_and_view(peer).1.is_some_and(|view| view.has_stopped);
         sessions.retain(|peer, report| report.silent_for.is_none() || !has_stopped(*peer));
         let is_gone = |peer: &PeerId| state.silent_peers.contains(peer) && self.reachability.is_overdue(*peer);
-        state.lacks_witness = sessions.len() == 1 && sessions.keys().all(is_gone);
+        state.only_peer_is_silent = sessions.len() == 1 && sessions.keys().all(is_gone);
         let mut is_disputed = false;
         for uplink in &mut state.uplinks {
             let silent_before = uplink.paths.silent;
@@ -309,7 +309,7 @@ impl Uplinks {
                 };
                 state.largest_clients.entry(name.clone()).or_insert(known.remove(name).unwrap_or_else(read)).clone()
             });
-            let is_unproven = uplink.state == UplinkState::Silent && state.lacks_witness;
+            let is_unproven = uplink.state == UplinkState::Silent && state.only_peer_is_silent;
             [uplink.problem().filter(|_| !is_unproven), uplink.filter_problem(), warning]
         });
         self.findings.set("uplinks", problems.flatten().collect());

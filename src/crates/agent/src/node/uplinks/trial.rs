@@ -35,7 +35,7 @@ impl Uplinks {
                     self.alert_sessions();
                 }
                 trials.on_success();
-            } else if let Some(slot) = self.try_uplinks(trial, self.witnesses(&overdue, turn)).await {
+            } else if let Some(slot) = self.try_uplinks(trial, self.probe_targets(&overdue, turn)).await {
                 trials.on_success();
                 self.apply(&mut lock(&self.state), Some(slot));
             } else {
@@ -52,7 +52,7 @@ impl Uplinks {
     }
 
     /// Returns the endpoints to try. Failed trials take turns among them, because any peer may be down.
-    fn witnesses(&self, overdue: &BTreeSet<PeerId>, turn: usize) -> Vec<(PeerId, Endpoint)> {
+    fn probe_targets(&self, overdue: &BTreeSet<PeerId>, turn: usize) -> Vec<(PeerId, Endpoint)> {
         let rows = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
         let mut all: Vec<_> =
             rows.iter().flat_map(|row| row.all_endpoints().into_iter().map(|at| (row.peer_id, at))).collect();
@@ -66,14 +66,14 @@ impl Uplinks {
     }
 
     /// Returns the slot of the first uplink through which a peer authenticates itself.
-    async fn try_uplinks(self: &Arc<Self>, trial: Trial, witnesses: Vec<(PeerId, Endpoint)>) -> Option<u8> {
+    async fn try_uplinks(self: &Arc<Self>, trial: Trial, probe_targets: Vec<(PeerId, Endpoint)>) -> Option<u8> {
         let mut uplinks = lock(&self.state).uplinks.clone();
         uplinks.retain(|uplink| uplink.state.is_usable());
         let current = uplinks.iter().find(|uplink| uplink.is_preferred).filter(|_| uplinks.len() > 1)?.cost();
         uplinks.retain(|uplink| trial == Trial::All || uplink.cost() < current);
         uplinks.sort_by_key(|uplink| (uplink.cost(), !uplink.is_preferred));
         let uplinks: Vec<_> = uplinks.iter().map(|uplink| (uplink.named.slot, uplink.index())).collect();
-        let round_trip = witnesses.iter().find_map(|(peer, _)| self.reachability.view(*peer).round_trip);
+        let round_trip = probe_targets.iter().find_map(|(peer, _)| self.reachability.view(*peer).round_trip);
         let attempt = |(slot, index)| {
             let this = self.clone();
             let ask = move |(peer, endpoint): (PeerId, Endpoint)| {
@@ -83,7 +83,7 @@ impl Uplinks {
                     this.reachability.prove(peer, &endpoint, stream).await.then_some(slot).ok_or(())
                 }
             };
-            let asking = timeout(TIMEOUT, race::first(witnesses.clone(), ENDPOINT_HEAD_START, ask));
+            let asking = timeout(TIMEOUT, race::first(probe_targets.clone(), ENDPOINT_HEAD_START, ask));
             async { asking.await.ok().flatten().unwrap_or(Err(())) }
         };
         race::first(uplinks, HEAD_START + 2 * round_trip.unwrap_or_default(), attempt).await?.ok()

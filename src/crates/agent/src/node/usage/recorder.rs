@@ -41,7 +41,7 @@ impl Recorder {
     }
 
     /// Goes on recording in an old process, whose successor counts the uplinks.
-    pub async fn record_until(self: Arc<Self>, drained: CancellationToken) {
+    pub async fn record_usage_until(self: Arc<Self>, drained: CancellationToken) {
         let mut is_last = false;
         while !is_last {
             is_last = drained.run_until_cancelled(sleep(DRAINING_INTERVAL)).await.is_none();

@@ -52,7 +52,7 @@ fn protected(live: &Live) -> BTreeSet<(PeerId, u8, u8, bool)> {
     found
 }
 
-/// Returns the state after each step. The lanes of a stage run in reverse order if `is_reversed`.
+/// Returns the state after each step. The services of a stage change in reverse order if `is_reversed`.
 fn states(from: &Live, file: &ClusterFile, prune: bool, spare: Option<u64>, is_reversed: bool) -> Vec<Live> {
     let mut steps = steps(file, from, &plan_of(file, from, prune), spare);
     let on_peers = steps.iter().filter(|step| step.is_on_peers()).count();

@@ -10,7 +10,7 @@ proptest! {
     /// Simulates concurrent execution: within each stage of a plan, interleaves the services' steps one at a time, with
     /// the services in reverse order.
     #[test]
-    fn lanes_of_a_stage_can_run_in_any_order(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
+    fn the_services_of_a_stage_can_change_in_any_order(from in live_state(), to in live_state(), prune in any::<bool>(), full in any::<bool>()) {
         let file = file_of(&export(&to, &[], false).text);
         let planned = plan(&file, &from, &contacts(&file, &from), prune);
         let (on_peers, on_services): (Vec<Step>, Vec<Step>) =
@@ -19,9 +19,9 @@ proptest! {
         on_peers.iter().for_each(|step| carry_out(&mut live, &file, step));
         let all = on_services.len();
         let mut done = 0;
-        for lanes in stages(on_services) {
-            for nth in 0..lanes.iter().map(Vec::len).max().unwrap_or(0) {
-                for step in lanes.iter().rev().filter_map(|lane| lane.get(nth)) {
+        for stage in stages(on_services) {
+            for nth in 0..stage.iter().map(Vec::len).max().unwrap_or(0) {
+                for step in stage.iter().rev().filter_map(|of_service| of_service.get(nth)) {
                     carry_out(&mut live, &file, step);
                     done += 1;
                 }

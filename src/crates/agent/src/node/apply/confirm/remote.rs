@@ -24,7 +24,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 const FIRST_PROBES: usize = 4;
 
 /// Returns the members whose response confirms a change. The only administrator relies on the restricted members.
-pub(crate) fn witnesses(view: &View<'_>, own: PeerId) -> Result<Vec<PeerId>, StoreError> {
+pub(crate) fn confirming_peers(view: &View<'_>, own: PeerId) -> Result<Vec<PeerId>, StoreError> {
     let others = view.trusted_peers()?.into_iter().map(|peer| peer.peer_id).filter(|peer| *peer != own);
     let (restricted, administrators): (Vec<_>, Vec<_>) = others.partition(|peer| peer.is_restricted());
     Ok(if administrators.is_empty() { restricted } else { administrators })
@@ -83,11 +83,11 @@ impl ConfirmTimer {
         // A probe outlasts its round, because a congested line can take many seconds.
         let (mut probes, mut count) = (JoinSet::new(), FIRST_PROBES);
         loop {
-            let witnesses = self.store.read(|v| witnesses(v, own))?;
-            if witnesses.is_empty() {
+            let confirming_peers = self.store.read(|v| confirming_peers(v, own))?;
+            if confirming_peers.is_empty() {
                 return Ok(());
             }
-            for peer in witnesses.into_iter().take(std::mem::replace(&mut count, usize::MAX)) {
+            for peer in confirming_peers.into_iter().take(std::mem::replace(&mut count, usize::MAX)) {
                 let reachability = self.reachability.clone();
                 probes.spawn(async move {
                     reachability.send_request(peer, &PeerRequest::get("/livez"), None).await.is_ok()

@@ -10,7 +10,7 @@ use crate::{
         },
         errors::{CliError, Exit},
     },
-    compose::{Lane, Scope, Step, Work, stages},
+    compose::{Scope, ServiceSteps, Step, Work, stages},
 };
 use arctic_agent::api::responses::{Response, Service};
 use arctic_core::model::{RouteId, ServiceId};
@@ -22,7 +22,7 @@ use std::{collections::BTreeSet, time::Duration};
 const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
 /// The number of services that `compose apply` changes concurrently. Agents commit concurrent writes to disk in one
 /// batch.
-const LANES_AT_ONCE: usize = 32;
+const SERVICES_AT_ONCE: usize = 32;
 
 impl Run<'_> {
     /// Executes the steps in stages. `has_new_offers` says whether this run has changed a site before.
@@ -30,8 +30,9 @@ impl Run<'_> {
         if has_new_offers && steps.iter().any(|step| step.releases_traffic) {
             self.spread_offers(&steps).await;
         }
-        for lanes in stages(steps) {
-            let ended = together(lanes.iter().map(|lane| self.change_service(lane)), LANES_AT_ONCE).await;
+        for stage in stages(steps) {
+            let ended =
+                together(stage.iter().map(|of_service| self.change_service(of_service)), SERVICES_AT_ONCE).await;
             ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
         }
     }
@@ -72,10 +73,10 @@ impl Run<'_> {
     }
 
     /// Executes, in order, the steps of a compose plan that change one service.
-    async fn change_service<'s>(&self, lane: &'s Lane) -> Vec<(&'s Step, Result<(), NotDone>)> {
+    async fn change_service<'s>(&self, of_service: &'s ServiceSteps) -> Vec<(&'s Step, Result<(), NotDone>)> {
         let mut unmet = self.unmet.clone();
-        let mut ended = Vec::with_capacity(lane.len());
-        for step in lane {
+        let mut ended = Vec::with_capacity(of_service.len());
+        for step in of_service {
             let result = match self.begin(step, &unmet).await {
                 Ok(()) => self.write_service(&step.work).await.map_err(NotDone::Failed),
                 Err(reason) => Err(NotDone::Skipped(reason)),
