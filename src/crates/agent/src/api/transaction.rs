@@ -58,8 +58,11 @@ pub(super) fn requester(r: &Request) -> Requester {
     Requester { client, lock: r.headers.get(HEADER_LOCK).map(short_digest) }
 }
 
-/// A request that no peer has passed on counts only for uplinks, because no route captures the agent's own connections.
-/// It does not count at a host that is cut off already, where somebody is probably making repairs.
+/// Returns whether the request is a remote change, which is undone if it cuts this host off (operations.md §6).
+///
+/// A request that a peer has passed on is always remote. One that comes directly from another machine is remote only if
+/// it changes the uplinks. Other changes only affect routes, and no route captures the agent's own connections. Even then
+/// it is not remote if no confirming peer is healthy: the host is cut off already, and somebody is probably repairing it.
 async fn is_remote(r: &Request, own: PeerId) -> Result<bool, Refused> {
     if matches!(r.caller, Caller::Forwarded { .. }) {
         return Ok(true);

@@ -16,6 +16,7 @@ use std::{
 /// With up to this many peers, anchors would save nothing.
 const FEW_PEERS: usize = 3;
 const MEETING_FACTOR: u32 = 6;
+/// From this many peers on, a cluster counts as a fleet, in which joins are paced and their records are sent in batches.
 const PACED_JOINS_MIN_PEERS: usize = 12;
 const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
 /// The limit on the targets of automatic services that are kept ready for a failover.

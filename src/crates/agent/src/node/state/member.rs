@@ -56,7 +56,7 @@ impl SharedMember {
     }
 
     /// Returns a peer's status, and what the gossip state machine knows about the peer, such as its last heartbeat. The
-    /// second value is `None` for this agent itself, and for a peer whose handshake has not succeeded yet.
+    /// view is `None` for this agent itself, and for a peer whose handshake has not succeeded yet.
     pub fn status_and_view(&self, peer: PeerId) -> (PeerStatus, Option<PeerView>) {
         let (view, of_handshake) = match self.lock().as_ref() {
             Some(member) => (member.gossip.peer_view(peer), member.attempts.status(peer)),

@@ -25,9 +25,11 @@ use std::{
 };
 
 const KEPT_HOURS: u64 = 35 * 24;
-/// The record is saved once this much has passed and this time is over, and in any case after the second time.
+/// A host counts as busy once this many bytes of its traffic are missing from the saved record.
 const SAVE_BYTES: u64 = 10_000_000;
+/// The time between two saves of the record while the host is busy.
 const SAVE_AFTER: Duration = Duration::from_secs(5 * 60);
+/// The time between two saves of the record while the host is not busy.
 const IDLE_SAVE_AFTER: Duration = Duration::from_secs(6 * 60 * 60);
 /// The most hours that wait in memory while the disk refuses writes.
 const UNSAVED_MAX: usize = 48;

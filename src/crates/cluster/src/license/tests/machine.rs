@@ -75,10 +75,16 @@ struct Reference {
     mark: u64,
     /// The latest wall-clock time that is not suspect: the last confirmed time, plus the uptime since then, plus 24 h.
     followed_to: u64,
-    /// The suspect forward jump of the wall clock, if there is one. The first value is how long the jump has lasted, in
-    /// uptime. The second is the time that the wall clock would show with the smallest lead that it has had since the
-    /// jump.
-    doubt: Option<(u64, u64)>,
+    doubt: Option<SuspectJump>,
+}
+
+/// A forward jump of the wall clock that has not been confirmed.
+#[derive(Debug, Clone, Copy)]
+struct SuspectJump {
+    /// How long the jump has lasted, in uptime.
+    lasted: u64,
+    /// The time that the wall clock would show with the smallest lead that it has had since the jump.
+    earliest_wall: u64,
 }
 
 impl Reference {
@@ -103,12 +109,16 @@ impl Reference {
             self.mark = self.mark.max(wall);
             return;
         }
-        let (lasted, lead) = self.doubt.map_or((0, wall), |(up, lead)| (up + elapsed, (lead + elapsed).min(wall)));
-        self.doubt = Some((lasted, lead));
-        if lasted >= DAY_S * SECOND_MS {
-            self.confirm(lead);
+        let new_jump = SuspectJump { lasted: 0, earliest_wall: wall };
+        let jump = self.doubt.map_or(new_jump, |jump| SuspectJump {
+            lasted: jump.lasted + elapsed,
+            earliest_wall: (jump.earliest_wall + elapsed).min(wall),
+        });
+        self.doubt = Some(jump);
+        if jump.lasted >= DAY_S * SECOND_MS {
+            self.confirm(jump.earliest_wall);
             if wall > self.followed_to {
-                self.doubt = Some((0, wall));
+                self.doubt = Some(new_jump);
             } else {
                 self.mark = self.mark.max(wall);
             }

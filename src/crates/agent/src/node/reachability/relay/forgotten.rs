@@ -11,8 +11,12 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const SILENT_FOR: Duration = Duration::from_secs(60);
 const UNANSWERED_MIN: u8 = 2;
 
-/// Waits until a connection has been silent for a minute in which its peer has responded to the newest process.
-/// `silence` is the result of [`arctic_host::env::Net::watch_silence`].
+/// Returns an error once `peer` appears to have given up a relayed connection, and never returns otherwise.
+///
+/// `reached` holds the peers that respond to the new process of a reload. If `peer` is among them for a whole minute, the
+/// network works. If this connection's retransmits and probes get no acknowledgement in that minute, it must be dead.
+/// `silence` comes from [`arctic_host::env::Net::watch_silence`], and returns the time since the last acknowledgement and
+/// the number of retransmits and probes since then.
 pub(super) async fn forgotten(
     peer: PeerId,
     silence: impl Fn() -> Option<(Duration, u8)>,
