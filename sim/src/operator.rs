@@ -62,7 +62,7 @@ impl Operator {
     /// Bootstraps `host` with this ordered list of endpoints, and keeps its credential.
     pub async fn bootstrap_at(&self, host: &str, license: &Value, endpoints: &[&str]) -> Value {
         let body = serde_json::json!({"license": license, "name": host, "endpoints": endpoints});
-        let response = self.send(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201);
+        let response = self.send_json(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201);
         self.keep_credential(host, &response);
         response
     }
@@ -79,7 +79,10 @@ impl Operator {
     /// Bootstraps a host with an invitation, and adds the inviting peer, as `arctic up --join` does.
     pub async fn join(&self, host: &str, invitation: &str) -> AgentResponse {
         let body = serde_json::json!({"invitation": invitation, "name": host});
-        self.keep_credential(host, &self.send(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201));
+        self.keep_credential(
+            host,
+            &self.send_json(host, Method::POST, "/v1/bootstrap", Some(body), None).await.expect(201),
+        );
         let invitation: arctic_core::model::Invitation = invitation.parse().expect("an invitation");
         let body = serde_json::json!({"endpoints": invitation.endpoints, "public_key": invitation.public_key});
         self.post(host, "/v1/peers", body).await
@@ -92,7 +95,7 @@ impl Operator {
 
     async fn ask_bootstrap(&self, host: &str, license: &Value) -> AgentResponse {
         let body = serde_json::json!({"license": license, "name": host});
-        self.send(host, Method::POST, "/v1/bootstrap", Some(body), None).await
+        self.send_json(host, Method::POST, "/v1/bootstrap", Some(body), None).await
     }
 
     fn keep_credential(&self, host: &str, response: &Value) {
@@ -129,14 +132,14 @@ impl Operator {
 
     /// Sends a POST request with the given access token, or without a token.
     pub async fn post_with(&self, host: &str, path: &str, body: Value, token: Option<&str>) -> AgentResponse {
-        self.send(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
+        self.send_json(host, Method::POST, path, Some(body), token.map(str::to_owned)).await
     }
 
     /// Sends a request as root on the host.
     pub async fn as_root(&self, host: &crate::SimHost, method: Method, path: &str, body: Value) -> AgentResponse {
         let token = std::fs::read_to_string(host.data_dir().join("recovery.token")).expect("the agent has started");
         let root = self.with_headers(vec![("x-arctic-recovery", token.trim().to_owned())]);
-        root.send(&host.name, method, path, Some(body).filter(|body| !body.is_null()), None).await
+        root.send_json(&host.name, method, path, Some(body).filter(|body| !body.is_null()), None).await
     }
 
     pub async fn put(&self, host: &str, path: &str, body: Value) -> AgentResponse {
@@ -149,7 +152,7 @@ impl Operator {
 
     /// Sends a GET request with the given access token, which may come from another agent.
     pub async fn get_with(&self, host: &str, path: &str, token: &str) -> AgentResponse {
-        self.send(host, Method::GET, path, None, Some(token.to_owned())).await
+        self.send_json(host, Method::GET, path, None, Some(token.to_owned())).await
     }
 
     pub async fn post(&self, host: &str, path: &str, body: Value) -> AgentResponse {
@@ -163,15 +166,15 @@ impl Operator {
     /// Sends an API request with the cached access token. After a 401 response, it gets a new token and retries once.
     async fn authorized(&self, host: &str, method: Method, path: &str, body: Option<Value>) -> AgentResponse {
         let token = self.own_token(host).await;
-        let response = self.send(host, method.clone(), path, body.clone(), token).await;
+        let response = self.send_json(host, method.clone(), path, body.clone(), token).await;
         if response.status != 401 || self.tokens.borrow_mut().remove(host).is_none() {
             return response;
         }
         let token = self.own_token(host).await;
-        self.send(host, method, path, body, token).await
+        self.send_json(host, method, path, body, token).await
     }
 
-    async fn send(
+    async fn send_json(
         &self,
         host: &str,
         method: Method,

@@ -219,7 +219,7 @@ pub struct Heartbeat {
     pub digests: Digests,
     /// The reports in a heartbeat of how long ago other peers were last known to be alive. They are sent only in
     /// clusters that are too large for every peer to send heartbeats to every other.
-    #[serde(default, skip_serializing_if = "Lives::is_empty")]
+    #[serde(default, skip_serializing_if = "LivenessUpdates::is_empty")]
     pub lives: LivenessUpdates,
     /// Whether this is the sender's last heartbeat before it shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]

@@ -3,7 +3,7 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
+        answer::{ApiAnswer, ApiResult},
         fields::Fields,
         forward,
         request::{Request, lock_token, missing_scope},

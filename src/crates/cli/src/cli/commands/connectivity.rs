@@ -4,7 +4,7 @@ use crate::cli::{
     args::{Globals, PingArgs, TestArgs},
     client::{ApiRequest, compat::explain_missing_endpoint},
     errors::{CliError, Exit},
-    output::{self, Column, Noun, View, amounts::ms, cell_plain, or_else, or_empty},
+    output::{self, Column, Noun, View, amounts::ms, cell_plain, or_empty},
     session::CliSession,
 };
 use arctic_agent::api::responses::{ConnectionTest, Ping, Plane, PlaneView, key};

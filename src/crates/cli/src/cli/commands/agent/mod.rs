@@ -1,8 +1,8 @@
 //! `arctic agent …` (operations.md §5): checks, installs, reloads and removes the agent on this host.
 
-pub mod boot_guard;
-pub mod check;
+pub(super) mod boot_guard;
+pub(super) mod check;
 pub mod install;
-pub mod running;
+pub(super) mod running;
 mod service_user;
 pub mod systemd;

@@ -16,8 +16,8 @@ pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let body = json!({ "seconds": args.seconds, "max_mbps": args.max_mbps });
-    let call = ApiRequest::post(format!("/v1/peers/{peer}/perf/call"), &body).min_timeout(PERF_TIMEOUT);
-    let response: CallPerf = session.send(call).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let request = ApiRequest::post(format!("/v1/peers/{peer}/perf/call"), &body).min_timeout(PERF_TIMEOUT);
+    let response: CallPerf = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     let rows = Vec::from_iter(response.calls.iter().map(row));
     let mut text = output::lines(&["PATH", "LOAD", "RATE", "DELAY", "P99 DELAY", "LOSS", "SCORE"], &rows);
     text.extend(response.message.iter().map(|message| format!("\n{message}\n")));
