@@ -13,7 +13,7 @@
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `policy`, `lock`, `license` | The protocols that make hosts a cluster. |
-//! | `arctic-transport` | `session`, `kcp`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
+//! | `arctic-transport` | `session`, `multiplexer`, `packet`, `congestion`, `streams`, `datagrams`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
@@ -58,8 +58,8 @@
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/reachability/contacts.rs` tells the links and the sessions. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
-//! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `kcp/multiplexer/scheduler.rs` spreads streams over them. |
-//! | How is packet loss detected? | In `kcp/loss.rs` of `arctic-transport`. |
+//! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `multiplexer/scheduler.rs` spreads streams over them. |
+//! | How is packet loss detected? | In `packet/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!
 //! # Instances in one process
@@ -221,7 +221,7 @@ pub mod iptun {
         pub use arctic_compat::iptun::sessions::{Answer, PathState, Received, Sessions};
     }
     pub mod train {
-        pub use arctic_transport::iptun::train::{FRAME_MAX_BYTES, Pieces, Trains};
+        pub use arctic_transport::iptun::offload::{FRAME_MAX_BYTES, Pieces, Trains};
     }
 }
 
@@ -350,7 +350,7 @@ pub mod os {
         Duplicator, HostClaim, LinuxKernel, Repeater, open_files_max, raise_open_files, since_boot,
     };
     pub mod answers {
-        pub use arctic_linux::answers::{Answers, Received, SynAck, other_listener};
+        pub use arctic_linux::synack::{Answers, Received, SynAck, other_listener};
     }
     pub mod capability {
         pub use arctic_linux::capability::{NET_ADMIN, NET_RAW, has};

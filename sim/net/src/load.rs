@@ -14,7 +14,8 @@ use crate::{
 };
 use arctic_core::model::{Mono, UplinkRole};
 use arctic_transport::{
-    kcp::{Multiplexer, Progress, frame::StreamId},
+    multiplexer::{Multiplexer, Progress},
+    packet::frame::StreamId,
     session::{Event, Peer},
 };
 use std::{sync::LazyLock, time::Duration};

@@ -7,7 +7,7 @@ use crate::{
     world::{PORT, Rival, Timing, ns},
 };
 use arctic_core::model::{Mono, UplinkRole};
-use arctic_transport::{kcp::SavedRate, session::Remembered};
+use arctic_transport::{congestion::SavedRate, session::Remembered};
 use std::{mem::take, time::Duration};
 
 /// What happened during one call of [`Transfer::run`]. The shares and the added delay refer to the site's first link.

@@ -4,10 +4,8 @@
 use crate::world::{self, Application, ns};
 use arctic_core::model::Mono;
 use arctic_transport::{
-    kcp::{
-        Progress, StreamEvent,
-        frame::{End, StreamId},
-    },
+    multiplexer::{Progress, StreamEvent},
+    packet::frame::{End, StreamId},
     session::{Event, Handle, Peer},
 };
 use std::{

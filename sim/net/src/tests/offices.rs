@@ -5,7 +5,7 @@ use crate::{
     path::Path,
     trace::{Step, Trace},
 };
-use arctic_transport::kcp::PathId;
+use arctic_transport::multiplexer::PathId;
 
 fn shared(mbps: u64, queue_ms: u64) -> Link {
     Link::constant("shared", mbps as f64, 60).with(|both| both.queue_bytes = Some(mbps * 125 * queue_ms))

@@ -3,7 +3,7 @@
 use super::*;
 use crate::{path::CrossTraffic, world::ns};
 use arctic_core::model::Mono;
-use arctic_transport::kcp::{RATE_LIFETIME, SavedRate};
+use arctic_transport::congestion::{RATE_LIFETIME, SavedRate};
 
 fn named(name: &str) -> Link {
     Link::impaired().into_iter().find(|link| link.name == name).unwrap()

@@ -8,7 +8,7 @@ use arctic_compat::kcp::{
 use arctic_core::model::Mono;
 use arctic_transport::{
     budget::Budget,
-    kcp::{COMMON_MTU_BYTES, MTU_BYTES},
+    packet::{COMMON_MTU_BYTES, MTU_BYTES},
 };
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},

@@ -7,8 +7,8 @@ use arctic_core::model::Mono;
 use arctic_transport::{
     Role,
     budget::Budget,
-    kcp::{
-        Duty, Multiplexer, PathId,
+    multiplexer::{Duty, Multiplexer, PathId},
+    packet::{
         frame::End,
         fuzzing::{NUMBER_MAX, PAYLOAD_MAX_BYTES, frames_round_trip},
     },

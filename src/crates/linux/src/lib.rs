@@ -2,7 +2,6 @@
 
 mod address_probe;
 mod announce;
-pub mod answers;
 pub mod capability;
 mod claim;
 pub mod conntrack;
@@ -36,6 +35,7 @@ mod rtnl;
 mod rule;
 pub mod sockets;
 mod spare_routes;
+pub mod synack;
 mod sysctl;
 pub mod tun;
 mod uplinks;

@@ -1,9 +1,9 @@
 //! Passes a client's TCP segment to the proxy's listener by loopback, after the host has forwarded it to the TUN device.
 
 use super::{
-    answers::{Sender, SynAck},
     conntrack,
     netlink::Netlink,
+    synack::{Sender, SynAck},
     sysctl,
 };
 use arctic_host::kernel::{KernelError, MarkMask, REINJECTED_PRIORITY};

@@ -1,5 +1,14 @@
-//! The protocol that carries user traffic between two peers. [`session`] has its keys and paths, [`kcp`] turns streams
-//! and IP packets into its packets, and [`iptun`] decides which IP packets may pass.
+//! The protocol that carries user traffic between two peers.
+//!
+//! | Module | Job |
+//! |---|---|
+//! | [`session`] | The keys and the paths of the session with one peer. |
+//! | [`multiplexer`] | Builds and processes a session's packets, with the help of the next four modules. |
+//! | [`streams`] | Ordered byte streams, which carry TCP connections. |
+//! | [`datagrams`] | Queues, repairs and reorders the IP packets of all other traffic. |
+//! | [`packet`] | The frames of a packet, loss detection, parity and MTU discovery. |
+//! | [`congestion`] | Decides how fast a path sends. |
+//! | [`iptun`] | Decides which IP packets may pass, and translates their addresses. |
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
 //! sockets or a runtime. `arctic-dataplane` drives it on a real host.
@@ -8,13 +17,17 @@
 
 pub mod budget;
 pub mod coalescing;
+pub mod congestion;
+pub mod datagrams;
 mod field;
 pub mod iptun;
-pub mod kcp;
+pub mod multiplexer;
 pub mod noise;
+pub mod packet;
 pub mod recent;
 pub mod replay;
 pub mod session;
+pub mod streams;
 
 pub use arctic_core::model::Way;
 

@@ -20,7 +20,7 @@ use arctic_core::{
 };
 use arctic_host::env::{BoxStream, Echo, EchoError, EngineSetup, TunnelLoss, TunnelMtu};
 use arctic_linux::{datagram::Datagrams, sockets};
-use arctic_transport::{Instance, budget::Budget, iptun::TunnelRefusal, kcp::PacketCounts};
+use arctic_transport::{Instance, budget::Budget, iptun::TunnelRefusal, packet::PacketCounts};
 use context::Context;
 use kcp::Kcp;
 use lifecycle::{Lifecycle, Phase};

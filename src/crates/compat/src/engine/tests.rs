@@ -6,7 +6,7 @@ use arctic_core::{
     routing::PeerPath,
 };
 use arctic_host::env::BoxFuture;
-use arctic_transport::kcp::Progress;
+use arctic_transport::multiplexer::Progress;
 use std::{
     fmt,
     future::poll_fn,

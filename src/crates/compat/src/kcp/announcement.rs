@@ -3,10 +3,8 @@
 use arctic_core::model::{UPLINKS_MAX, Uplink, UplinkRole};
 use arctic_transport::{
     Role,
-    kcp::{
-        PathId,
-        frame::{FrameError, put, take},
-    },
+    multiplexer::PathId,
+    packet::frame::{FrameError, put, take},
 };
 use std::net::IpAddr;
 

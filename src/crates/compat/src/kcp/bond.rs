@@ -10,7 +10,9 @@ use arctic_core::model::{LocalPort, Mono, Path, PathHealth, PathReport, SessionR
 use arctic_transport::{
     Role,
     budget::Budget,
-    kcp::{Duty, Figures, KEEPALIVE, KEEPALIVE_MIN, Multiplexer, PathId, SavedRate, Violation},
+    congestion::SavedRate,
+    multiplexer::{Duty, Figures, Multiplexer, PathId, Violation},
+    packet::{KEEPALIVE, KEEPALIVE_MIN},
 };
 use std::{
     ops::{Deref, DerefMut},

@@ -10,8 +10,10 @@ use super::{
 use arctic_core::model::{Mono, PeerId};
 use arctic_transport::{
     Instance, Role,
-    kcp::{OUTAGE_MAX, PathId, SavedRate},
+    congestion::SavedRate,
+    multiplexer::PathId,
     noise::{Keys, StaticKey},
+    packet::OUTAGE_MAX,
 };
 use std::{
     collections::VecDeque,

@@ -22,9 +22,11 @@ use arctic_core::model::{Mono, PeerId, Rng};
 use arctic_transport::{
     Instance, Role,
     budget::Budget,
-    kcp::{HandshakeLimits, MTU_BYTES, PathId, StreamEvent, Violation},
+    multiplexer::{PathId, StreamEvent, Violation},
     noise::StaticKey,
+    packet::MTU_BYTES,
     recent::Recent,
+    session::HandshakeLimits,
 };
 use handshakes::Pending;
 use std::{

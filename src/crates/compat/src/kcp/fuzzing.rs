@@ -6,7 +6,7 @@ use super::{
 };
 use arctic_core::model::{Rng, SigningKey};
 use arctic_transport::{
-    kcp::PathId,
+    multiplexer::PathId,
     noise::{Keys, StaticKey},
 };
 use snow::HandshakeState;

@@ -9,10 +9,9 @@
 
 use super::{announcement::PATH_MAX, handshake::DATA};
 use arctic_transport::{
-    kcp::{
-        LONG_HEADER_BYTES as LONG_BYTES, PathId, SHORT_HEADER_BYTES as SHORT_BYTES, frame::NUMBER_MAX, header_bytes,
-    },
+    multiplexer::PathId,
     noise::TAG_BYTES,
+    packet::{LONG_HEADER_BYTES as LONG_BYTES, SHORT_HEADER_BYTES as SHORT_BYTES, frame::NUMBER_MAX, header_bytes},
 };
 
 const SHORT: u8 = 0x80;

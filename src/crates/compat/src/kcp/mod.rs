@@ -1,5 +1,5 @@
 //! The `kcp` transport as released peers speak it: one session for each direction. The packets inside are
-//! those of [`arctic_transport::kcp`].
+//! those of [`arctic_transport::multiplexer`].
 //!
 //! | module | job |
 //! |---|---|
@@ -35,7 +35,7 @@ mod routes;
 #[cfg(test)]
 mod tests;
 
-use arctic_transport::{Role, kcp::SavedRate, noise::StaticKey};
+use arctic_transport::{Role, congestion::SavedRate, noise::StaticKey};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 /// The saved rate of the latest path to each peer, with the peer's IP address on that path. The key is the peer's key

@@ -10,10 +10,7 @@ use super::{
     connection::{CHALLENGES_PER_PACKET, NetworkPath},
 };
 use arctic_core::model::Mono;
-use arctic_transport::{
-    Role,
-    kcp::{KEEPALIVE, PathId},
-};
+use arctic_transport::{Role, multiplexer::PathId, packet::KEEPALIVE};
 use std::{
     collections::{BTreeMap, VecDeque},
     net::{IpAddr, SocketAddr},

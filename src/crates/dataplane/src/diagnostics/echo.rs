@@ -15,7 +15,7 @@ use arctic_core::{
 };
 use arctic_host::env::{BoxStream, Echo, EchoError, TunnelState};
 use arctic_linux::sockets;
-use arctic_transport::kcp::PacketCounts;
+use arctic_transport::packet::PacketCounts;
 use std::{
     collections::BTreeMap,
     io,

@@ -12,8 +12,10 @@ use crate::{
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu, Upkeep};
 use arctic_transport::{
+    datagrams::{DatagramCounts, DatagramError},
     iptun::INNER_MTU,
-    kcp::{DatagramCounts, DatagramError, Multiplexer, PacketCounts},
+    multiplexer::Multiplexer,
+    packet::PacketCounts,
 };
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -2,10 +2,10 @@
 //! and connects to the destinations.
 
 use super::{
+    admission::Place,
     carrier::ProxyCarrier,
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
     return_routes::ReturnRoutes,
-    room::Place,
     tickets::SeenTickets,
 };
 use crate::{

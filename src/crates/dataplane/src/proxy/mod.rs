@@ -9,8 +9,9 @@
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
 //! only TCP connections support. `tickets` recognises a stream that arrives twice. `return_routes` finds the servers
-//! whose replies miss this host. On both peers, `room` admits new flows.
+//! whose replies miss this host. On both peers, `admission` admits new flows.
 
+mod admission;
 mod attempt;
 mod carrier;
 mod choice;
@@ -26,7 +27,6 @@ mod opening;
 mod outages;
 mod reachability;
 mod return_routes;
-mod room;
 mod source;
 pub(crate) mod synack;
 mod tickets;

@@ -3,6 +3,7 @@
 mod diversion;
 
 use super::{
+    admission::Place,
     attempt::{Attempt, Stream, Via},
     carrier::ProxyCarrier,
     choice::Chooser,
@@ -14,7 +15,6 @@ use super::{
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
-    room::Place,
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -37,7 +37,7 @@ use arctic_core::{
 use arctic_host::{env::FlowEnds, kernel::MarkMask};
 use arctic_linux::{conntrack::MarkReader, sockets};
 use arctic_transport::budget::Share;
-use arctic_transport::{Role, kcp::OUTAGE_MAX};
+use arctic_transport::{Role, packet::OUTAGE_MAX};
 use std::{
     future::pending,
     net::SocketAddr,

@@ -15,8 +15,9 @@ use crate::lifecycle::Phase;
 use arctic_core::model::{Mono, Path, PeerId, SessionReport, Usage, UsageByPeer, lock};
 use arctic_core::wire::test_call::TestPacket;
 use arctic_transport::{
-    kcp::{Multiplexer, StreamEvent, frame::StreamId},
+    multiplexer::{Multiplexer, StreamEvent},
     noise::StaticKey,
+    packet::frame::StreamId,
     session::{Event, Handle, Peer, Reject, Transmit},
 };
 use smallvec::SmallVec;

@@ -3,7 +3,7 @@
 use super::Driver;
 use crate::platform::Platform;
 use arctic_host::env::{TunnelLoss, TunnelMtu};
-use arctic_transport::{iptun::INNER_MTU, kcp::DatagramMtu};
+use arctic_transport::{datagrams::DatagramMtu, iptun::INNER_MTU};
 use std::time::Duration;
 use tokio::{
     task::JoinSet,

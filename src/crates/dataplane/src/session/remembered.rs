@@ -5,7 +5,7 @@ use super::Sessions;
 use crate::lifecycle::Phase;
 use arctic_core::model::{Mono, UnixTime, X25519Public, lock};
 use arctic_transport::{
-    kcp::{RATE_LIFETIME, SavedRate},
+    congestion::{RATE_LIFETIME, SavedRate},
     noise::StaticKey,
     session::Remembered,
 };

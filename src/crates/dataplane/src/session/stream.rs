@@ -8,10 +8,8 @@ use crate::{
 use arctic_core::model::{Mono, TrafficClass, Transport};
 use arctic_transport::{
     Instance,
-    kcp::{
-        Multiplexer, Progress,
-        frame::{End, StreamId},
-    },
+    multiplexer::{Multiplexer, Progress},
+    packet::frame::{End, StreamId},
     session::Handle,
 };
 use std::{

@@ -6,7 +6,7 @@ use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
 use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
 use arctic_transport::{
     coalescing::{COALESCE_DELAY, Coalescing},
-    kcp::BASE_MTU_BYTES,
+    packet::BASE_MTU_BYTES,
     session::Transmit,
 };
 use std::{

@@ -4,12 +4,12 @@
 //! own send rate.
 
 mod fair;
-mod lane;
+mod rate_limiter;
 #[cfg(test)]
 mod tests;
 
 pub(crate) use fair::FlowId;
-pub(crate) use lane::{Lane, SendQuota};
+pub(crate) use rate_limiter::{Lane, SendQuota};
 
 use crate::{
     lifecycle::Lifecycle,
@@ -84,8 +84,8 @@ impl Shaper {
         let forwarding = self.forwarding.borrow().clone();
         let limit_mbps = limit_of(&forwarding, service);
         let is_source = forwarding.services.get(&service).is_some_and(|s| s.source == self.local);
-        let backstop = if is_source { lane::WITH_HEADROOM } else { lane::EXACT };
-        let [to_target, to_source] = [lane::EXACT, backstop].map(|bytes_per_mbit| {
+        let backstop = if is_source { rate_limiter::WITH_HEADROOM } else { rate_limiter::EXACT };
+        let [to_target, to_source] = [rate_limiter::EXACT, backstop].map(|bytes_per_mbit| {
             let lane = Lane::new(limit_mbps, bytes_per_mbit);
             let (driven, ended) = (lane.clone(), ended.clone());
             self.lifecycle.spawn_flow(async move {

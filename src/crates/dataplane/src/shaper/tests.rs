@@ -1,6 +1,6 @@
 use super::{
     fair::{FairQueue, FlowId},
-    lane::{EXACT, Lane, SendQuota},
+    rate_limiter::{EXACT, Lane, SendQuota},
 };
 use crate::tests::{Pair, exchange, soon};
 use arctic_core::model::Mono;

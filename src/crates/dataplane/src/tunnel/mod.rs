@@ -27,8 +27,8 @@ use arctic_core::{
 use arctic_host::env::TunnelState;
 use arctic_transport::iptun::{
     TunnelRefusal,
+    offload::{FRAME_MAX_BYTES, Pieces, Trains},
     packet::Header,
-    train::{FRAME_MAX_BYTES, Pieces, Trains},
 };
 use packets::{Output, Packets, QueuedPacket};
 use std::{

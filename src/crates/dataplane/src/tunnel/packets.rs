@@ -20,8 +20,8 @@ use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
     gate::{Gate, Passed, Stop, tables::Tables},
+    offload::Trains,
     packet::{End, Header, fragment, too_big},
-    train::Trains,
 };
 use std::{
     collections::BTreeMap,

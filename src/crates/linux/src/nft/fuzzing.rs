@@ -2,7 +2,7 @@
 
 pub use crate::netlink::{Message, Writer, messages};
 
-use super::{Batch, NFGENMSG_BYTES, add_table, barrier, content};
+use super::{Batch, NFGENMSG_BYTES, add_table, content, firewall_check};
 use crate::netlink::parse_error;
 use arctic_host::kernel::{Barrier, Fingerprint, Table, Taken};
 
@@ -35,5 +35,5 @@ pub fn barriers(listed: &[Message], taken: &Taken) -> Vec<Barrier> {
         };
         Ok(listed.iter().filter(answers).cloned().collect())
     };
-    barrier::find_in(&dump, taken).expect("these dumps cannot fail")
+    firewall_check::find_in(&dump, taken).expect("these dumps cannot fail")
 }

@@ -3,20 +3,20 @@
 //! Expressions are encoded in exactly the bytes that the kernel returns in a dump, so that the actual state can be
 //! compared with what was written.
 
-mod barrier;
 mod compat;
 mod content;
 mod element;
 mod expression;
+mod firewall_check;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
 mod support;
 mod written;
 
-pub use barrier::{check_readable, find as find_barriers, find_obstacles, has_ufw};
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
+pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, has_ufw};
 pub use support::{has_flowtable, has_tftp_helper, lacks};
 pub use written::Written;
 

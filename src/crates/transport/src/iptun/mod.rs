@@ -3,18 +3,18 @@
 //! | module | job |
 //! |---|---|
 //! | `gate`, `flows`, `aliases`, `fragments`, `packet` | Which packets may pass, and how their addresses are translated. |
-//! | `train` | Segmentation and coalescing at the TUN device. |
+//! | `offload` | Segmentation and coalescing at the TUN device. |
 //! | `parity` | The sliding-window code that recovers lost packets. |
 
 pub mod aliases;
 pub mod flows;
 mod fragments;
 pub mod gate;
+pub mod offload;
 pub mod packet;
 pub mod parity;
 #[cfg(test)]
 mod tests;
-pub mod train;
 
 pub use gate::{Denied, Gate, Passed, Stop, TunnelRefusal};
 

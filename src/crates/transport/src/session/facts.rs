@@ -1,7 +1,7 @@
 //! What the host has said about itself and about one peer. All sessions with that peer read it.
 
 use super::{Event, Identity, Reject, message::UNNAMED};
-use crate::{kcp::SavedRate, noise::StaticKey};
+use crate::{congestion::SavedRate, noise::StaticKey};
 use arctic_core::model::{HostUplinks, InterfaceId, LocalPort, Mono, Path, PeerId, Rng, Uplink};
 use std::{
     collections::VecDeque,

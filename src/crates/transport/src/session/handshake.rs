@@ -4,14 +4,14 @@
 //! key, so a sender who does not know that key cannot cause Diffie-Hellman work.
 
 use super::{
-    Reject,
+    HandshakeLimits, Reject,
     header::{self, Header, INITIATION, RESPONSE},
     message::take,
 };
 use crate::{
     Instance,
     budget::Budget,
-    kcp::{HandshakeLimits, UplinkLoad},
+    multiplexer::UplinkLoad,
     noise::{self, KEY_BYTES, Keys, StaticKey},
     recent::Recent,
 };

@@ -1,7 +1,7 @@
 //! The encrypted messages about a session and its paths. Each fills one packet, which is neither acknowledged nor under
 //! congestion control.
 
-use crate::kcp::PathId;
+use crate::multiplexer::PathId;
 use arctic_core::model::{Degradation, PeerId, UPLINKS_MAX, Uplink, UplinkRole};
 use std::net::{IpAddr, SocketAddr};
 

@@ -3,10 +3,11 @@
 //! | Module | Job |
 //! |---|---|
 //! | `peer` | Everything about one peer: its session, the sessions that drain after a reload, and relaying. |
-//! | `state` | One session, which joins the keys, the paths and the [`crate::kcp::Multiplexer`]. |
+//! | `state` | One session, which joins the keys, the paths and the [`crate::multiplexer::Multiplexer`]. |
 //! | `paths` | Finds, validates, watches and chooses the paths. |
 //! | `facts` | What the host has said about itself and the peer. |
 //! | `handshake`, `keys` | The Noise handshake, and the keys that it yields. |
+//! | `limits` | Limits the rate of handshakes. |
 //! | `header`, `message` | The wire format. |
 //!
 //! The driver hands each datagram to its [`addressee`]. It then calls [`Peer::handle_timeout`], empties
@@ -16,6 +17,7 @@ mod facts;
 mod handshake;
 mod header;
 mod keys;
+mod limits;
 mod message;
 mod paths;
 mod peer;
@@ -24,9 +26,10 @@ mod state;
 pub use facts::Remembered;
 pub use handshake::{Identity, Initiation, Responder};
 pub use header::{Addressee, addressee};
+pub use limits::HandshakeLimits;
 pub use peer::Peer;
 
-use crate::kcp::{StreamEvent, Violation};
+use crate::multiplexer::{StreamEvent, Violation};
 use arctic_core::model::{Path, PathChange, PeerId};
 use std::{net::SocketAddr, time::Duration};
 

@@ -15,8 +15,10 @@ use super::{
 };
 use crate::{
     Instance,
-    kcp::{BASE_MTU_BYTES, DatagramError, MTU_BYTES, Multiplexer},
+    datagrams::DatagramError,
+    multiplexer::Multiplexer,
     noise::StaticKey,
+    packet::{BASE_MTU_BYTES, MTU_BYTES},
 };
 use arctic_core::model::{HostUplinks, InterfaceId, Mono, Path, PeerId, Rng, SessionReport, TrafficClass, Usage};
 use std::{

@@ -10,7 +10,8 @@ use super::{
     paths::{Context, Paths, TCP},
 };
 use crate::{
-    kcp::{Multiplexer, OUTAGE_MAX, PathId},
+    multiplexer::{Multiplexer, PathId},
+    packet::OUTAGE_MAX,
     replay::Replay,
 };
 use arctic_core::model::{Mono, Path};

@@ -4,7 +4,7 @@ use crate::kcp::KnownPaths;
 use arctic_core::model::{Mono, UnixTime, X25519Public};
 use arctic_transport::{
     Role,
-    kcp::{RATE_LIFETIME, SavedRate},
+    congestion::{RATE_LIFETIME, SavedRate},
 };
 use serde::{Deserialize, Serialize};
 use std::{fs, io, net::IpAddr, path::Path, time::Duration};

@@ -24,7 +24,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Clock, EngineSetup, SystemClock, UsageSource};
 use arctic_linux::datagram::Datagrams;
-use arctic_transport::{kcp::PacketCounts, noise::StaticKey};
+use arctic_transport::{noise::StaticKey, packet::PacketCounts};
 use std::{
     collections::{BTreeMap, BTreeSet},
     future::ready,

@@ -10,7 +10,7 @@ use crate::{
     traversal::Relay,
 };
 use arctic_core::model::{Mono, PeerId, Way, lock};
-use arctic_transport::kcp::{StreamEvent, frame::StreamId};
+use arctic_transport::{multiplexer::StreamEvent, packet::frame::StreamId};
 use smallvec::SmallVec;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},

@@ -9,7 +9,7 @@ use crate::{
 use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     Way,
-    kcp::{BASE_MTU_BYTES, COMMON_MTU_BYTES},
+    packet::{BASE_MTU_BYTES, COMMON_MTU_BYTES},
 };
 use std::{io, sync::Arc};
 

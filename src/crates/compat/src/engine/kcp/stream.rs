@@ -5,7 +5,8 @@ use crate::kcp::endpoint::Handle;
 use arctic_core::model::Mono;
 use arctic_transport::{
     Instance,
-    kcp::{Multiplexer, Progress, frame::StreamId},
+    multiplexer::{Multiplexer, Progress},
+    packet::frame::StreamId,
 };
 use std::{sync::Arc, task::Context};
 

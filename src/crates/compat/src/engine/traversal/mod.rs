@@ -16,7 +16,7 @@ use arctic_core::{
     routing::Forwarding,
     wire::detour::DatagramPort,
 };
-use arctic_transport::kcp::COMMON_MTU_BYTES;
+use arctic_transport::packet::COMMON_MTU_BYTES;
 use forwarder::Forwarder;
 use std::{
     collections::BTreeMap,

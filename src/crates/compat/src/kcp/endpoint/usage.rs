@@ -2,7 +2,7 @@
 
 use super::{Endpoint, Handle};
 use arctic_core::model::{LossTotals, PeerId, Usage, UsageByPeer};
-use arctic_transport::kcp::PacketCounts;
+use arctic_transport::packet::PacketCounts;
 use std::collections::BTreeMap;
 
 #[derive(Default)]

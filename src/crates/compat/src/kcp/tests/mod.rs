@@ -16,11 +16,12 @@ use super::{
 };
 use arctic_core::model::{Mono, PeerId, Rng, UnixTime};
 use arctic_transport::{
-    kcp::{
-        MTU_BYTES, Progress, StreamEvent,
+    multiplexer::{Progress, StreamEvent},
+    noise::StaticKey,
+    packet::{
+        MTU_BYTES,
         frame::{End, StreamId},
     },
-    noise::StaticKey,
 };
 use network::Network;
 use sha2::{Digest, Sha256};

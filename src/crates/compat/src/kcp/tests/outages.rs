@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::kcp::REJECT_AFTER;
-use arctic_transport::kcp::OUTAGE_MAX;
+use arctic_transport::packet::OUTAGE_MAX;
 
 const BYTES: usize = 600_000;
 const RESUMES_WITHIN: Duration = Duration::from_secs(5);

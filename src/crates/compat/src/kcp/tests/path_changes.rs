@@ -3,7 +3,7 @@
 use super::*;
 use arctic_transport::{
     Role,
-    kcp::{RATE_LIFETIME, SavedRate},
+    congestion::{RATE_LIFETIME, SavedRate},
 };
 
 /// Returns the download throughput in Mbit/s over the next two seconds.

@@ -15,9 +15,9 @@ mod sizing;
 pub(super) use copy_loop::{Shape, Start};
 
 use super::{
+    admission::{Client, Room},
     carrier::ProxyCarrier,
     deliveries::{Deliveries, Delivery},
-    room::{Client, Room},
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,

@@ -31,7 +31,7 @@ use arctic_core::{
     model::PeerId,
     wire::stream::{StreamError, StreamRefusal},
 };
-use arctic_transport::{Instance, kcp::OUTAGE_MAX};
+use arctic_transport::{Instance, packet::OUTAGE_MAX};
 use smallvec::SmallVec;
 use std::{fmt, io, time::Duration};
 use tokio::time::Instant;

@@ -7,7 +7,7 @@
 //!
 //! The kernel gives held packets no timestamp. Their age is bounded by the last time at which the queue was empty.
 
-use arctic_linux::answers::SynAck;
+use arctic_linux::synack::SynAck;
 use arctic_transport::recent::Recent;
 use std::{net::SocketAddr, ops::Range, time::Duration};
 use tokio::time::Instant;

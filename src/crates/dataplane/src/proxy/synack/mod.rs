@@ -32,8 +32,8 @@ use crate::{
 use arctic_core::model::{Finding, Findings, lock};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask};
 use arctic_linux::{
-    answers::{Answers, Received, SynAck, other_listener},
     reinject::Reinjector,
+    synack::{Answers, Received, SynAck, other_listener},
 };
 use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
 use shares::{Share, Shares};

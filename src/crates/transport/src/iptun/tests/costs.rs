@@ -2,7 +2,7 @@
 //! other's.
 
 use super::*;
-use crate::iptun::train::{FRAME_HEADER_BYTES, Pieces, Trains};
+use crate::iptun::offload::{FRAME_HEADER_BYTES, Pieces, Trains};
 use arctic_testing::{count, print_cost};
 
 const TRAIN: usize = 32;

@@ -4,7 +4,7 @@ use super::{
     Alarm, Context, Paths, RELAYED, TCP,
     health::{TAKE_OVER_AFTER, Validated},
 };
-use crate::{kcp::Duty, session::message::UNNAMED};
+use crate::{multiplexer::Duty, session::message::UNNAMED};
 use arctic_core::model::{Degradation, UplinkRole};
 use smallvec::SmallVec;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 
 use super::{Alarm, Context, KEEPALIVE, Paths, RELAYED, TCP, quality::Quality};
 use crate::{
-    kcp::{Duty, Figures, PathId},
+    multiplexer::{Duty, Figures, PathId},
     session::message::{Message, UNNAMED},
 };
 use arctic_core::model::{Degradation, Mono, Path, PathHealth};

@@ -24,7 +24,7 @@ use super::{
     facts::Facts,
     message::{Announcement, Message, UNNAMED},
 };
-use crate::kcp::{Multiplexer, PathId};
+use crate::multiplexer::{Multiplexer, PathId};
 use arctic_core::model::{LossTotals, Mono, Path, Uplink};
 use health::Validated;
 use search::Search;

@@ -1,7 +1,7 @@
 //! Finds out whether a path that responds is still too poor to rely on.
 
 use super::{Alarm, Context, Paths, health::TAKE_OVER_AFTER};
-use crate::kcp::{Figures, Multiplexer};
+use crate::multiplexer::{Figures, Multiplexer};
 use arctic_core::model::{Degradation, Mono};
 use std::time::Duration;
 

@@ -2,7 +2,7 @@
 
 use super::{Context, Paths, RELAYED, TCP, health::Validated};
 use crate::{
-    kcp::{Multiplexer, PathId},
+    multiplexer::{Multiplexer, PathId},
     session::{Event, Remembered},
 };
 use arctic_core::model::{Mono, PathChange, PathHealth, PathReport, SessionReport, UplinkPaths, Usage};

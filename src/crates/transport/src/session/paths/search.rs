@@ -7,7 +7,7 @@ use super::{
     validation::{Purpose, has_restricted_relay},
 };
 use crate::{
-    kcp::PathId,
+    multiplexer::PathId,
     session::{Event, Note, message::UNNAMED},
 };
 use arctic_core::model::{Degradation, LocalPort, Mono, Path, PeerId, UplinkRole};

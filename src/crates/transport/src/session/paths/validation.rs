@@ -3,7 +3,7 @@
 
 use super::{Context, Paths, RELAYED, RETRY, SLOTS, TCP, health::Validated, quality::Quality};
 use crate::{
-    kcp::{Duty, PathId},
+    multiplexer::{Duty, PathId},
     session::{
         Event, Note, Transmit,
         message::{Message, Probe, UNNAMED},

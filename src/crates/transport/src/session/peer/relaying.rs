@@ -3,7 +3,7 @@
 
 use super::Peer;
 use crate::{
-    kcp::MTU_BYTES,
+    packet::MTU_BYTES,
     session::{
         Note,
         message::{Message, RELAYING_BYTES},

@@ -1,0 +1,131 @@
+//! Notices the loss that a policer or a very short queue causes, beside random loss of any rate.
+//!
+//! Losses beyond the *background* add up until they are significant (a CUSUM test). The background is learned only from
+//! packets that cannot have met a full bottleneck. Otherwise senders would take each other's overload for random loss.
+
+/// The background loss is at most this share of the delivered packets, and begins at the second share.
+const BACKGROUND_MAX: f64 = 0.2;
+const ASSUMED_LOSS: f64 = 0.01;
+const ASSUMED_PACKETS: f64 = 30.0;
+const REMEMBERED_PACKETS: f64 = 2000.0;
+/// The share of the background that remains whenever loss has shown a real bottleneck.
+const FORGETTING: f64 = 0.85;
+/// A background of up to this share is too low to let a sender displace its peers.
+const HARMLESS_LOSS: f64 = 0.05;
+/// Loss counts as far as it exceeds this multiple of the background and this share.
+const SLACK_FACTOR: f64 = 1.3;
+const SLACK: f64 = 0.01;
+/// The excess is significant from this many events, and the background of this many packets and this many RTTs.
+const EXCESS_EVENTS: f64 = 2.5;
+const EXCESS_PACKETS: f64 = 100.0;
+const EXCESS_RTTS: f64 = 0.5;
+/// Packets that are lost with fewer than this many delivered ones between them are one burst, and so one event.
+const BURST_GAP: u64 = 4;
+
+#[derive(Clone, Copy, Default)]
+struct Counts {
+    delivered: f64,
+    lost: f64,
+    events: f64,
+}
+
+impl Counts {
+    fn add(&mut self, other: Counts) {
+        let weight = 1.0 / (1.0 + other.delivered / REMEMBERED_PACKETS);
+        self.delivered = weight * self.delivered + other.delivered;
+        self.lost = weight * self.lost + other.lost;
+        self.events = weight * self.events + other.events;
+    }
+}
+
+#[derive(Default)]
+pub(in crate::congestion) struct LossSignal {
+    lost_in_frame: u64,
+    /// The packets since the last reading.
+    latest: Counts,
+    /// The packets that met no queue, but may have met a policer.
+    unproven: Counts,
+    background: Counts,
+    excess: f64,
+    /// The packets since the excess was last zero, or since it was last significant.
+    run: Counts,
+}
+
+impl LossSignal {
+    pub fn on_lost(&mut self, packets: u64) {
+        self.lost_in_frame += packets;
+    }
+
+    /// Records that a packet that was declared lost has arrived after all.
+    pub fn on_late(&mut self) {
+        self.excess = (self.excess - 1.0).max(0.0);
+    }
+
+    pub fn on_ack_frame(&mut self, delivered: u64) {
+        let lost = std::mem::take(&mut self.lost_in_frame);
+        self.latest.delivered += delivered as f64;
+        self.latest.lost += lost as f64;
+        self.latest.events += lost.min(1 + delivered / BURST_GAP) as f64;
+    }
+
+    /// Leaves the packets of a reading out of the test. Those of an idle sender without a queue show the background.
+    pub fn skip(&mut self, is_background: bool) {
+        let latest = std::mem::take(&mut self.latest);
+        self.excess = 0.0;
+        self.run.add(latest);
+        if is_background {
+            self.background.add(latest);
+        }
+    }
+
+    /// Tests the packets of a reading. If they show an overload, this returns the share that the bottleneck has passed.
+    pub(super) fn test(&mut self, has_queue: bool, packets_per_rtt: f64) -> Option<f64> {
+        let (latest, expected) = (std::mem::take(&mut self.latest), self.share_of(self.background.events));
+        if !has_queue {
+            self.unproven.add(latest);
+        }
+        if self.excess == 0.0 {
+            self.run = Counts::default();
+        }
+        self.run.add(latest);
+        self.excess = (self.excess + latest.events - (SLACK_FACTOR * expected + SLACK) * latest.delivered).max(0.0);
+        if self.excess <= EXCESS_EVENTS + expected * (EXCESS_PACKETS + EXCESS_RTTS * packets_per_rtt) {
+            return None;
+        }
+        self.excess = 0.0;
+        let (Counts { lost, events, .. }, delivered) = (self.run, self.run.delivered.max(1.0));
+        self.run = Counts::default();
+        // One long burst among few events says little about the rate.
+        let lost = (lost - lost.sqrt()).min(events * (1.0 + 2.0 * BURST_GAP as f64 * events / delivered));
+        Some(((1.0 + self.share_of(self.background.lost)) / (1.0 + lost / delivered)).min(1.0))
+    }
+
+    /// Returns whether enough packets since the last overload have shown no excess.
+    pub(super) fn has_ceased(&self) -> bool {
+        let expected = SLACK_FACTOR * self.share_of(self.background.events) + SLACK;
+        self.run.delivered >= 2.0 * ASSUMED_PACKETS && self.run.events <= expected * self.run.delivered
+    }
+
+    fn share_of(&self, count: f64) -> f64 {
+        ((count + ASSUMED_LOSS * ASSUMED_PACKETS) / (self.background.delivered + ASSUMED_PACKETS)).min(BACKGROUND_MAX)
+    }
+
+    /// Counts the loss in `unproven` as background loss, because the bottleneck has turned out not to be full.
+    pub(super) fn on_room(&mut self) {
+        self.background.add(std::mem::take(&mut self.unproven));
+    }
+
+    /// Lowers a high background, because it may have come from the bottleneck.
+    pub(super) fn doubt_background(&mut self) {
+        if self.share_of(self.background.events) > HARMLESS_LOSS {
+            self.on_overload();
+        }
+    }
+
+    /// Records that the loss of the unproven packets may have come from the bottleneck.
+    pub(super) fn on_overload(&mut self) {
+        self.unproven = Counts::default();
+        self.background.lost *= FORGETTING;
+        self.background.events *= FORGETTING;
+    }
+}

@@ -1,0 +1,348 @@
+//! The control loop that keeps the bottleneck's queue nearly empty (docs/internals/calls.md).
+//!
+//! The rate grows slowly until a queue or loss appears. It is then cut to a little below the rate that has arrived, and the
+//! queue is drained. All senders at a bottleneck see the same queue, so they drain it together and learn the true base delay.
+//! Times are in seconds, and rates in bytes per second.
+
+mod loss;
+mod retreat;
+
+pub(super) use loss::LossSignal;
+
+use super::{
+    PACKET_BYTES,
+    one_way::{OneWay, Reading},
+    pacer::Limits,
+};
+use crate::packet::frame::Company;
+use arctic_core::model::Mono;
+use retreat::Retreat;
+use std::time::Duration;
+
+const RATE_MIN: f64 = 6.0 * PACKET_BYTES;
+/// The rate is at least this share of that of the session's calls, so that they cannot starve its other traffic.
+const BESIDE_CALLS: f64 = 0.25;
+/// The loop begins at this share of the rate that BBR has found. That rate may be wrong, so below this RTT, where the
+/// loop catches up quickly, it begins at up to half as much.
+const START: f64 = 0.7;
+const START_RTT: f64 = 0.16;
+/// An application-limited sender is idle below this share of its rate, and any sender's rate grows only above the second.
+const IDLE_BELOW: f64 = 0.3;
+const USED_ABOVE: f64 = 0.5;
+/// The window allows for this much queue, which bounds the harm when the link suddenly slows down.
+const WINDOW_QUEUE: f64 = 0.02;
+const WINDOW_GAIN: f64 = 1.1;
+/// A host that was kept from running catches up for this long.
+const CATCH_UP: f64 = 0.003;
+/// The tolerance includes the time of one packet, up to this.
+const PACKET_TIME_MAX: f64 = 0.004;
+
+/// A cut ends at this share of the rate that has arrived, but takes that for no less than the second share of the old rate.
+const BETA: f64 = 0.89;
+const CUT_MIN: f64 = 0.4;
+/// Above this stretch the queue grows quickly, so the window may have held the sender below its rate.
+const STEEP: f64 = 1.1;
+/// After a cut, the sender drains this share of the queue at this share of its rate, for at most one RTT and this time.
+const DRAINED: f64 = 0.75;
+const DRAIN_GAIN: f64 = 0.4;
+const DRAIN_MAX: f64 = 0.3;
+
+/// The *lag* between a change of the rate and its reading is the RTT and this time.
+const READING_LAG: f64 = 0.04;
+/// The rate grows by this share in a second, or by the second share in one lag if that is less.
+const SLOPE: f64 = 0.12;
+const SLOPE_PER_LAG: f64 = 0.025;
+/// Once it has grown by this share without a cut, the link has become faster, and the slope rises by this factor for each
+/// further unit of growth.
+const CYCLE: f64 = 0.18;
+const ACCELERATION: f64 = 23.0;
+/// The most growth in one lag, and the queue that it may build beside a call.
+const GROWTH_MAX: f64 = 0.25;
+const OVERSHOOT: f64 = 0.03;
+/// Beside a call, the rate waits this long after loss has shown the bottleneck, because each probe costs the call packets.
+/// The wait doubles up to the second number while the bottleneck's rate stays within the third factor.
+const PLATEAU: f64 = 4.0;
+const PLATEAU_MAX: f64 = 16.0;
+const SAME_RATE: f64 = 1.2;
+/// A link varies as far as its rate changes by more than this share between cuts, on the average of this many. Each unit of
+/// variation multiplies the slope by the third number.
+const STEADY: f64 = 0.08;
+const VARIATION_CUTS: f64 = 6.0;
+const VARIATION_SLOPE: f64 = 20.0;
+/// The peers' best recent rate fades within this time.
+const PEAK_MEMORY: f64 = 30.0;
+/// The *bias* is the mean rate of all peers divided by this sender's, up to this factor. Cuts and growth are multiplied by
+/// these powers of it, which evens out the shares within a few cycles.
+const BIAS_MAX: f64 = 4.0;
+const CUT_BIAS: f64 = 0.15;
+const GROWTH_BIAS: f64 = 1.2;
+/// Below this bias, the sender may be ahead because it tolerates a longer queue than its peers.
+const AHEAD_BELOW: f64 = 0.85;
+
+/// The path has become longer if this many cuts in a row leave this share of the queue.
+const FUTILE_CUTS: f64 = 3.0;
+const QUEUE_STAYS: f64 = 0.6;
+/// Loss is random if it causes this many cuts in a row, each below this share of the last, and passes at least the third.
+const FUTILE_LOSS_CUTS: f64 = 4.0;
+const FALLING: f64 = 0.97;
+const RANDOM_PASSES: f64 = 0.75;
+/// Beside a call, this much growth between two such cuts shows that the loss had ended, and so has a bottleneck as its cause.
+const LOSSLESS_GROWTH: f64 = 0.04;
+/// A higher tolerance than this can hide a whole queue, which other peers keep overflowing.
+const CLEAR_TOLERANCE: f64 = 0.01;
+/// Without a call, a short queue is not worth more than this share of the peers' best recent rate.
+const SACRIFICE_MAX: f64 = 0.5;
+/// After futile cuts, the rate returns by at most this factor.
+const RESTORED: f64 = 3.0;
+/// Other traffic contests the link after this many cuts that leave this share of the rate. Each unit of growth forgives
+/// the third number of cuts.
+const CONTESTED_CUTS: f64 = 8.0;
+const CONTESTED_FALL: f64 = 0.5;
+const GROWTH_FORGIVES: f64 = 15.0;
+
+#[derive(Default)]
+pub(super) struct LowDelay {
+    rate: f64,
+    /// The number of peers for which the first rate was chosen, until the first cut.
+    starting_among: Option<f64>,
+    /// The rate that arrived before the last cut, and how much it varies from cut to cut.
+    capacity: f64,
+    variation: f64,
+    /// The rate of all peers when a queue last appeared, and its recent peak.
+    total: f64,
+    total_peak: f64,
+    peers: u16,
+    is_draining: bool,
+    /// Packets that were sent before this time say nothing about the present rate.
+    settled_at: Mono,
+    grows_from: Mono,
+    plateau: f64,
+    /// The growth since the last cut, without the acceleration.
+    grown: f64,
+    /// The cuts since the queue was last empty, and the shortest queue among them.
+    episode: Retreat,
+    episode_queue: f64,
+    /// The cuts in a row that loss has caused at ever lower rates.
+    lossy: Retreat,
+    contest: Retreat,
+    last_cut: Option<Cut>,
+}
+
+/// A cut that may still prove needless.
+struct Cut {
+    at: Mono,
+    rate_before: f64,
+    grown_before: f64,
+    is_for_loss: bool,
+}
+
+impl LowDelay {
+    /// `found` is the link's rate as far as BBR knows it, and `sent` the rate at which this sender's data arrives.
+    pub fn new(now: Mono, found: f64, sent: f64, rtt: f64, company: Company) -> Self {
+        let peers = f64::from(company.peers.max(1));
+        let rate = (START * sent.min(found).max((rtt / START_RTT).clamp(0.5, 1.0) * found / peers)).max(RATE_MIN);
+        let starting_among = Some(peers);
+        Self { rate, starting_among, capacity: rate, settled_at: now, grown: 2.5 * CYCLE, ..Self::default() }
+    }
+
+    /// Makes room for peers that begin at the same time, each of which has measured the whole link.
+    pub fn on_company(&mut self, company: Company) {
+        // The rate of a peer that has finished is not wasted.
+        if company.peers < std::mem::replace(&mut self.peers, company.peers) {
+            self.total_peak = 0.0;
+        }
+        if let Some(before) = self.starting_among.as_mut().filter(|before| **before < company.peers.into()) {
+            self.rate = (self.rate * *before / f64::from(company.peers)).max(RATE_MIN);
+            *before = company.peers.into();
+        }
+    }
+
+    pub fn limits(&self, reading: &Reading) -> Limits {
+        let rate = if self.is_draining { DRAIN_GAIN * self.rate } else { self.rate };
+        let flight = WINDOW_GAIN * (reading.rtt + 2.0 * reading.rtt_deviation) + WINDOW_QUEUE;
+        let window = self.rate * flight + 3.0 * PACKET_BYTES;
+        Limits { rate, target: f64::MAX, window, bound: f64::MAX, burst: rate * CATCH_UP, only_bursts: false }
+    }
+
+    /// Returns whether the limits have changed, because the queue should be drained by now.
+    pub fn ends_drain(&mut self, now: Mono) -> bool {
+        now >= self.settled_at && std::mem::take(&mut self.is_draining)
+    }
+
+    /// Returns whether traffic that does not yield takes whatever this sender gives up.
+    pub fn is_contested(&self, company: Company, was_contested: bool) -> bool {
+        let has_fallen = self.rate <= (CONTESTED_FALL * self.contest.rate).max(RATE_MIN);
+        let cuts = if was_contested { CONTESTED_CUTS / 2.0 } else { CONTESTED_CUTS };
+        let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(company);
+        self.contest.cuts >= cuts && has_yielded
+    }
+
+    /// Returns whether a crowd leaves most of its link unused, because the path's own delay keeps changing.
+    pub fn wastes_link(&self, company: Company) -> bool {
+        let has_fallen = company.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
+        !company.has_call && self.episode.cuts > 0.0 && has_fallen
+    }
+
+    pub fn on_reading(&mut self, now: Mono, company: Company, one_way: &mut OneWay, loss: &mut LossSignal) {
+        let reading = one_way.reading();
+        let has_queue = reading.queue > reading.tolerance + (PACKET_BYTES / self.rate).min(PACKET_TIME_MAX);
+        let is_idle = reading.is_app_limited && reading.paced_rate < IDLE_BELOW * self.rate;
+        let fading = 1.0 + reading.length / PEAK_MEMORY;
+        self.total_peak = company.total().max(self.total_peak / fading);
+        self.review_cut(now, &reading, loss);
+        if is_idle || reading.start < self.settled_at {
+            return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && company.peers == 0);
+        }
+        if self.bias(company) < AHEAD_BELOW {
+            one_way.fade_idle_noise();
+        }
+        // A sender that is this far ahead of a crowd may have taken the overflow of their queue for random loss.
+        if company.is_crowded && self.bias(company) <= 1.0 / BIAS_MAX {
+            loss.doubt_background();
+        }
+        match loss.test(reading.queue > reading.tolerance, self.rate * reading.rtt / PACKET_BYTES) {
+            Some(passed) => self.on_loss(now, &reading, company, passed, loss),
+            None if has_queue => self.on_queue(now, &reading, company, one_way, loss),
+            None => self.grow(now, &reading, company),
+        }
+        self.rate = self.rate.max(BESIDE_CALLS * reading.exempt_rate).max(RATE_MIN);
+    }
+
+    /// Undoes the last cut if its cause has passed before the cut could have any effect. That cause was a pause of the link
+    /// or of a host, or a burst of loss.
+    fn review_cut(&mut self, now: Mono, reading: &Reading, loss: &LossSignal) {
+        let Some(cut) = &self.last_cut else { return };
+        let shows_old_rate = reading.end <= cut.at;
+        let has_passed = if cut.is_for_loss { !shows_old_rate && loss.has_ceased() } else { shows_old_rate };
+        if has_passed && reading.queue < reading.tolerance / 2.0 && !reading.is_app_limited {
+            (self.rate, self.grown, self.settled_at, self.grows_from) = (cut.rate_before, cut.grown_before, now, now);
+            self.contest.forgive(1.0);
+            self.last_cut = None;
+        } else if !shows_old_rate {
+            self.last_cut = None;
+        }
+    }
+
+    fn on_queue(
+        &mut self,
+        now: Mono,
+        reading: &Reading,
+        company: Company,
+        one_way: &mut OneWay,
+        loss: &mut LossSignal,
+    ) {
+        let capacity = self.arrived(reading, 1.0);
+        if self.episode.cuts == 0.0 {
+            self.measure_variation(capacity, company.total());
+            (self.episode_queue, self.lossy) = (reading.queue, Retreat::default());
+            if company.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
+                loss.on_room();
+            } else {
+                loss.on_overload();
+            }
+        }
+        self.episode.on_cut(self.rate, company);
+        let stays = reading.queue > QUEUE_STAYS * self.episode_queue && (1.0 / STEEP..STEEP).contains(&reading.stretch);
+        self.episode_queue = self.episode_queue.min(reading.queue);
+        if stays && self.episode.cuts >= FUTILE_CUTS && self.episode.has_left_room(company) {
+            one_way.rebase();
+            self.contest.on_cut(self.rate, company);
+            self.restore(now, self.episode.rate);
+        } else {
+            self.cut(now, reading, company, capacity);
+        }
+    }
+
+    /// A sender's rate also changes when it takes from its peers. If that counted, the fastest would grow fastest.
+    fn measure_variation(&mut self, capacity: f64, total: f64) {
+        let change = |from: f64, to: f64| if from > 0.0 { (to / from).ln().abs() } else { f64::INFINITY };
+        let most = if self.starting_among.is_some() { 0.0 } else { 0.5 };
+        let change = change(self.capacity, capacity).min(change(self.total, total)).min(most);
+        self.variation += (change - self.variation) / VARIATION_CUTS;
+        self.total = total;
+    }
+
+    fn on_loss(&mut self, now: Mono, reading: &Reading, company: Company, passed: f64, loss: &mut LossSignal) {
+        let capacity = self.arrived(reading, passed);
+        let had_ended = company.has_call && self.lossy.cuts > 0.0 && self.grown > LOSSLESS_GROWTH;
+        if passed < RANDOM_PASSES
+            || had_ended
+            || capacity > FALLING * self.capacity
+            || reading.queue > reading.tolerance
+        {
+            loss.on_overload();
+            if company.has_call && self.lossy.cuts > 0.0 && reading.queue < reading.tolerance {
+                let is_same = (1.0 / SAME_RATE..SAME_RATE).contains(&(capacity / self.capacity));
+                self.plateau = if is_same { (2.0 * self.plateau).clamp(PLATEAU, PLATEAU_MAX) } else { PLATEAU };
+                self.grows_from = now + Duration::from_secs_f64(self.plateau);
+            }
+            self.lossy = Retreat::default();
+        }
+        self.lossy.on_cut(self.rate, company);
+        if self.lossy.cuts >= FUTILE_LOSS_CUTS && self.lossy.has_left_room(company) {
+            loss.on_room();
+            self.restore(now, self.lossy.rate);
+        } else {
+            self.cut(now, reading, company, capacity);
+        }
+    }
+
+    /// Returns the rate that has arrived, if the bottleneck has dropped all but the share `passed`.
+    fn arrived(&self, reading: &Reading, passed: f64) -> f64 {
+        let is_held = !reading.is_app_limited
+            && (reading.stretch > STEEP || reading.queue > reading.tolerance + 2.0 * WINDOW_QUEUE);
+        let arrived = if is_held {
+            reading.paced_rate / reading.stretch.max(CUT_MIN)
+        } else {
+            self.rate / reading.stretch.max(1.0)
+        };
+        (arrived * passed).clamp(CUT_MIN * self.rate, self.rate)
+    }
+
+    fn cut(&mut self, now: Mono, reading: &Reading, company: Company, capacity: f64) {
+        let is_for_loss = self.lossy.cuts > 0.0;
+        self.contest.on_cut(self.rate, company);
+        self.last_cut = Some(Cut { at: now, rate_before: self.rate, grown_before: self.grown, is_for_loss });
+        let bias = self.bias(company);
+        let kept = capacity / self.rate * (BETA * bias.powf(CUT_BIAS)).min(1.0);
+        // A queue that faster peers keep full drops a slow sender's packets however far it yields.
+        self.rate *= if is_for_loss && !company.has_call { kept.powf(1.0 / bias.max(1.0)) } else { kept };
+        // The queue has gone on growing while the acknowledgement was under way, until the window was full.
+        let queue =
+            (reading.queue - reading.tolerance / 2.0).max(0.0) + (reading.stretch - 1.0).clamp(0.0, 0.2) * reading.rtt;
+        // Calls do not slow down, so the queue drains slowly if they have most of the link. It would look like a longer path.
+        let slowness =
+            if !is_for_loss && reading.exempt_rate > self.rate { 1.0 + reading.exempt_rate / self.rate } else { 1.0 };
+        let drain = (slowness * DRAINED * queue / (1.0 - DRAIN_GAIN)).min(DRAIN_MAX + reading.rtt);
+        (self.settled_at, self.is_draining) = (now + Duration::from_secs_f64(drain), true);
+        (self.capacity, self.grown, self.starting_among) = (capacity, 0.0, None);
+    }
+
+    fn restore(&mut self, now: Mono, rate: f64) {
+        (self.rate, self.grown) = (rate.min(RESTORED * self.rate), CYCLE);
+        (self.episode, self.lossy, self.settled_at, self.grows_from) =
+            (Retreat::default(), Retreat::default(), now, now);
+    }
+
+    fn grow(&mut self, now: Mono, reading: &Reading, company: Company) {
+        let lag = reading.rtt + READING_LAG;
+        let slope = SLOPE.min(SLOPE_PER_LAG / lag) * (1.0 + VARIATION_SLOPE * self.excess_variation());
+        self.episode = Retreat::default();
+        self.contest.forgive(GROWTH_FORGIVES * slope * reading.length);
+        if reading.is_app_limited || reading.paced_rate < USED_ABOVE * self.rate || now < self.grows_from {
+            return;
+        }
+        self.grown += slope * reading.length;
+        let slope = slope * (1.0 + ACCELERATION * (self.grown - CYCLE).max(0.0)) * self.bias(company).powf(GROWTH_BIAS);
+        let most = if company.has_call { GROWTH_MAX.min(OVERSHOOT / lag) } else { GROWTH_MAX };
+        self.rate *= 1.0 + (slope.min(most / lag) * reading.length).min(GROWTH_MAX);
+    }
+
+    fn excess_variation(&self) -> f64 {
+        (self.variation - STEADY).max(0.0)
+    }
+
+    fn bias(&self, company: Company) -> f64 {
+        if company.share() > 0.0 { (company.share() / self.rate).clamp(1.0 / BIAS_MAX, BIAS_MAX) } else { 1.0 }
+    }
+}

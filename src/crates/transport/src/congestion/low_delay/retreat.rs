@@ -1,0 +1,42 @@
+//! Finds out that lowering the rate does not help, because something else causes the delay or the loss.
+
+use crate::packet::frame::Company;
+
+/// The rate of all peers has fallen once it is below this share of its peak.
+const TOTAL_FALL: f64 = 0.8;
+
+/// A series of cuts of the rate.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Retreat {
+    pub cuts: f64,
+    /// The highest rates of this sender and of all peers in the series.
+    pub rate: f64,
+    total: f64,
+}
+
+impl Retreat {
+    pub fn on_cut(&mut self, rate: f64, company: Company) {
+        *self = Self { cuts: self.cuts + 1.0, rate: self.rate.max(rate), total: self.total.max(company.total()) };
+    }
+
+    pub fn forgive(&mut self, cuts: f64) {
+        *self = if cuts < self.cuts { Self { cuts: self.cuts - cuts, ..*self } } else { Self::default() };
+    }
+
+    /// Returns whether the host's peers together have left room on the link. One of them cannot tell that by its own rate.
+    pub fn has_left_room(&self, company: Company) -> bool {
+        company.peers == 0 || company.total() < TOTAL_FALL * self.total
+    }
+}
+
+impl Company {
+    /// Returns the rate of all peers in bytes per second.
+    pub(super) fn total(self) -> f64 {
+        1e3 * f64::from(self.kbytes)
+    }
+
+    /// Returns their mean rate, or zero if it is not known or there is only one peer.
+    pub(super) fn share(self) -> f64 {
+        self.total() / f64::from(self.peers.max(1))
+    }
+}

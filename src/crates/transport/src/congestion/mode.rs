@@ -1,0 +1,141 @@
+//! Decides which of the two control loops governs a path. BBR goes on measuring while it does not.
+
+use super::{
+    SentPacket,
+    bbr::Bbr,
+    low_delay::{LossSignal, LowDelay},
+    one_way::{OneWay, Reading},
+    pacer::Limits,
+};
+use crate::packet::frame::{Company, Feedback};
+use arctic_core::model::{CongestionMode, Mono};
+use std::time::Duration;
+
+/// Several peers overload a queue if it overflows, or if it stands for this many seconds.
+const CROWDED_AFTER: f64 = 2.0;
+/// A queue that exceeds its tolerance by this many seconds shows the link's rate before BBR has found it.
+const STARTUP_QUEUE: f64 = 0.02;
+/// BBR competes for a contested link until the clock's microseconds are a multiple of 2 to the power of one of these. That
+/// is about 4 s at first, and 17 s if the link is contested again within the time below.
+const PERIOD_BITS: [u32; 2] = [22, 24];
+const RECURS_WITHIN: Duration = Duration::from_secs(10);
+
+#[derive(Default)]
+pub(super) struct Mode {
+    pub one_way: OneWay,
+    pub loss: LossSignal,
+    regime: Regime,
+    /// The company at both ends.
+    pub company: Company,
+    /// Whether the queue is overloaded, beside other peers that have not been asked to keep it short.
+    pub finds_crowd: bool,
+    pub arrived_us: Option<u32>,
+    has_reading: bool,
+    /// The clock of the host with the most peers. They all stop competing at once, or they would keep each other at it.
+    shared_clock_us: u32,
+    /// When the last period of competition ends or has ended.
+    competes_until: Option<Mono>,
+}
+
+/// The control loop in charge, and why.
+#[derive(Default)]
+enum Regime {
+    /// Nobody needs a short queue, or the path's rate is not known yet.
+    #[default]
+    Bbr,
+    LowDelay(Box<LowDelay>),
+    /// BBR has taken over, because other traffic takes whatever the low-delay loop gives up.
+    Contested,
+    /// BBR has taken over to fill the link, which matters less than a call.
+    Underused,
+}
+
+impl Mode {
+    pub fn limits(&self) -> Option<Limits> {
+        let Regime::LowDelay(low_delay) = &self.regime else { return None };
+        Some(low_delay.limits(&self.one_way.reading()))
+    }
+
+    pub fn keeps_queue_short(&self) -> bool {
+        matches!(self.regime, Regime::LowDelay(_))
+    }
+
+    pub fn leave_low_delay(&mut self) {
+        if self.keeps_queue_short() {
+            self.regime = Regime::Bbr;
+        }
+    }
+
+    pub fn ends_drain(&mut self, now: Mono) -> bool {
+        if let Regime::LowDelay(low_delay) = &mut self.regime { low_delay.ends_drain(now) } else { false }
+    }
+
+    pub fn report(&self, bbr: &Bbr) -> CongestionMode {
+        match self.regime {
+            Regime::LowDelay(_) if self.company.has_call => CongestionMode::Call,
+            Regime::LowDelay(_) => CongestionMode::Crowd,
+            Regime::Contested | Regime::Underused => CongestionMode::Competing,
+            Regime::Bbr if bbr.is_bounded() => CongestionMode::Bounded,
+            Regime::Bbr if bbr.known_rate().is_none() => CongestionMode::Startup,
+            Regime::Bbr => CongestionMode::Bbr,
+        }
+    }
+
+    /// Records the feedback of the next ACK frame. `own` is the company on this host's uplink.
+    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, company }: Feedback, own: Company) {
+        let own_clock = now.since_start().as_micros() as u32;
+        let (busier, clock) = if company.peers >= own.peers { (company, arrived_us) } else { (own, own_clock) };
+        let (has_call, is_crowded) = (company.has_call || own.has_call, company.is_crowded || own.is_crowded);
+        let is_return_crowded = company.is_return_crowded || own.is_return_crowded;
+        self.company = Company { has_call, is_crowded, is_return_crowded, ..busier };
+        (self.arrived_us, self.shared_clock_us) = (Some(arrived_us), clock);
+    }
+
+    /// Records the packet to which the feedback's time belongs.
+    pub fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
+        self.has_reading = self.arrived_us.is_some_and(|at| self.one_way.on_arrival(now, packet, at));
+    }
+
+    pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr) {
+        let (company, reading) = (self.company, self.one_way.reading());
+        if company.has_call && matches!(self.regime, Regime::Underused) {
+            self.competes_until = None;
+        }
+        if !self.keeps_queue_short() && self.competes_until.is_none_or(|until| now >= until) {
+            self.regime = Regime::Bbr;
+        }
+        if !company.has_call && !company.is_crowded {
+            let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
+            self.finds_crowd = self.has_reading && company.peers > 1 && !reading.is_app_limited && is_overloaded;
+            self.leave_low_delay();
+        } else if matches!(self.regime, Regime::Bbr) {
+            self.regime = take_over(now, &reading, bbr, company).map(Box::new).map_or(Regime::Bbr, Regime::LowDelay);
+        }
+        if let Regime::LowDelay(low_delay) = &mut self.regime {
+            low_delay.on_company(company);
+        }
+        if !std::mem::take(&mut self.has_reading) {
+            return;
+        }
+        let Regime::LowDelay(low_delay) = &mut self.regime else {
+            return self.loss.skip(reading.paced_rate == 0.0 && reading.standing_for == 0.0 && company.peers == 0);
+        };
+        low_delay.on_reading(now, company, &mut self.one_way, &mut self.loss);
+        let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
+        let is_contested = low_delay.is_contested(company, was_contested);
+        if is_contested || low_delay.wastes_link(company) {
+            self.regime = if is_contested { Regime::Contested } else { Regime::Underused };
+            let period = 1 << PERIOD_BITS[usize::from(was_contested)];
+            let left = Duration::from_micros((period - self.shared_clock_us % period).into());
+            self.competes_until = Some(now + left);
+            bbr.start_afresh(now);
+        }
+    }
+}
+
+/// Starts the low-delay loop as soon as there is an estimate of the link's rate.
+fn take_over(now: Mono, reading: &Reading, bbr: &Bbr, company: Company) -> Option<LowDelay> {
+    let arrives = if reading.is_app_limited { 0.0 } else { reading.paced_rate / reading.stretch.max(1.0) };
+    let measured = (arrives > 0.0 && reading.queue > reading.tolerance + STARTUP_QUEUE).then_some(arrives);
+    Some(LowDelay::new(now, bbr.known_rate().or(measured)?, arrives.min(bbr.max_bw()), reading.rtt, company))
+}

@@ -1,0 +1,128 @@
+//! Chooses the path of each datagram flow. Only a flow whose order the receiver restores takes several at a time.
+
+use super::flows::{Flow, FlowKey};
+use crate::multiplexer::{
+    Multiplexer,
+    space::{Space, Spaces},
+};
+use arctic_core::model::Mono;
+use smallvec::SmallVec;
+use std::time::Duration;
+
+/// The least time between two moves away from a path that works.
+const MOVE_PAUSE: Duration = Duration::from_millis(500);
+/// A flow moves only to a path that is better by this factor, and a light flow only if it also gains this time.
+const GAIN_FACTOR: f64 = 1.25;
+const GAIN_TIME: Duration = Duration::from_millis(5);
+
+/// An ordered flow spreads to the paths whose RTT exceeds that of its own by at most this, since it waits for the slowest.
+const SPREAD_RTT: Duration = Duration::from_millis(120);
+
+impl Spaces {
+    /// Lets other paths take from the queue of an ordered flow that its own path holds back. Returns whether any could.
+    pub(super) fn spread(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) -> bool {
+        let Some(own) = flow.path.filter(|_| flow.is_ordered() && !flow.allowance.is_left(now)) else { return false };
+        let longest = self[own].congestion.rtt.min() + SPREAD_RTT;
+        let others = self
+            .for_datagrams(key.1)
+            .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
+        let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
+        // Otherwise the queue would form in the network, from where no other path can take it.
+        if !others.is_empty() && !flow.is_live {
+            self[own].lane.load.limit(now);
+        }
+        let is_held = flow.packets.front().is_some_and(|packet| now - packet.queued_at > GAIN_TIME);
+        for &path in others.iter().filter(|_| is_held) {
+            self[path].lane.load.limit(now);
+            self[path].lane.list(path, key, flow);
+        }
+        !others.is_empty()
+    }
+
+    /// Returns the paths that a flow may take. A path for streams serves if the flow has no other.
+    fn for_datagrams(&self, avoids_metered: bool) -> impl Iterator<Item = &Space> {
+        let usable = self.all.iter().filter(move |s| s.takes_data() && !(avoids_metered && s.duty.is_metered));
+        let has_proper = usable.clone().any(|space| space.duty.takes_datagrams);
+        usable.filter(move |space| space.duty.takes_datagrams == has_proper)
+    }
+
+    /// Returns the path on which a flow begins.
+    pub(super) fn first_choice(&self, avoids_metered: bool) -> Option<&Space> {
+        self.for_datagrams(avoids_metered).min_by_key(|space| (space.cost(), space.congestion.rtt.min()))
+    }
+
+    /// Returns the path with the lowest MTU that datagrams may take.
+    pub(super) fn narrowest(&self) -> Option<&Space> {
+        self.for_datagrams(false).min_by_key(|space| space.mtu.confirmed())
+    }
+
+    /// Moves a light flow to a quicker path, or a heavy flow from a full path to one with more room.
+    pub(super) fn review(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) {
+        let Some(current) = flow.path.map(|path| &self[path]) else { return };
+        let (from, is_light) = (current.id, flow.allowance.is_left(now));
+        let better = if is_light && now - flow.placed_at >= MOVE_PAUSE {
+            flow.placed_at = now;
+            let handicapped =
+                |other: &Space| (other.cost(), other.congestion.rtt.min().mul_f64(GAIN_FACTOR) + GAIN_TIME);
+            self.first_choice(key.1).filter(|best| handicapped(best) < (current.cost(), current.congestion.rtt.min()))
+        } else if !is_light
+            && now >= current.lane.next_move
+            && (flow.is_congested() || current.lane.load.is_overloaded(now))
+        {
+            let share = current.capacity(now) / current.lane.busy_flows().max(1) as f64;
+            let room = |other: &Space| other.capacity(now) / (other.lane.busy_flows() + 1) as f64;
+            let roomier = self.for_datagrams(key.1).filter(|other| room(other) > GAIN_FACTOR * share);
+            roomier.min_by(|a, b| a.cost().cmp(&b.cost()).then(room(b).total_cmp(&room(a))))
+        } else {
+            None
+        };
+        let Some(to) = better.map(|space| space.id) else { return };
+        let lane = &mut self[from].lane;
+        lane.retain(|other| *other != key);
+        lane.next_move = now + MOVE_PAUSE;
+        (flow.path, flow.placed_at) = (Some(to), now);
+        flow.listed_on &= !(1 << from.0);
+        flow.forget_congestion();
+    }
+}
+
+impl Space {
+    /// Returns the path's rate in bytes per second. A path that has never been full may have any.
+    fn capacity(&self, now: Mono) -> f64 {
+        let saved =
+            self.congestion.saved_rate().filter(|saved| now < saved.expires).map(|saved| saved.bytes_per_second);
+        let measured = self.lane.load.capacity(now);
+        measured.filter(|_| self.lane.load.is_overloaded(now)).or(saved).or(measured).unwrap_or(f64::INFINITY)
+    }
+}
+
+impl Multiplexer {
+    /// Hands each lost piece to the quickest path that may carry it.
+    pub(crate) fn place_lost_pieces(&mut self) {
+        let sequences = &mut self.datagrams.sequences;
+        for index in std::mem::take(&mut sequences.lost) {
+            let Some(piece) = sequences.get(index) else { continue };
+            match self.spaces.first_choice(piece.origin.avoids_metered).map(|space| space.id) {
+                Some(path) => self.spaces[path].lane.lost.push_back(index),
+                None => sequences.lost.push(index),
+            }
+        }
+    }
+
+    /// Finds another path for each flow whose path no longer takes it.
+    pub(crate) fn place_flows(&mut self) {
+        for space in &mut self.spaces.all {
+            space.lane.retain(|_| false);
+            self.datagrams.sequences.lost.extend(space.lane.lost.drain(..));
+        }
+        for (key, flow) in &mut self.datagrams.flows.all {
+            if !self.spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
+                flow.path = self.spaces.first_choice(key.1).map(|space| space.id);
+            }
+            flow.listed_on = 0;
+            if let Some(path) = flow.path {
+                self.spaces[path].lane.list(path, *key, flow);
+            }
+        }
+    }
+}

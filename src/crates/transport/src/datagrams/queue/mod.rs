@@ -1,0 +1,208 @@
+//! Decides when a path sends datagrams.
+
+mod packing;
+
+use super::{
+    copies::Copies,
+    flows::{Allowance, Flow, FlowKey, Patience},
+    live::Rate,
+    load::{Load, Totals},
+    repair::{Protector, Repairer},
+};
+use crate::{
+    multiplexer::{
+        Multiplexer, PathId,
+        fair_queue::{Turns, cost},
+        space::Space,
+    },
+    packet::{MTU_BYTES, loss::SentFrames},
+};
+use arctic_core::model::Mono;
+use std::{collections::VecDeque, time::Duration};
+
+/// The bounds of CoDel's target. Between them it is half of the RTT, which a CUBIC sender needs to keep the path full.
+const TARGET_MIN: Duration = Duration::from_millis(10);
+const TARGET_MAX: Duration = Duration::from_millis(150);
+const INTERVAL_MIN: Duration = Duration::from_millis(100);
+/// How far light flows may run ahead of the pacer, which bounds how long they can keep streams waiting.
+const OVERDRAFT_MAX: Duration = Duration::from_millis(250);
+/// Live flows may send this many bytes for each byte of the streams.
+const LIVE_WEIGHT: u64 = 9;
+/// The lists of flows, in the order in which they are served.
+const LIGHT: usize = 0;
+const LIVE: usize = 1;
+const HEAVY: usize = 2;
+
+/// The datagrams of one path.
+#[derive(Default)]
+pub(crate) struct Lane {
+    /// The flows with waiting packets. Those of one list take turns.
+    lists: [Turns<FlowKey>; 3],
+    pub(super) live_rate: Rate,
+    /// The indexes of the pieces that this path must send again.
+    pub(super) lost: VecDeque<u64>,
+    /// The encoded fragments of the datagram that is being sent, each with its DSCP and ECN bits.
+    fragments: VecDeque<(Vec<u8>, u8)>,
+    /// What the light flows may send together regardless of the controller.
+    allowance: Allowance,
+    /// How many more bytes datagrams have sent than streams while both were waiting.
+    advance: isize,
+    /// Whether the next packet may be exempt from the controller. It is false once that packet has had to wait.
+    is_ready: bool,
+    /// Whether the last packet belonged to a call, whose parity and fragments must not wait either.
+    was_spared: bool,
+    /// When the next heavy flow may leave for another path.
+    pub(super) next_move: Mono,
+    pub(super) load: Load,
+    protector: Protector,
+    pub(super) copies: Copies,
+    /// Whether the packet that is being built holds a call, and whether it holds a flow that avoids metered paths.
+    holds: (bool, bool),
+    pub(super) repairer: Option<Repairer>,
+}
+
+impl Lane {
+    pub(super) fn list(&mut self, path: PathId, key: FlowKey, flow: &mut Flow) {
+        self.is_ready = true;
+        if let Some(packet) = flow.packets.back().filter(|_| flow.listed_on & (1 << path.0) == 0) {
+            (flow.listed_on, flow.turn_bytes) = (flow.listed_on | (1 << path.0), 0);
+            let rank =
+                if flow.allowance.is_left(packet.queued_at) { LIGHT } else { self.rank_of(packet.queued_at, flow) };
+            self.lists[rank].push_back(key, flow.class);
+        }
+    }
+
+    /// Returns the list for a flow that is busy.
+    fn rank_of(&self, now: Mono, flow: &Flow) -> usize {
+        match flow.is_live {
+            _ if self.load.spares(now, flow) => LIGHT,
+            true => LIVE,
+            false => HEAVY,
+        }
+    }
+
+    pub(super) fn retain(&mut self, keeps: impl Fn(&FlowKey) -> bool) {
+        self.lists.iter_mut().for_each(|list| list.retain(&keeps));
+    }
+
+    pub(super) fn busy_flows(&self) -> usize {
+        self.lists[LIVE].len() + self.lists[HEAVY].len()
+    }
+
+    fn has_packets(&self) -> bool {
+        !self.lists[LIGHT].is_empty() || self.busy_flows() > 0 || !self.fragments.is_empty() || !self.lost.is_empty()
+    }
+
+    pub fn has_work(&self, now: Mono) -> bool {
+        self.has_packets() || self.protector.due().is_some_and(|(due, _)| due <= now)
+    }
+
+    pub fn has_backlog(&self) -> bool {
+        self.load.held_since.is_some() && self.busy_flows() > 0
+    }
+
+    pub fn is_overloaded(&self, now: Mono) -> bool {
+        self.load.is_overloaded(now)
+    }
+
+    /// Forgets what belongs to the time before an outage. `is_new` says that the path leads between other addresses.
+    pub fn restart(&mut self, is_new: bool) {
+        self.fragments.clear();
+        self.protector.clear();
+        if is_new {
+            self.load = Load::default();
+        }
+    }
+
+    pub fn on_stream_packet(&mut self, bytes: usize) {
+        self.advance = (self.advance - bytes as isize).max(-(MTU_BYTES as isize));
+    }
+}
+
+impl Space {
+    pub(crate) fn measure_load(&mut self, now: Mono) {
+        let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
+        let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
+        self.lane.load.on_ack(totals, rtt.min(), self.congestion.queue_delay(), self.congestion.company().has_call);
+        self.lane.load.delay = rtt.smoothed().saturating_sub(rtt.min());
+        self.lane.protector.on_ack(counts, self.lane.load.is_peak());
+        if self.lane.is_overloaded(now) {
+            self.lane.protector.pause(now);
+        }
+    }
+
+    /// Returns when datagrams or their parity can next be sent.
+    pub(crate) fn datagram_timeout(&self) -> Option<Mono> {
+        let due = if self.lane.has_packets() { Mono::default() } else { self.lane.protector.due()?.0 };
+        if self.lane.is_ready {
+            Some(due)
+        } else {
+            self.congestion.has_room().then(|| due.max(self.congestion.next_send()))
+        }
+    }
+
+    fn patience(&self) -> Patience {
+        let rtt = self.round_trip();
+        Patience { target: (rtt / 2).clamp(TARGET_MIN, TARGET_MAX), interval: (3 * rtt).max(INTERVAL_MIN) }
+    }
+}
+
+impl Multiplexer {
+    /// Returns whether a path has datagrams that need not wait for its controller, because nothing shows that it is full.
+    pub(crate) fn has_free_datagrams(&self, now: Mono, space: &Space) -> bool {
+        space.lane.has_work(now) && !space.lane.load.is_limited(now) && self.next_for(space, &self.sendable).is_none()
+    }
+
+    /// Writes a payload of datagrams or their parity to `out` if it is their turn, and returns its packet number.
+    pub(crate) fn poll_datagrams(&mut self, now: Mono, path: PathId, may_send: bool, out: &mut Vec<u8>) -> Option<u64> {
+        while self.spaces[path].lane.has_work(now) {
+            let space = &self.spaces[path];
+            let (has_rival, is_free) = (self.has_work(space), self.has_free_datagrams(now, space));
+            let patience = (!is_free).then(|| space.patience());
+            let may_overdraw = is_free || space.congestion.next_send() <= now + OVERDRAFT_MAX;
+            let lane = &mut self.spaces[path].lane;
+            let parity = lane.protector.due().filter(|(due, _)| *due <= now);
+            let is_light = (!lane.lists[LIGHT].is_empty() || parity.is_some_and(|(_, is_light)| is_light))
+                && lane.allowance.is_left(now);
+            let first = lane.lists[LIGHT].front().and_then(|key| self.datagrams.flows.all.get(key));
+            let is_spared = ((parity.is_some() || !lane.fragments.is_empty()) && lane.was_spared)
+                || first.is_some_and(|flow| lane.load.spares(now, flow));
+            lane.is_ready = is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
+            if !lane.is_ready {
+                return None;
+            }
+            let live = lane.lists[LIVE].front_class();
+            let [own, rival] = [live.or(lane.lists[HEAVY].front_class()), self.sendable.front_class()]
+                .map(|class| cost(class.unwrap_or_default()));
+            let rival = if live.is_some() { LIVE_WEIGHT * rival } else { rival };
+            lane.was_spared = is_spared;
+            let frames = match parity {
+                Some(_) => self.put_repair(now, path, out),
+                None => self.put_datagrams(now, path, is_light, patience, out),
+            };
+            let lane = &mut self.spaces[path].lane;
+            if is_light {
+                lane.allowance.spend(now, out.len());
+            } else {
+                lane.load.on_sent(is_spared);
+                lane.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
+            }
+            if !out.is_empty() {
+                // BBR's rate includes a one-way stream, so the transfers beside it get only the rest.
+                let congestion = &mut self.spaces[path].congestion;
+                if is_spared && (is_light || congestion.company().has_call || !may_overdraw) {
+                    congestion.spare_next();
+                }
+                return Some(self.send_datagrams(now, path, frames, out));
+            }
+            self.datagrams.sent_tos = 0;
+        }
+        None
+    }
+
+    fn put_repair(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<SentFrames> {
+        self.datagrams.sent_tos = self.spaces[path].lane.protector.put_parity(now, out) << 2;
+        self.datagrams.parity_bytes += out.len() as u64;
+        Some(SentFrames::new())
+    }
+}

@@ -1,0 +1,225 @@
+//! Fills one packet with datagrams.
+
+use super::{HEAVY, LIGHT, LIVE, Lane, TARGET_MAX, TARGET_MIN};
+use crate::{
+    datagrams::{
+        Datagrams,
+        calls::Kind,
+        flows::{Flows, Patience},
+        headers::is_media,
+        repair::{self, Content},
+        sequences::{Origin, Sequences, persistence},
+    },
+    iptun::packet::tos_of,
+    multiplexer::{Multiplexer, PathId, space::Space},
+    packet::{
+        MTU_BYTES,
+        frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
+        loss::{SentFrame, SentFrames},
+    },
+};
+use arctic_core::model::Mono;
+
+/// Above this many packets per second, heavy flows get no parity, because their losses come from overflowing queues.
+const PARITY_RATE_MAX: f64 = 20_000.0;
+
+/// The packet that is being built.
+struct Packing<'a> {
+    path: PathId,
+    out: &'a mut Vec<u8>,
+    /// Where the datagrams begin, after an ACK frame.
+    start: usize,
+    /// The size of the payload, and its size with pieces, which must fit any path and leave room for parity.
+    room: usize,
+    piece_room: usize,
+    pieces_expire: Mono,
+    tos: u8,
+    pieces: SentFrames,
+    /// Whether the packet holds a datagram of an exchange that is neither a call nor a download.
+    has_message: bool,
+    /// Whether a call waits for the pieces.
+    delays_call: bool,
+}
+
+impl Packing<'_> {
+    /// An ACK frame never gets a DSCP, because it would overtake the others.
+    fn accepts(&self, tos: u8) -> bool {
+        self.out.is_empty() || tos == self.tos || (self.out.len() == self.start && tos >> 2 == 0)
+    }
+}
+
+impl Lane {
+    /// Appends lost pieces, and returns whether none is left.
+    fn put_lost(&mut self, sequences: &mut Sequences, packing: &mut Packing<'_>) -> bool {
+        while let Some(&index) = self.lost.front() {
+            // A piece cannot be cut again. If it exceeds the known MTU, it travels as a probe would.
+            if let Some(piece) = sequences.get(index) {
+                let fits = packing.out.is_empty() || packing.out.len() + piece.frame.len() <= packing.piece_room;
+                if !fits || !packing.accepts(piece.origin.tos) {
+                    return false;
+                }
+                packing.out.extend_from_slice(&piece.frame);
+                packing.pieces.push(SentFrame::Piece(index));
+                (packing.tos, piece.is_due) = (piece.origin.tos, false);
+                self.holds.1 |= piece.origin.avoids_metered;
+            }
+            self.lost.pop_front();
+        }
+        true
+    }
+
+    /// Appends the frames of as many datagrams from one list as fit. `patience` is `None` while nothing holds them back.
+    fn put_frames(
+        &mut self,
+        now: Mono,
+        datagrams: &mut Datagrams,
+        patience: Option<Patience>,
+        packing: &mut Packing<'_>,
+    ) {
+        let Datagrams { flows: Flows { all, buffers, .. }, sequences, last_split, shows_dscp, .. } = datagrams;
+        let rank = self.lists.iter().position(|list| !list.is_empty()).unwrap_or(LIVE);
+        if rank != LIGHT && self.fragments.is_empty() && !self.put_lost(sequences, packing) {
+            return;
+        }
+        while self.fragments.is_empty() {
+            let Some((key, flow)) = self.lists[rank].front().and_then(|key| Some((*key, all.get_mut(key)?))) else {
+                return;
+            };
+            // The queue behind a video's key frame drains by itself.
+            let relaxed = |usual| if rank == LIVE { Patience { target: TARGET_MAX, ..usual } } else { usual };
+            flow.prune(now, patience.map(relaxed), buffers);
+            let holds_call = flow.holds_call(now);
+            if let Some(packet) = flow.packets.front_mut() {
+                let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
+                let tos = tos_of(&packet.bytes) & if *shows_dscp { u8::MAX } else { 0b11 };
+                if !packing.accepts(tos) {
+                    return;
+                }
+                if let Some(flow) = packet.ordered_in {
+                    // A new sequence must begin with a whole packet.
+                    if !sequences.has(flow) {
+                        packet.sent_bytes = 0;
+                    }
+                    let origin = Origin { flow, tos, avoids_metered: key.1, expires: packing.pieces_expire };
+                    let put = sequences.put(origin, &packet.bytes, packet.sent_bytes, packing.piece_room, packing.out);
+                    let Some((index, length)) = put else { return };
+                    packing.pieces.push(SentFrame::Piece(index));
+                    packing.delays_call |= holds_call;
+                    (packing.tos, packet.sent_bytes) = (tos, packet.sent_bytes + length);
+                    self.holds.1 |= key.1;
+                    if packet.sent_bytes < packet.bytes.len() {
+                        return;
+                    }
+                } else if packing.out.len() + bytes <= packing.room {
+                    packing.tos = tos;
+                    Frame::Datagram(&packet.bytes).encode(packing.out);
+                } else if packing.out.is_empty() {
+                    *last_split = last_split.wrapping_add(1);
+                    self.fragments.extend(split(*last_split, &packet.bytes, packing.room).map(|frame| (frame, tos)));
+                } else {
+                    return;
+                }
+                if rank == HEAVY || (rank == LIVE && self.lists[HEAVY].is_empty()) {
+                    let is_held = patience.is_some() && waited > TARGET_MIN;
+                    self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
+                }
+                if patience.is_some_and(|patience| waited > patience.target) {
+                    self.load.prolong(now);
+                    self.protector.pause(now);
+                }
+                flow.turn_bytes += bytes;
+                packing.has_message |= flow.kind == Kind::Other && rank == LIGHT && !is_media(&packet.bytes);
+                self.load.has_download |= flow.kind == Kind::Download;
+                self.holds = (self.holds.0 || flow.kind == Kind::Call, self.holds.1 || key.1);
+                flow.pop(buffers);
+            }
+            if flow.packets.is_empty() {
+                self.lists[rank].remove(0);
+                flow.listed_on &= !(1 << packing.path.0);
+            } else if flow.turn_bytes >= MTU_BYTES && (rank == LIGHT || patience.is_some()) {
+                // While nothing has to wait, a flow's packets stay together, so that the receiver can coalesce them.
+                flow.turn_bytes %= MTU_BYTES;
+                self.lists[rank].remove(0);
+                self.lists[self.rank_of(now, flow)].push_back(key, flow.class);
+            }
+        }
+        if let Some((frame, tos)) = self.fragments.pop_front_if(|_| packing.out.is_empty()) {
+            packing.out.extend(frame);
+            packing.tos = tos;
+        }
+    }
+}
+
+/// Returns FRAGMENT frames of about equal size, which leave room for parity in a payload of `room` bytes.
+fn split(id: u32, packet: &[u8], room: usize) -> impl Iterator<Item = Vec<u8>> {
+    let count = packet.len().div_ceil(room - FRAGMENT_OVERHEAD_BYTES - repair::OVERHEAD_BYTES);
+    packet.chunks(packet.len().div_ceil(count)).zip(0..).map(move |(data, index)| {
+        let mut frame = Vec::with_capacity(FRAGMENT_OVERHEAD_BYTES + data.len());
+        Frame::Fragment(Fragment { id, index, count: count as u8, data }).encode(&mut frame);
+        frame
+    })
+}
+
+impl Multiplexer {
+    /// Returns the frames that are sent again if the packet is lost, or `None` if it holds at most an acknowledgement.
+    pub(super) fn put_datagrams(
+        &mut self,
+        now: Mono,
+        path: PathId,
+        is_light: bool,
+        patience: Option<Patience>,
+        out: &mut Vec<u8>,
+    ) -> Option<SentFrames> {
+        // Packets of equal size leave in one GSO batch, so a heavy flow carries an ACK only when that is due.
+        if self.spaces[path].acks.due().is_some_and(|due| is_light || due <= now) {
+            self.put_ack(now, path, out);
+        }
+        let (start, room) = (out.len(), self.spaces[path].mtu.payload_max());
+        let narrowest = self.spaces.narrowest().map_or(room, |space| space.mtu.payload_max().min(room));
+        let (piece_room, pieces_expire) =
+            (narrowest - repair::OVERHEAD_BYTES, now + persistence(self.spaces[path].round_trip()));
+
+        let mut packing = Packing {
+            path,
+            out,
+            start,
+            room,
+            piece_room,
+            pieces_expire,
+            tos: 0,
+            pieces: SentFrames::new(),
+            has_message: false,
+            delays_call: false,
+        };
+        let Space { lane, mtu, congestion, .. } = &mut self.spaces[path];
+        lane.put_frames(now, &mut self.datagrams, patience, &mut packing);
+        let Packing { tos, pieces, has_message, delays_call, .. } = packing;
+        self.datagrams.sent_tos = tos;
+        if !lane.fragments.is_empty() {
+            mtu.want_exact();
+        }
+        if !pieces.is_empty() && !is_light {
+            lane.load.has_ordered = true;
+            congestion.on_download();
+        }
+        let content = if delays_call {
+            Content::OrderedWithCall
+        } else if !pieces.is_empty() {
+            Content::Ordered { random_loss: congestion.loss_for_parity(), is_held: lane.load.held_since.is_some() }
+        } else if is_light {
+            Content::Light { has_message }
+        } else {
+            Content::Heavy
+        };
+        let is_affordable = is_light || lane.load.packets_per_second <= PARITY_RATE_MAX;
+        if self.sends_parity && is_affordable && (start + 1..=room - repair::OVERHEAD_BYTES).contains(&out.len()) {
+            lane.protector.protect(now, content, tos >> 2, out, start);
+        }
+        let (has_call, avoids_metered) =
+            if lane.fragments.is_empty() { std::mem::take(&mut lane.holds) } else { lane.holds };
+        if has_call && out.len() > start && !self.spaces.is_single() {
+            self.spaces[path].keep_for_copy(now, avoids_metered, tos >> 2, &out[start..]);
+        }
+        (out.len() > start).then_some(pieces)
+    }
+}

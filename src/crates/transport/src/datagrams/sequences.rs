@@ -1,0 +1,137 @@
+//! Numbers the packets of downloads, and keeps them for retransmission (docs/internals/transport.md).
+//!
+//! Each flow has a *sequence* of its own, so that it never waits for another's gap. Its packets are cut into *pieces* that
+//! fill the session's packets. If a piece is given up, the flow goes on in a new sequence, which has no gap.
+
+use crate::packet::frame::{Frame, Piece, stream_overhead};
+use arctic_core::model::Mono;
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
+
+/// Further flows, and the packets beyond this memory, travel like any other datagrams.
+const SEQUENCES_MAX: usize = 256;
+pub(super) const MEMORY_MAX_BYTES: usize = 32 << 20;
+/// A packet is not cut to fill less room than this.
+const PIECE_MIN_BYTES: usize = 64;
+pub(super) const PERSISTENCE_MAX: Duration = Duration::from_secs(4);
+
+/// Returns for how long a lost piece is sent again and waited for (RFC 3366 §2).
+pub(super) fn persistence(round_trip: Duration) -> Duration {
+    (8 * round_trip).clamp(Duration::from_millis(500), PERSISTENCE_MAX)
+}
+
+struct Sequence {
+    id: u64,
+    next: u64,
+    /// When its latest piece expires.
+    expires: Mono,
+}
+
+/// What the pieces of one packet have in common.
+#[derive(Clone, Copy)]
+pub(super) struct Origin {
+    pub flow: u64,
+    pub tos: u8,
+    pub avoids_metered: bool,
+    pub expires: Mono,
+}
+
+pub(super) struct Unacked {
+    pub origin: Origin,
+    pub frame: Vec<u8>,
+    /// Whether the piece waits to be sent again.
+    pub is_due: bool,
+    sequence: u64,
+}
+
+#[derive(Default)]
+pub(super) struct Sequences {
+    by_flow: BTreeMap<u64, Sequence>,
+    last_id: u64,
+    /// The pieces of all sequences, from the one with the index `base`.
+    pieces: VecDeque<Option<Unacked>>,
+    base: u64,
+    pub bytes: usize,
+    /// The lost pieces that have no path yet.
+    pub lost: Vec<u64>,
+}
+
+impl Sequences {
+    pub fn has(&self, flow: u64) -> bool {
+        self.by_flow.contains_key(&flow)
+    }
+
+    /// Returns the number of pieces since the oldest one that is not acknowledged.
+    pub fn span(&self) -> usize {
+        self.pieces.len()
+    }
+
+    pub fn admits(&self, flow: u64) -> bool {
+        self.bytes < MEMORY_MAX_BYTES && (self.by_flow.len() < SEQUENCES_MAX || self.has(flow))
+    }
+
+    /// Appends as much of `packet` from `offset` on as fits into `room`. Returns the piece's index and its length.
+    pub fn put(
+        &mut self,
+        origin: Origin,
+        packet: &[u8],
+        offset: usize,
+        room: usize,
+        out: &mut Vec<u8>,
+    ) -> Option<(u64, usize)> {
+        let Sequence { id, next, expires } = self.by_flow.entry(origin.flow).or_insert_with(|| {
+            self.last_id += 1;
+            Sequence { id: self.last_id, next: 0, expires: origin.expires }
+        });
+        let (start, rest) = (out.len(), &packet[offset..]);
+        let data = &rest[..rest.len().min(room.checked_sub(start + stream_overhead(*id, *next))?)];
+        let (is_first, is_last) = (offset == 0, data.len() == rest.len());
+        if !is_last && data.len() < PIECE_MIN_BYTES {
+            return None;
+        }
+        Frame::Piece(Piece { sequence: *id, number: *next, is_first, is_last, data }).encode(out);
+        (*next, *expires) = (*next + 1, origin.expires.max(*expires));
+        self.bytes += out.len() - start;
+        self.pieces.push_back(Some(Unacked { origin, frame: out[start..].to_vec(), is_due: false, sequence: *id }));
+        Some((self.base + self.pieces.len() as u64 - 1, data.len()))
+    }
+
+    pub fn get(&mut self, index: u64) -> Option<&mut Unacked> {
+        self.pieces.get_mut(index.checked_sub(self.base)? as usize)?.as_mut()
+    }
+
+    pub fn remove(&mut self, index: u64) -> Option<Unacked> {
+        let piece = self.pieces.get_mut(index.checked_sub(self.base)? as usize)?.take()?;
+        self.bytes -= piece.frame.len();
+        while self.pieces.pop_front_if(|piece| piece.is_none()).is_some() {
+            self.base += 1;
+        }
+        Some(piece)
+    }
+
+    pub fn on_lost(&mut self, index: u64) {
+        if self.get(index).is_some_and(|piece| !std::mem::replace(&mut piece.is_due, true)) {
+            self.lost.push(index);
+        }
+    }
+
+    fn give_up(&mut self, index: u64) {
+        if let Some(Unacked { origin, sequence, .. }) = self.remove(index)
+            && self.by_flow.get(&origin.flow).is_some_and(|current| current.id == sequence)
+        {
+            self.by_flow.remove(&origin.flow);
+        }
+    }
+
+    pub fn expire(&mut self, now: Mono) {
+        while self.get(self.base).is_some_and(|oldest| now >= oldest.origin.expires) {
+            self.give_up(self.base);
+        }
+        self.by_flow.retain(|_, sequence| now < sequence.expires);
+        if self.by_flow.is_empty() && self.pieces.is_empty() {
+            self.pieces.shrink_to_fit();
+        }
+    }
+}

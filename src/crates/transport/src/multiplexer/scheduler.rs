@@ -1,0 +1,192 @@
+//! Decides which of a session's active paths takes which data (docs/internals/uplinks.md).
+//!
+//! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
+//! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
+
+use super::{Multiplexer, PathId, fair_queue::Turns, space::Space};
+use crate::{
+    packet::{
+        frame::StreamId,
+        loss::{SentFrame, SentFrames},
+    },
+    streams::stream::Stream,
+};
+use arctic_core::model::{Mono, TrafficClass};
+use std::time::Duration;
+
+/// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
+const OVERFLOW_AFTER: Duration = Duration::from_secs(1);
+/// The least backlog that a path takes while one of a better rank is active.
+const OVERFLOW_MIN_BYTES: u64 = 16 << 10;
+/// The bytes that a path is assumed to deliver in an RTT before its rate is known.
+const UNMEASURED_BYTES: u64 = 8 << 10;
+/// How much sooner than the original a copy must be expected to arrive.
+const COPY_GAIN_MIN: Duration = Duration::from_millis(10);
+
+#[derive(Default)]
+pub(crate) struct Scheduler {
+    /// The index of the path that sent last. It goes on while it can, so that its datagrams form one GSO batch.
+    turn: usize,
+    /// Since when some stream has had data waiting.
+    full_since: Option<Mono>,
+    overflow_until: Option<Mono>,
+    /// The stream whose data was last queued for a copy. The next copy waits until that data has left.
+    copied: Option<StreamId>,
+}
+
+impl Scheduler {
+    pub fn want_overflow(&mut self, now: Mono) {
+        self.overflow_until = Some(now + OVERFLOW_AFTER);
+    }
+}
+
+impl Space {
+    pub(super) fn lead_for(&self, stream: &Stream) -> u64 {
+        if stream.avoids_metered { self.unmetered_lead } else { self.lead }
+    }
+}
+
+impl Multiplexer {
+    /// Writes the next payload of any path to `out`, and returns its path and its packet number.
+    pub fn poll_packet(&mut self, now: Mono, out: &mut Vec<u8>) -> Option<(PathId, u64)> {
+        if !self.spaces.is_single() {
+            self.watch_backlog(now);
+            self.queue_copy(now);
+            self.review_copies(now);
+            self.watch_bottlenecks(now);
+        }
+        self.place_lost_pieces();
+        self.datagrams.sent_tos = 0;
+        let (count, turn) = (self.spaces.all.len(), self.scheduler.turn);
+        (turn..turn + count).map(|index| index % count).find_map(|index| {
+            let Space { id, is_open: true, .. } = self.spaces.all[index] else { return None };
+            let number = self.poll_payload(now, id, out)?;
+            self.scheduler.turn = index;
+            Some((id, number))
+        })
+    }
+
+    /// Keeps a stream's data off the paths over metered uplinks. It waits while no other path is active.
+    pub fn avoid_metered(&mut self, id: StreamId) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.avoids_metered = true;
+        }
+    }
+
+    /// Sets the class of what this end sends on a stream.
+    pub fn set_class(&mut self, id: StreamId, class: TrafficClass) {
+        if let Some(stream) = self.streams.get_mut(&id) {
+            stream.class = class;
+        }
+    }
+
+    /// Returns the position in `queue` of the first stream that the path may serve.
+    pub(crate) fn next_for(&self, space: &Space, queue: &Turns<StreamId>) -> Option<usize> {
+        if queue.is_empty() || !space.duty.takes_streams || space.holds_back() {
+            return None;
+        }
+        if space.lead == 0 && !space.duty.is_metered {
+            return Some(0);
+        }
+        // The streams of a queue take turns on the quicker paths.
+        let lead = |stream: &Stream| space.lead_for(stream) / queue.len() as u64;
+        let suits = |stream: &Stream| {
+            !(space.duty.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead(stream))
+        };
+        queue.iter().position(|id| self.streams.get(id).is_none_or(suits))
+    }
+
+    /// Works out how far each active path is behind the others. A path never waits for one that costs more.
+    pub(super) fn update_leads(&mut self) {
+        for index in 0..self.spaces.all.len() {
+            let space = &self.spaces.all[index];
+            let rivals = || self.spaces.active().filter(|other| other.id != space.id && other.cost() <= space.cost());
+            let lead_of = |other: &Space| {
+                let (rtt, behind) = (other.round_trip(), space.round_trip().saturating_sub(other.round_trip()) / 2);
+                let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
+                let least = if other.duty.rank < space.duty.rank { OVERFLOW_MIN_BYTES } else { 0 };
+                other.congestion.expected_within(behind).max(assumed).max(least)
+            };
+            let leads =
+                (rivals().map(lead_of).sum(), rivals().filter(|other| !other.duty.is_metered).map(lead_of).sum());
+            let space = &mut self.spaces.all[index];
+            (space.lead, space.unmetered_lead) = leads;
+        }
+    }
+
+    /// Lets the overflow paths join once data has been waiting for a while.
+    fn watch_backlog(&mut self, now: Mono) {
+        let is_full = |space: &Space| space.lane.has_backlog() || space.lane.is_overloaded(now);
+        if self.sendable.is_empty() && self.sendable_first.is_empty() && !self.spaces.all.iter().any(is_full) {
+            self.scheduler.full_since = None;
+            return;
+        }
+        let has_joined = self.scheduler.overflow_until.is_some_and(|until| now < until);
+        let needed = if has_joined { OVERFLOW_AFTER / 10 } else { OVERFLOW_AFTER };
+        if now - *self.scheduler.full_since.get_or_insert(now) >= needed {
+            self.scheduler.want_overflow(now);
+        }
+    }
+
+    /// Returns until when the overflow paths should take data, because the others do not keep up.
+    pub fn wants_overflow_until(&self) -> Option<Mono> {
+        self.scheduler.overflow_until
+    }
+
+    /// Queues the data of one packet in flight to be sent again on another path. Copies are queued one at a time, so
+    /// that they stop as soon as a path that only paused responds again.
+    fn queue_copy(&mut self, now: Mono) {
+        let is_waiting = |session: &Self| {
+            let stream = session.scheduler.copied.and_then(|id| session.streams.get(&id));
+            stream.is_some_and(|stream| stream.sending.has_lost_data() && !stream.is_reset() && !stream.avoids_metered)
+        };
+        while !is_waiting(self)
+            && let Some(frames) = self.next_holding_up(now).or_else(|| self.next_to_overtake(now))
+        {
+            for frame in frames {
+                if let SentFrame::Stream(range) = frame {
+                    self.scheduler.copied = Some(range.stream);
+                }
+                self.retransmit(frame);
+            }
+        }
+    }
+
+    /// Returns the frames of the next packet that is on a suspect path, or that is so far behind on a slow path that its
+    /// stream will run out of flow control credit.
+    fn next_holding_up(&mut self, now: Mono) -> Option<SentFrames> {
+        let (quickest, rtt) = (self.spaces.quickest()?.id, self.spaces.quickest()?.round_trip());
+        self.spaces.all.iter_mut().filter(|space| space.id != quickest).find_map(|space| {
+            let (number, sent_at, frames) = space.sent_packets.first_from(space.rescued_to)?;
+            let blocks = |frame: &SentFrame| {
+                matches!(frame, SentFrame::Stream(range)
+                    if self.streams.get(&range.stream).is_some_and(|s| s.sending.is_held_up_by(range.offset)))
+            };
+            let is_stranded = !space.duty.takes_streams && space.duty.is_suspect;
+            let is_behind = now - sent_at > 2 * rtt && frames.iter().any(blocks);
+            let frames = (is_stranded || is_behind).then(|| frames.clone());
+            space.rescued_to = number + u64::from(frames.is_some());
+            frames
+        })
+    }
+
+    /// Returns the frames of the next packet that a copy would overtake, if no stream has anything else to send.
+    fn next_to_overtake(&mut self, now: Mono) -> Option<SentFrames> {
+        let quickest = self.spaces.quickest()?;
+        if !self.sendable.is_empty() || !self.sendable_first.is_empty() || quickest.duty.is_metered {
+            return None;
+        }
+        let (quickest, copy_arrives) = (quickest.id, now + quickest.round_trip() / 2 + COPY_GAIN_MIN);
+        self.spaces.all.iter_mut().filter(|space| space.id != quickest).find_map(|space| {
+            let one_way = space.round_trip().saturating_sub(space.congestion.rtt.min() / 2);
+            loop {
+                let (number, sent_at, frames) =
+                    space.sent_packets.first_from(space.overtaken_to.max(space.rescued_to))?;
+                space.overtaken_to = number + 1;
+                if sent_at + one_way > copy_arrives && !matches!(frames[..], [SentFrame::Piece(_), ..]) {
+                    return Some(frames.clone());
+                }
+            }
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! Lets the sessions of a host see each other's traffic on an uplink, without a lock. Time is divided into periods. Each path
+//! adds what it has carried in the last one, and reads the sums that are complete.
+
+use super::{Multiplexer, PathId};
+use crate::packet::frame::Company;
+use arctic_core::model::Mono;
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+pub(super) const PERIOD: Duration = Duration::from_millis(500);
+/// A call counts for this many periods after its last packet, which bridges the pauses of a speaker.
+const CALL_PERIODS: u64 = 10;
+/// An uplink stays crowded for this many periods after it last had several transfers.
+const CROWDED_PERIODS: u64 = 4;
+/// A peer has a transfer if its streams carry this much in a period, and the mean of those peers divided by the second
+/// number. A trickle beside one transfer thus makes no crowd.
+const TRANSFER_MIN_BYTES: u64 = 4000;
+const TRICKLE_DIVISOR: u64 = 10;
+/// A sum holds its period, the number of peers and their kilobytes, from the highest bits to the lowest.
+const PERIOD_SHIFT: u32 = 40;
+const PEERS_SHIFT: u32 = 24;
+
+#[derive(Clone, Copy)]
+pub(crate) enum Direction {
+    Out,
+    In,
+}
+
+const DIRECTIONS: [Direction; 2] = [Direction::Out, Direction::In];
+
+pub(crate) fn period_of(now: Mono) -> u64 {
+    now.since_start().as_millis() as u64 / PERIOD.as_millis() as u64
+}
+
+/// The traffic of all sessions on one of the host's uplinks.
+#[derive(Default)]
+pub struct UplinkLoad {
+    call_until: AtomicU64,
+    crowded_until: [AtomicU64; 2],
+    /// For each direction, the sums of the latest even and odd period.
+    sums: [[AtomicU64; 2]; 2],
+}
+
+impl UplinkLoad {
+    pub(crate) fn has_call(&self, now: Mono) -> bool {
+        period_of(now) < self.call_until.load(Relaxed)
+    }
+
+    pub(crate) fn add_call(&self, now: Mono) {
+        self.call_until.fetch_max(period_of(now) + CALL_PERIODS, Relaxed);
+    }
+
+    fn add(&self, direction: Direction, period: u64, peers: u64, bytes: u64) {
+        let add = |sum| Some((period << PERIOD_SHIFT) | (counts(sum, period) + (peers << PEERS_SHIFT) + bytes / 1000));
+        _ = self.sums[direction as usize][period as usize % 2].fetch_update(Relaxed, Relaxed, add);
+    }
+
+    fn sum(&self, direction: Direction, period: u64) -> u64 {
+        counts(self.sums[direction as usize][period as usize % 2].load(Relaxed), period)
+    }
+
+    fn is_transfer(&self, direction: Direction, period: u64, bytes: u64) -> bool {
+        let sum = self.sum(direction, period.wrapping_sub(1));
+        let mean = 1000 * (sum % (1 << PEERS_SHIFT)) / (sum >> PEERS_SHIFT).max(1);
+        bytes >= TRANSFER_MIN_BYTES.max(mean / TRICKLE_DIVISOR)
+    }
+
+    fn company(&self, direction: Direction, period: u64) -> Company {
+        let sum = |period| self.sum(direction, period);
+        let (current, complete) = (sum(period), sum(period.wrapping_sub(1)));
+        let has_call = period < self.call_until.load(Relaxed);
+        let [is_crowded, is_return_crowded] =
+            [direction as usize, 1 - direction as usize].map(|way| period < self.crowded_until[way].load(Relaxed));
+        let peers = (current.max(complete) >> PEERS_SHIFT) as u16;
+        let kbytes = ((complete % (1 << PEERS_SHIFT)) as f64 / PERIOD.as_secs_f64()) as u32;
+        let (peers, kbytes) = if peers > 1 { (peers, kbytes) } else { (0, 0) };
+        Company { has_call, is_crowded, is_return_crowded, peers, kbytes }
+    }
+}
+
+/// Returns a sum without its period, or zero if it belongs to another one.
+fn counts(sum: u64, period: u64) -> u64 {
+    Some(sum ^ (period << PERIOD_SHIFT)).filter(|counts| counts >> PERIOD_SHIFT == 0).unwrap_or(0)
+}
+
+/// One path's part in the load of its uplink.
+#[derive(Default)]
+pub(crate) struct Presence {
+    uplink: Arc<UplinkLoad>,
+    period: u64,
+    bytes: [u64; 2],
+    is_counted: [bool; 2],
+    pub has_call: bool,
+    pub is_crowded: [bool; 2],
+    pub outbound: Company,
+    pub inbound: Company,
+}
+
+impl Presence {
+    fn enter(&mut self, period: u64) {
+        let before = std::mem::replace(&mut self.period, period);
+        if before + 1 == period {
+            DIRECTIONS.into_iter().for_each(|way| self.uplink.add(way, period, 0, self.bytes[way as usize]));
+        }
+        if before != period {
+            (self.bytes, self.is_counted) = Default::default();
+        }
+    }
+
+    /// Tells the uplink about calls and overloads, and reads its company.
+    fn exchange(&mut self) {
+        // Reading first keeps the cores from taking the cache line from each other.
+        let extend = |until: &AtomicU64, periods: u64| {
+            if until.load(Relaxed) < self.period + periods {
+                until.store(self.period + periods, Relaxed);
+            }
+        };
+        if std::mem::take(&mut self.has_call) {
+            extend(&self.uplink.call_until, CALL_PERIODS);
+        }
+        [self.outbound, self.inbound] = DIRECTIONS.map(|direction| {
+            let (company, way) = (self.uplink.company(direction, self.period), direction as usize);
+            if (std::mem::take(&mut self.is_crowded[way]) || company.is_crowded) && company.peers > 1 {
+                extend(&self.uplink.crowded_until[way], CROWDED_PERIODS);
+            }
+            company
+        });
+    }
+
+    pub fn count(&mut self, direction: Direction, bytes: usize) {
+        self.bytes[direction as usize] += bytes as u64;
+    }
+}
+
+impl Multiplexer {
+    /// Names the uplink of a path that has been opened. All sessions that share it must use the same clock.
+    pub fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
+        if let Some(space) = self.spaces.get_mut(path) {
+            space.presence.uplink = uplink;
+        }
+    }
+
+    /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
+    pub fn keeps_queue_short(&self) -> bool {
+        let mut companies =
+            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.company()]);
+        companies.any(|company| company.has_call || company.is_crowded || company.is_return_crowded)
+    }
+
+    pub(super) fn publish_load(&mut self, now: Mono) {
+        let (period, all) = (period_of(now), &mut self.spaces.all);
+        all.iter_mut().for_each(|space| space.presence.enter(period));
+        for index in 0..all.len() {
+            for direction in DIRECTIONS {
+                let (own, way) = (&all[index].presence, direction as usize);
+                // A peer counts once, however many of its paths use the uplink.
+                let has_counted = |path: &Presence| path.is_counted[way] && Arc::ptr_eq(&path.uplink, &own.uplink);
+                if !all.iter().any(|space| has_counted(&space.presence))
+                    && own.uplink.is_transfer(direction, period, own.bytes[way])
+                {
+                    own.uplink.add(direction, period, 1, 0);
+                    all[index].presence.is_counted[way] = true;
+                }
+            }
+            all[index].presence.exchange();
+        }
+    }
+}

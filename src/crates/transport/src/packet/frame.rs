@@ -1,0 +1,470 @@
+//! The frames inside an encrypted kcp packet. Integers are LEB128, and a payload is a sequence of frames with no
+//! padding.
+
+use smallvec::{SmallVec, smallvec};
+
+pub type StreamId = u64;
+/// The frames of one packet. Most packets have at most four, which need no heap allocation.
+pub(crate) type Frames<'a> = SmallVec<[Frame<'a>; 4]>;
+pub(crate) type AckRanges = SmallVec<[(u64, u64); 4]>;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum FrameError {
+    #[error("a frame in the kcp packet is truncated")]
+    Short,
+    #[error("a frame in the kcp packet contains a number that is out of range")]
+    Number,
+    #[error("unknown frame type {0}")]
+    Kind(u8),
+    #[error("malformed frame: {0}")]
+    Malformed(&'static str),
+}
+
+/// How one direction of a stream ends: cleanly, or aborted after its last byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum End {
+    Finished,
+    Cut,
+}
+
+/// An ACK frame. Its ranges of packet numbers are inclusive and sorted highest first.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Ack {
+    pub delay_us: u64,
+    /// The number of packets recovered from parity since the session began.
+    pub recovered: u64,
+    pub ranges: AckRanges,
+    /// Released peers neither send nor understand this.
+    pub feedback: Option<Feedback>,
+}
+
+/// What the receiver knows about the path and about its own uplink.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Feedback {
+    /// When the highest packet arrived, in microseconds on the receiver's clock. The number wraps around.
+    pub arrived_us: u32,
+    pub company: Company,
+}
+
+/// The other traffic in one direction of an uplink.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Company {
+    pub has_call: bool,
+    /// Whether several peers have overloaded the queue, and still have transfers.
+    pub is_crowded: bool,
+    /// The same for the opposite direction.
+    pub is_return_crowded: bool,
+    /// The number of peers that have transfers, and their total rate in kB/s. Both are zero unless there are several.
+    pub peers: u16,
+    pub kbytes: u32,
+}
+
+/// A part of a datagram that does not fit into one packet. The parts of a datagram have the same `id` and `count`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Fragment<'a> {
+    pub id: u32,
+    pub index: u8,
+    pub count: u8,
+    pub data: &'a [u8],
+}
+
+/// A datagram, or a part of one, that is delivered after those with lower numbers in its sequence.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Piece<'a> {
+    pub sequence: u64,
+    pub number: u64,
+    pub is_first: bool,
+    pub is_last: bool,
+    pub data: &'a [u8],
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) enum Frame<'a> {
+    Ping,
+    Ack(Ack),
+    /// A reset frame, which aborts both directions of the stream immediately.
+    ResetStream {
+        stream: StreamId,
+    },
+    /// A flow control update: the receiver accepts stream bytes below offset `max_data`.
+    MaxStreamData {
+        stream: StreamId,
+        max_data: u64,
+    },
+    /// One of `count` parity shards over the payloads of `data` consecutive packets, starting at packet number `base`.
+    Parity {
+        base: u64,
+        data: u8,
+        count: u8,
+        index: u8,
+        shard: &'a [u8],
+    },
+    /// A close frame, which tells the peer that the sender has ended the session.
+    ConnectionClose,
+    /// The sender's uplinks, which are exchanged only with released peers. `arctic-compat` reads and writes the content.
+    Uplinks(&'a [u8]),
+    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next three frames.
+    Datagram(&'a [u8]),
+    Fragment(Fragment<'a>),
+    /// DATAGRAM, FRAGMENT and PIECE frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
+    Protected {
+        number: u32,
+        frames: &'a [u8],
+    },
+    Repair(&'a [u8]),
+    /// The datagram frames of a packet on another path. The frame extends to the end of the packet.
+    Copy {
+        path: u8,
+        number: u64,
+        frames: &'a [u8],
+    },
+    /// Only a peer that has announced the extensions gets this frame and the next.
+    Piece(Piece<'a>),
+    /// The times of the packet's ACK frame refer to this packet number, and not to its highest.
+    Latest(u64),
+    /// The sender finds its queue overloaded while the receiver has other senders.
+    Crowded,
+    /// All of the stream's bytes below `offset` have arrived, on whichever path.
+    Received {
+        stream: StreamId,
+        offset: u64,
+    },
+    Stream {
+        stream: StreamId,
+        offset: u64,
+        end: Option<End>,
+        data: &'a [u8],
+    },
+}
+
+const PING: u8 = 1;
+const ACK: u8 = 2;
+const RESET_STREAM: u8 = 3;
+const MAX_STREAM_DATA: u8 = 4;
+const PARITY: u8 = 5;
+const CONNECTION_CLOSE: u8 = 6;
+const STREAM: u8 = 8;
+const STREAM_FINISHED: u8 = 9;
+const STREAM_CUT: u8 = 10;
+const UPLINKS: u8 = 11;
+/// A hint from a released peer that a path is silent. It is ignored.
+const SUSPECT: u8 = 12;
+const RECEIVED: u8 = 13;
+const PROTECTED: u8 = 14;
+const REPAIR: u8 = 15;
+const DATAGRAM: u8 = 16;
+const FRAGMENT: u8 = 17;
+const ACK_WITH_FEEDBACK: u8 = 18;
+const COPY: u8 = 19;
+const CROWDED: u8 = 20;
+const PIECE: u8 = 21;
+const LATEST: u8 = 22;
+/// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
+pub const NUMBER_MAX: u64 = (1 << 62) - 1;
+/// The most ranges of packet numbers in one ACK frame.
+pub(crate) const ACK_RANGES_MAX: usize = 32;
+/// The maximum size of a STREAM frame's header: type, stream ID, offset and length.
+pub(crate) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
+/// The maximum sizes of the headers of DATAGRAM and FRAGMENT frames.
+pub(crate) const DATAGRAM_OVERHEAD_BYTES: usize = 1 + 2;
+pub(crate) const FRAGMENT_OVERHEAD_BYTES: usize = 1 + 5 + 2 + 2;
+/// The most parts of a datagram, which is enough for the largest IP packet.
+pub(crate) const FRAGMENTS_MAX: u8 = 64;
+
+impl Frame<'_> {
+    pub fn is_ack_eliciting(&self) -> bool {
+        !matches!(
+            self,
+            Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. } | Frame::Crowded | Frame::Latest(_)
+        )
+    }
+
+    pub fn is_for_datagrams(&self) -> bool {
+        matches!(
+            self,
+            Frame::Datagram(_)
+                | Frame::Fragment(_)
+                | Frame::Protected { .. }
+                | Frame::Repair(_)
+                | Frame::Piece(_)
+                | Frame::Copy { .. }
+        )
+    }
+
+    pub fn encode(&self, out: &mut Vec<u8>) {
+        match self {
+            Frame::Ping => out.push(PING),
+            Frame::Latest(number) => put_all(out, LATEST, &[*number]),
+            Frame::Piece(Piece { sequence, number, is_first, is_last, data }) => {
+                let length = 4 * data.len() as u64 + 2 * u64::from(*is_first) + u64::from(*is_last);
+                put_all(out, PIECE, &[*sequence, *number, length]);
+                out.extend_from_slice(data);
+            }
+            Frame::Crowded => out.push(CROWDED),
+            Frame::Copy { path, number, frames } => {
+                put_all(out, COPY, &[*number]);
+                out.extend([*path].iter().chain(*frames));
+            }
+            Frame::Uplinks(content) => out.extend([UPLINKS].iter().chain(*content)),
+            Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
+            Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
+            Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
+            Frame::Protected { number, frames } => {
+                out.extend([PROTECTED].iter().chain(&number.to_be_bytes()).chain(*frames))
+            }
+            Frame::Repair(parity) => out.extend([REPAIR].iter().chain(*parity)),
+            Frame::Datagram(data) => {
+                put_all(out, DATAGRAM, &[data.len() as u64]);
+                out.extend_from_slice(data);
+            }
+            Frame::Fragment(Fragment { id, index, count, data }) => {
+                put_all(out, FRAGMENT, &[(*id).into(), (*index).into(), (*count).into(), data.len() as u64]);
+                out.extend_from_slice(data);
+            }
+            Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
+            Frame::Ack(ack) => {
+                let Some(&(low, high)) = ack.ranges.first() else { return };
+                let kind = if ack.feedback.is_some() { ACK_WITH_FEEDBACK } else { ACK };
+                put_all(out, kind, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
+                let mut above = low;
+                for (low, high) in &ack.ranges[1..] {
+                    put(out, above - high - 2);
+                    put(out, high - low);
+                    above = *low;
+                }
+                if let Some(Feedback { arrived_us, company }) = ack.feedback {
+                    out.extend(arrived_us.to_be_bytes());
+                    let flags = [company.is_return_crowded, company.is_crowded, company.has_call];
+                    put(out, flags.into_iter().fold(company.peers.into(), |packed, flag| 2 * packed + u64::from(flag)));
+                    put(out, company.kbytes.into());
+                }
+            }
+            Frame::Parity { base, data, count, index, shard } => {
+                put_all(out, PARITY, &[*base]);
+                out.extend([*data, *count, *index]);
+                put(out, shard.len() as u64);
+                out.extend_from_slice(shard);
+            }
+            Frame::Stream { stream, offset, end, data } => put_stream(out, *stream, *offset, *end, [data, &[]]),
+        }
+    }
+}
+
+/// Returns the header size in bytes of a STREAM or PIECE frame that fills a packet.
+pub(crate) fn stream_overhead(stream: StreamId, offset: u64) -> usize {
+    let bytes = |number: u64| (number | 1).ilog2() as usize / 7 + 1;
+    1 + bytes(stream) + bytes(offset) + 2
+}
+
+/// Appends a kcp STREAM frame to a packet, copying its data from two slices.
+pub(crate) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: Option<End>, data: [&[u8]; 2]) {
+    let kind = match end {
+        None => STREAM,
+        Some(End::Finished) => STREAM_FINISHED,
+        Some(End::Cut) => STREAM_CUT,
+    };
+    put_all(out, kind, &[stream, offset, (data[0].len() + data[1].len()) as u64]);
+    data.into_iter().for_each(|piece| out.extend_from_slice(piece));
+}
+
+/// Decodes all frames in the payload of a kcp packet. Fails if any frame is invalid.
+pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
+    let input = &mut payload;
+    let mut frames = Frames::new();
+    while let Some((&kind, rest)) = input.split_first() {
+        *input = rest;
+        frames.push(match kind {
+            PING => Frame::Ping,
+            CROWDED => Frame::Crowded,
+            PIECE => Frame::Piece(take_piece(input)?),
+            LATEST => Frame::Latest(take(input)?),
+            COPY => Frame::Copy { number: take(input)?, path: take_bytes(input, 1)?[0], frames: std::mem::take(input) },
+            UPLINKS => Frame::Uplinks(take_uplinks(input)?),
+            SUSPECT => take_bytes(input, 1).map(|_| Frame::Ping)?,
+            CONNECTION_CLOSE => Frame::ConnectionClose,
+            RESET_STREAM => Frame::ResetStream { stream: take(input)? },
+            MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
+            ACK => Frame::Ack(take_ack(input)?),
+            ACK_WITH_FEEDBACK => {
+                let ack = take_ack(input)?;
+                Frame::Ack(Ack { feedback: Some(take_feedback(input)?), ..ack })
+            }
+            DATAGRAM => Frame::Datagram(take_counted(input)?),
+            FRAGMENT => Frame::Fragment(take_fragment(input)?),
+            PROTECTED => {
+                let (number, frames) = std::mem::take(input).split_first_chunk().ok_or(FrameError::Short)?;
+                Frame::Protected { number: u32::from_be_bytes(*number), frames }
+            }
+            REPAIR => Frame::Repair(std::mem::take(input)),
+            RECEIVED => Frame::Received { stream: take(input)?, offset: take(input)? },
+            PARITY => {
+                let base = take(input)?;
+                let [data, count, index] = take_bytes(input, 3)?.try_into().map_err(|_| FrameError::Short)?;
+                let shard = take_counted(input)?;
+                let shaped = data > 0 && index < count && shard.len() >= 2 && shard.len().is_multiple_of(2);
+                if !shaped {
+                    return Err(FrameError::Malformed("parity"));
+                }
+                Frame::Parity { base, data, count, index, shard }
+            }
+            STREAM | STREAM_FINISHED | STREAM_CUT => {
+                let (stream, offset) = (take(input)?, take(input)?);
+                let end = match kind {
+                    STREAM_FINISHED => Some(End::Finished),
+                    STREAM_CUT => Some(End::Cut),
+                    _ => None,
+                };
+                Frame::Stream { stream, offset, end, data: take_counted(input)? }
+            }
+            other => return Err(FrameError::Kind(other)),
+        });
+    }
+    Ok(frames)
+}
+
+/// Decodes the frames inside a PROTECTED frame. They are followed by zeros if parity has repaired them.
+pub(crate) fn decode_padded(mut input: &[u8]) -> impl Iterator<Item = Frame<'_>> {
+    std::iter::from_fn(move || match *input.split_off_first()? {
+        DATAGRAM => take_counted(&mut input).ok().map(Frame::Datagram),
+        FRAGMENT => take_fragment(&mut input).ok().map(Frame::Fragment),
+        PIECE => take_piece(&mut input).ok().map(Frame::Piece),
+        _ => None,
+    })
+}
+
+fn take_piece<'a>(input: &mut &'a [u8]) -> Result<Piece<'a>, FrameError> {
+    let (sequence, number, length) = (take(input)?, take(input)?, take(input)?);
+    let data = take_bytes(input, usize::try_from(length / 4).map_err(|_| FrameError::Number)?)?;
+    Ok(Piece { sequence, number, is_first: length & 2 != 0, is_last: length & 1 != 0, data })
+}
+
+fn take_fragment<'a>(input: &mut &'a [u8]) -> Result<Fragment<'a>, FrameError> {
+    let id = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+    let [index, count] = take_bytes(input, 2)?.try_into().map_err(|_| FrameError::Short)?;
+    if index >= count || count > FRAGMENTS_MAX {
+        return Err(FrameError::Malformed("fragment"));
+    }
+    Ok(Fragment { id, index, count, data: take_counted(input)? })
+}
+
+fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
+    let (delay_us, recovered, count) = (take(input)?, take(input)?, take(input)?);
+    if count == 0 || count > ACK_RANGES_MAX as u64 {
+        return Err(FrameError::Malformed("invalid number of ACK ranges"));
+    }
+    let high = take(input)?;
+    let mut low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
+    let mut ranges: AckRanges = smallvec![(low, high)];
+    for _ in 1..count {
+        let high = take(input)?.checked_add(2).and_then(|gap| low.checked_sub(gap)).ok_or(FrameError::Number)?;
+        low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
+        ranges.push((low, high));
+    }
+    Ok(Ack { delay_us, recovered, ranges, feedback: None })
+}
+
+fn take_feedback(input: &mut &[u8]) -> Result<Feedback, FrameError> {
+    let arrived_us = u32::from_be_bytes(take_bytes(input, 4)?.try_into().map_err(|_| FrameError::Short)?);
+    let packed = take(input)?;
+    let peers = u16::try_from(packed / 8).map_err(|_| FrameError::Number)?;
+    let kbytes = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+    let [has_call, is_crowded, is_return_crowded] = [1, 2, 4].map(|bit| packed & bit != 0);
+    Ok(Feedback { arrived_us, company: Company { has_call, is_crowded, is_return_crowded, peers, kbytes } })
+}
+
+fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
+    out.push(kind);
+    numbers.iter().for_each(|n| put(out, *n));
+}
+
+pub fn put(out: &mut Vec<u8>, mut n: u64) {
+    while n >= 0x80 {
+        out.push(n as u8 | 0x80);
+        n >>= 7;
+    }
+    out.push(n as u8);
+}
+
+pub fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
+    let mut n = 0u64;
+    for shift in (0..63).step_by(7) {
+        let (&byte, rest) = input.split_first().ok_or(FrameError::Short)?;
+        *input = rest;
+        n |= u64::from(byte & 0x7f) << shift;
+        if byte < 0x80 {
+            return if n <= NUMBER_MAX { Ok(n) } else { Err(FrameError::Number) };
+        }
+    }
+    Err(FrameError::Number)
+}
+
+/// Takes `version port:16 count:8 (slot:8 flags:8 [ipv4] [ipv6])*`, in which two flags say which addresses follow.
+fn take_uplinks<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
+    let all = *input;
+    take(input)?;
+    for _ in 0..take_bytes(input, 3)?[2] {
+        let flags = usize::from(take_bytes(input, 2)?[1]);
+        take_bytes(input, [0, 4, 16, 20][(flags >> 4) & 3])?;
+    }
+    Ok(&all[..all.len() - input.len()])
+}
+
+fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
+    let length = usize::try_from(take(input)?).map_err(|_| FrameError::Number)?;
+    take_bytes(input, length)
+}
+
+fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
+    let (head, rest) = input.split_at_checked(length).ok_or(FrameError::Short)?;
+    *input = rest;
+    Ok(head)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use proptest::prelude::*;
+
+    fn number() -> impl Strategy<Value = u64> {
+        prop_oneof![0..300u64, 0..=NUMBER_MAX]
+    }
+
+    proptest! {
+        #[test]
+        fn frames_round_trip(stream in number(), offset in number(), data: Vec<u8>, end in 0..3u8,
+                                         lows in proptest::collection::btree_set(0..100_000u64, 1..20)) {
+            let end = [None, Some(End::Finished), Some(End::Cut)][usize::from(end)];
+            let ranges: AckRanges = lows.iter().rev().map(|low| (low * 3, low * 3 + 1)).collect();
+            let mut bytes = vec![];
+            let frames: Frames<'_> = smallvec![
+                Frame::Ping,
+                Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
+                    arrived_us: offset as u32,
+                    company: Company {
+                        has_call: stream % 2 == 0,
+                        is_crowded: stream % 3 == 0,
+                        is_return_crowded: stream % 5 == 0,
+                        peers: stream as u16,
+                        kbytes: offset as u32,
+                    },
+                }) }),
+                Frame::ResetStream { stream },
+                Frame::MaxStreamData { stream, max_data: offset },
+                Frame::Parity { base: stream, data: 10, count: 3, index: 2, shard: &[1, 2, 3, 4] },
+                Frame::Stream { stream, offset, end, data: &data },
+                Frame::Datagram(&data),
+                Frame::Fragment(Fragment { id: stream as u32, index: 1, count: 2, data: &data }),
+                Frame::Received { stream, offset },
+                Frame::ConnectionClose,
+                if end.is_some() { Frame::Repair(&data) } else { Frame::Protected { number: 7, frames: &data } },
+            ];
+            frames.iter().for_each(|f| f.encode(&mut bytes));
+            prop_assert_eq!(decode(&bytes), Ok(frames));
+        }
+
+        #[test]
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..19u8) {
+            let _ = decode(&[&[kind], &bytes[..]].concat());
+        }
+    }
+}
