@@ -221,7 +221,7 @@ pub mod iptun {
         pub use arctic_compat::iptun::sessions::{Answer, PathState, Received, Sessions};
     }
     pub mod train {
-        pub use arctic_transport::iptun::offload::{FRAME_MAX_BYTES, Pieces, Trains};
+        pub use arctic_transport::iptun::offload::{FRAME_MAX_BYTES, GroBatch as Trains, GsoSegments as Pieces};
     }
 }
 
@@ -350,7 +350,7 @@ pub mod os {
         Duplicator, HostClaim, LinuxKernel, Repeater, open_files_max, raise_open_files, since_boot,
     };
     pub mod answers {
-        pub use arctic_linux::synack::{Answers, Received, SynAck, other_listener};
+        pub use arctic_linux::synack::{Received, SynAck, SynAckQueue as Answers, other_listener};
     }
     pub mod capability {
         pub use arctic_linux::capability::{NET_ADMIN, NET_RAW, has};

@@ -107,14 +107,14 @@ pub fn other_listener() -> Option<u32> {
 
 /// The sockets that receive intercepted SYN-ACKs and respond to clients. They need CAP_NET_ADMIN, CAP_NET_RAW, and a
 /// kernel with nft_log and nfnetlink_log.
-pub struct Answers {
+pub struct SynAckQueue {
     netlink: AsyncFd<Netlink>,
     to_clients: Sender,
     vouching: Sender,
     to_listener: Sender,
 }
 
-impl Answers {
+impl SynAckQueue {
     /// Opens the sockets that receive and forward intercepted SYN-ACKs, in the network namespace of the calling thread.
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;

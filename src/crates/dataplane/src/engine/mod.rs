@@ -462,7 +462,7 @@ async fn maintain(source: Arc<Source>) {
     tokio::join!(
         snapshots::for_each(forwarding.clone(), lifecycle.reached(Phase::is_retired), follow),
         lifecycle.run_until(Phase::is_retired, counters.sample_rates()),
-        lifecycle.run_until(Phase::is_retired, source.copier.room.expire()),
+        lifecycle.run_until(Phase::is_retired, source.copier.admission.expire()),
     );
 }
 

@@ -40,7 +40,8 @@ pub(super) type Client = (Option<PeerId>, IpAddr);
 #[expect(dead_code, reason = "the permits are only held")]
 pub(super) struct Place(OwnedSemaphorePermit, Permit<Option<PeerId>>, Permit<Client>);
 
-pub(crate) struct Room {
+/// Decides whether a new flow may start.
+pub(crate) struct FlowAdmission {
     /// Each flow holds one permit.
     pub permits: Arc<Semaphore>,
     flows_max: usize,
@@ -53,7 +54,7 @@ pub(crate) struct Room {
     findings: Findings,
 }
 
-impl Room {
+impl FlowAdmission {
     pub fn new(flows_max: usize, budget: Arc<Budget>, findings: Findings) -> Self {
         let (sites, clients) = (Permits::new(usize::MAX, usize::MAX), Permits::new(usize::MAX, usize::MAX));
         let (permits, waiters) =
@@ -169,11 +170,12 @@ mod tests {
     #[test]
     fn neither_a_client_nor_a_site_takes_the_last_flows_or_the_last_memory() {
         for (flows_max, bytes) in [(900, 0), (60_000, 32 << 10)] {
-            let room = Room::new(flows_max, Budget::for_memory(3 * 900 * (32 << 10)), Findings::default());
-            let open = |client| Some((room.take(client).ok()?, room.budget.charge(bytes)));
+            let admission =
+                FlowAdmission::new(flows_max, Budget::for_memory(3 * 900 * (32 << 10)), Findings::default());
+            let open = |client| Some((admission.take(client).ok()?, admission.budget.charge(bytes)));
             let of_one = Vec::from_iter(std::iter::from_fn(|| open(client(1, 1))));
             assert!((790..=810).contains(&of_one.len()), "{}", of_one.len());
-            assert!(room.findings.all()[0].cause.contains("its client 0.0.0.1 holds"));
+            assert!(admission.findings.all()[0].cause.contains("its client 0.0.0.1 holds"));
             assert!(open(client(1, 2)).is_some());
             drop(of_one);
             let of_many = Vec::from_iter((0..).map_while(|number| open(client(1, number))));
@@ -183,23 +185,23 @@ mod tests {
 
     #[test]
     fn one_client_gets_nearly_all_of_a_high_limit_on_flows() {
-        let room = Room::new(10_000, Budget::for_memory(1 << 30), Findings::default());
+        let admission = FlowAdmission::new(10_000, Budget::for_memory(1 << 30), Findings::default());
         let held = [client(1, 1), client(1, 2), client(2, 1)]
-            .map(|client| Vec::from_iter(std::iter::from_fn(|| room.try_take(client))));
+            .map(|client| Vec::from_iter(std::iter::from_fn(|| admission.try_take(client))));
         assert!(held[0].len() > 9700 && held[1].len() > 100 && held[2].len() > 100, "{:?}", held.map(|of| of.len()));
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_burst_waits_and_a_lasting_shortage_is_refused_and_reported_until_it_ends() {
-        let room = Room::new(9, Budget::for_memory(1 << 30), Findings::default());
-        let mut held = Vec::from_iter(std::iter::from_fn(|| room.try_take(client(1, 1))));
-        let (waited, _) = tokio::join!(room.wait(client(1, 1)), async {
+        let admission = FlowAdmission::new(9, Budget::for_memory(1 << 30), Findings::default());
+        let mut held = Vec::from_iter(std::iter::from_fn(|| admission.try_take(client(1, 1))));
+        let (waited, _) = tokio::join!(admission.wait(client(1, 1)), async {
             sleep(SLOWED_FOR / 2).await;
             held.truncate(held.len() - 1)
         });
-        assert!(waited.is_ok() && room.findings.all().is_empty());
-        assert!(room.wait(client(1, 1)).await.is_err() && room.findings.all().len() == 1);
-        let _ = tokio::time::timeout(2 * SHORTAGE_LASTS, room.expire()).await;
-        assert!(room.findings.all().is_empty());
+        assert!(waited.is_ok() && admission.findings.all().is_empty());
+        assert!(admission.wait(client(1, 1)).await.is_err() && admission.findings.all().len() == 1);
+        let _ = tokio::time::timeout(2 * SHORTAGE_LASTS, admission.expire()).await;
+        assert!(admission.findings.all().is_empty());
     }
 }

@@ -356,8 +356,8 @@ impl Exit {
             let checked = f.check_delivery(peer, Some(header.source.ip()), Destination::tcp(header.dest));
             f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
         };
-        let lanes = header.limited.then(|| self.shaper.lanes(service));
-        let shape = lanes.map(|lanes| Shape { outward: lanes.quota_to_source(), inward: None });
+        let limiters = header.limited.then(|| self.shaper.limiters(service));
+        let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         tokio::select! {
@@ -404,7 +404,7 @@ impl Exit {
         if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
-        let permit = self.copier.room.wait((Some(peer), header.source.ip())).await.map_err(|cause| {
+        let permit = self.copier.admission.wait((Some(peer), header.source.ip())).await.map_err(|cause| {
             self.counters.refuse(Refusal::Busy, format_args!("{} to {}: {cause}", header.source, header.dest));
             StreamRefusal::Busy
         })?;

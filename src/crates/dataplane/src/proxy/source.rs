@@ -117,12 +117,12 @@ impl Source {
         opened: Option<Box<Opened>>,
     ) {
         // A crowd of clients can be accepted before any of their tasks runs.
-        let room = match self.copier.room.take((None, source.ip())) {
+        let place = match self.copier.admission.take((None, source.ip())) {
             Ok(place) => (place, self.copier.reserve_memory(WINDOW_MIN_BYTES)),
             Err(cause) => return self.counters.refuse(Refusal::Busy, format_args!("{source} to {dest}: {cause}")),
         };
         let delivery = self.copier.deliveries.track(source, dest);
-        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, room));
+        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, place));
     }
 
     /// Aborts a stream that was opened at the target peer but will not be used, for example because its client never
@@ -228,7 +228,7 @@ impl Source {
         let forwarding = self.forwarding.borrow().clone();
         let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Refused };
         let opened = if self.reachability.confirm(known, probe_limit).await {
-            let Ok(_place) = self.copier.room.take((None, client.ip())) else { return Ahead::Refused };
+            let Ok(_place) = self.copier.admission.take((None, client.ip())) else { return Ahead::Refused };
             self.open(service, client, dest, None, Divert::Yes).await
         } else {
             Err(refused(
@@ -275,7 +275,7 @@ impl Source {
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
         Opening::new(
             header,
-            self.shaper.lanes(service).quota_to_target(),
+            self.shaper.limiters(service).quota_to_target(),
             self.counters.service(service),
             self.copier.budget.charge(0),
         )
@@ -488,7 +488,7 @@ impl<'a> SourceFlow<'a> {
             .with_peer(ends.target);
         flow.shared_meter = carrier.as_tcp().map(|_| self.source.chooser.tcp_meter(target));
         flow.has_sent(opening.held.len() - opening.header_bytes);
-        let mut inward = self.source.shaper.lanes(self.service).quota_to_source();
+        let mut inward = self.source.shaper.limiters(self.service).quota_to_source();
         // The data that arrived with the reply bypassed the bandwidth limit, so charge for it now.
         inward.consume(progress.arrived.len());
         drop(opening.memory);

@@ -63,7 +63,7 @@ impl GrantSlot {
 
 type Clock = Box<dyn Fn() -> Mono + Send + Sync>;
 
-pub(crate) struct Lane {
+pub(crate) struct RateLimiter {
     clock: Clock,
     bytes_per_mbit: u64,
     /// The bandwidth limit in bytes per second, or 0 for no limit. It is read without taking the rate limiter's lock.
@@ -73,7 +73,7 @@ pub(crate) struct Lane {
     next_flow: AtomicU64,
 }
 
-impl Lane {
+impl RateLimiter {
     pub(super) fn new(limit_mbps: u32, bytes_per_mbit: u64) -> Arc<Self> {
         let started = Instant::now();
         Self::with_clock(limit_mbps, bytes_per_mbit, Box::new(move || Mono::from_duration(started.elapsed())))
@@ -167,7 +167,7 @@ impl Lane {
 
 /// A stream's send quota under its service's bandwidth limit, which tells how many bytes the stream may send now.
 pub(crate) struct SendQuota {
-    lane: Arc<Lane>,
+    limiter: Arc<RateLimiter>,
     flow: FlowId,
     /// The number of bytes that the rate limiter has granted to the stream and that have not been sent yet.
     quota: u64,
@@ -177,20 +177,20 @@ pub(crate) struct SendQuota {
 }
 
 impl SendQuota {
-    pub(super) fn new(lane: Arc<Lane>, driven: Option<Arc<DropGuard>>) -> Self {
-        let flow = FlowId(lane.next_flow.fetch_add(1, Relaxed));
-        Self { lane, flow, quota: 0, asked: None, _driven: driven }
+    pub(super) fn new(limiter: Arc<RateLimiter>, driven: Option<Arc<DropGuard>>) -> Self {
+        let flow = FlowId(limiter.next_flow.fetch_add(1, Relaxed));
+        Self { limiter, flow, quota: 0, asked: None, _driven: driven }
     }
 
     /// Returns the bandwidth limit for all flows in this direction together, in bytes per second, or 0 for no limit.
     pub fn rate(&self) -> u64 {
-        self.lane.bytes_per_s.load(Relaxed)
+        self.limiter.bytes_per_s.load(Relaxed)
     }
 
     /// Waits until the service's bandwidth limit lets the stream send, and returns how many bytes it may send now,
     /// which is at least one.
     pub fn poll_quota(&mut self, cx: &mut Context<'_>) -> Poll<usize> {
-        if !self.lane.is_limited() {
+        if !self.limiter.is_limited() {
             self.asked = None;
             return Poll::Ready(usize::MAX);
         }
@@ -199,14 +199,14 @@ impl SendQuota {
         }
         let (_, slot) = self.asked.get_or_insert_with(|| {
             let slot = Arc::new(GrantSlot::default());
-            let mut fair = self.lane.fair();
+            let mut fair = self.limiter.fair();
             let bytes = fair.quantum_bytes();
             (fair.ask(self.flow, bytes, Grant::Flow(slot.clone(), bytes)), slot)
         });
         // Store the waker before checking, so that a grant in between is not missed.
         *lock(&slot.waker) = Some(cx.waker().clone());
         let slot = slot.clone();
-        self.lane.schedule();
+        self.limiter.schedule();
         match slot.granted.swap(0, Relaxed) {
             0 => Poll::Pending,
             granted => {
@@ -220,20 +220,20 @@ impl SendQuota {
     /// Deducts sent bytes from the stream's quota under the bandwidth limit. Bytes beyond the quota are charged as
     /// debt, which delays later sends.
     pub fn consume(&mut self, bytes: usize) {
-        if !self.lane.is_limited() {
+        if !self.limiter.is_limited() {
             return;
         }
         let owed = (bytes as u64).saturating_sub(self.quota);
         self.quota = self.quota.saturating_sub(bytes as u64);
         if owed > 0 {
-            self.lane.fair().charge(self.flow, owed);
+            self.limiter.fair().charge(self.flow, owed);
         }
     }
 }
 
 impl Drop for SendQuota {
     fn drop(&mut self) {
-        let mut fair = self.lane.fair();
+        let mut fair = self.limiter.fair();
         let granted = self.asked.take().map_or(0, |(place, slot)| {
             drop(fair.withdraw(place));
             slot.granted.swap(0, Relaxed)

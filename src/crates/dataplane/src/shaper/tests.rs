@@ -1,6 +1,6 @@
 use super::{
     fair::{FairQueue, FlowId},
-    rate_limiter::{EXACT, Lane, SendQuota},
+    rate_limiter::{EXACT, RateLimiter, SendQuota},
 };
 use crate::tests::{Pair, exchange, soon};
 use arctic_core::model::Mono;
@@ -157,14 +157,17 @@ fn drops_packets_from_the_flow_with_the_longest_queue() {
 /// A rate limiter with a manually advanced clock.
 struct World {
     now_ms: Arc<AtomicU64>,
-    lane: Arc<Lane>,
+    limiter: Arc<RateLimiter>,
 }
 
 impl World {
     fn new(limit_mbps: u32) -> Self {
         let now_ms = Arc::new(AtomicU64::new(0));
         let read = now_ms.clone();
-        Self { now_ms, lane: Lane::with_clock(limit_mbps, EXACT, Box::new(move || Mono::from_ms(read.load(Relaxed)))) }
+        Self {
+            now_ms,
+            limiter: RateLimiter::with_clock(limit_mbps, EXACT, Box::new(move || Mono::from_ms(read.load(Relaxed)))),
+        }
     }
 
     /// Runs busy flows until time `ms`, each sending at most 64 KiB per millisecond. Returns the bytes that each flow
@@ -193,18 +196,18 @@ impl World {
 #[test]
 fn flows_share_a_lane_and_follow_changes_of_the_limit() {
     let world = World::new(8);
-    let mut flows: Vec<SendQuota> = (0..4).map(|_| SendQuota::new(world.lane.clone(), None)).collect();
+    let mut flows: Vec<SendQuota> = (0..4).map(|_| SendQuota::new(world.limiter.clone(), None)).collect();
     let gone = world.move_until(10_000, &mut flows);
     assert!(gone.iter().all(|bytes| (2_475_000..=2_570_000).contains(bytes)), "{gone:?}");
     let sum: u64 = gone.iter().sum();
     assert!((9_990_000..=10_080_000).contains(&sum), "{sum}");
-    world.lane.set_limit(80);
+    world.limiter.set_limit(80);
     let sum: u64 = world.move_until(11_000, &mut flows).iter().sum();
     assert!((9_900_000..=10_600_000).contains(&sum), "{sum}");
-    world.lane.set_limit(0);
+    world.limiter.set_limit(0);
     let sum: u64 = world.move_until(12_000, &mut flows).iter().sum();
     assert_eq!(sum, 4 * 1000 * (64 << 10), "without a limit nothing waits");
-    world.lane.set_limit(8);
+    world.limiter.set_limit(8);
     let sum: u64 = world.move_until(22_000, &mut flows).iter().sum();
     assert!((9_900_000..=10_080_000).contains(&sum), "{sum}");
 }
@@ -233,10 +236,10 @@ async fn a_changed_limit_applies_to_the_flows_of_a_draining_engine() {
 #[test]
 fn unrequested_bytes_are_charged_later_and_unused_quota_is_refunded() {
     let world = World::new(8);
-    let mut greedy = SendQuota::new(world.lane.clone(), None);
+    let mut greedy = SendQuota::new(world.limiter.clone(), None);
     greedy.consume(1_000_000);
     drop(greedy);
-    let mut flows = [SendQuota::new(world.lane.clone(), None)];
+    let mut flows = [SendQuota::new(world.limiter.clone(), None)];
     // One second at 8 Mbit/s, less the 64 KiB that the bucket held.
     assert_eq!(world.move_until(930, &mut flows), [0]);
     assert!(world.move_until(940, &mut flows)[0] > 0);
@@ -245,7 +248,7 @@ fn unrequested_bytes_are_charged_later_and_unused_quota_is_refunded() {
         world.now_ms.fetch_add(1, Relaxed);
     }
     drop(waits);
-    let mut third = SendQuota::new(world.lane.clone(), None);
+    let mut third = SendQuota::new(world.limiter.clone(), None);
     let room = third.poll_quota(&mut Context::from_waker(Waker::noop()));
     assert!(room.is_ready(), "the unused quota was refunded");
 }
@@ -253,13 +256,13 @@ fn unrequested_bytes_are_charged_later_and_unused_quota_is_refunded() {
 #[test]
 fn a_stream_and_a_flood_of_packets_share_one_limit_equally() {
     let world = World::new(8);
-    let mut stream = [SendQuota::new(world.lane.clone(), None)];
+    let mut stream = [SendQuota::new(world.limiter.clone(), None)];
     let (mut stream_bytes, packet_bytes) = (0, Arc::new(AtomicU64::new(0)));
     for ms in 1..=10_000 {
         // The packets alone would take twice the limit.
         for _ in 0..2 {
             let passed = packet_bytes.clone();
-            world.lane.pass(FlowId(u64::MAX), 1000, move || _ = passed.fetch_add(1000, Relaxed));
+            world.limiter.pass(FlowId(u64::MAX), 1000, move || _ = passed.fetch_add(1000, Relaxed));
         }
         stream_bytes += world.move_until(ms, &mut stream)[0];
     }
@@ -275,7 +278,7 @@ fn packets_are_queued_and_the_excess_is_dropped() {
     let mut dropped = 0;
     for n in 0..1000 {
         let sender = sender.clone();
-        dropped += usize::from(!world.lane.pass(FlowId(n % 3), 1250, move || _ = sender.send(n)));
+        dropped += usize::from(!world.limiter.pass(FlowId(n % 3), 1250, move || _ = sender.send(n)));
     }
     let mut count = || std::iter::from_fn(|| arrived.try_recv().ok()).count();
     // The burst passes immediately, and the queue fills up to its limit.
@@ -283,7 +286,7 @@ fn packets_are_queued_and_the_excess_is_dropped() {
     assert!((52..=54).contains(&at_once), "{at_once}");
     for ms in 0..2000 {
         world.now_ms.store(ms, Relaxed);
-        world.lane.issue_grants();
+        world.limiter.issue_grants();
     }
     let later = count();
     assert_eq!(at_once + later + dropped, 1000);

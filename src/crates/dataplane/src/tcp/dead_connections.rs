@@ -1,7 +1,7 @@
 //! Resets the connections between peers that cannot go on, because an address or an uplink at one end is gone.
 //!
 //! The kernel cannot tell such a connection from one that waits out an outage, and would keep both for 15 minutes. A
-//! connection counts as stranded only if there is evidence that the peer is now reached in another way. Both ends
+//! connection counts as dead only if there is evidence that the peer is now reached in another way. Both ends
 //! get that evidence from their session, because a reset would not arrive.
 
 use super::TlsStream;
@@ -204,7 +204,7 @@ impl Watched {
             }
     }
 
-    /// Resets the connection if it is stranded, and returns whether it still has to be watched. `reached` is the newest
+    /// Resets the connection if it is dead, and returns whether it still has to be watched. `reached` is the newest
     /// connection that its pool has opened since the last check.
     fn check(&mut self, now: Instant, reached: Option<&Arrival>, report: &SessionReport) -> bool {
         let Some(tcp) = self.tcp.upgrade() else { return false };

@@ -512,7 +512,7 @@ async fn a_stream_to_a_peer_without_frame_support_is_plain_tls() {
 async fn a_client_that_disconnects_before_the_reply_is_not_counted_as_refused() {
     let pair = Pair::new();
     pair.warmed().await;
-    let room = || pair.a.engine().source.copier.room.permits.available_permits();
+    let room = || pair.a.engine().source.copier.admission.permits.available_permits();
     let all = room();
     for _ in 0..20 {
         let server = Server::new().await;

@@ -27,7 +27,7 @@ use arctic_core::{
 use arctic_host::env::TunnelState;
 use arctic_transport::iptun::{
     TunnelRefusal,
-    offload::{FRAME_MAX_BYTES, Pieces, Trains},
+    offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments},
     packet::Header,
 };
 use packets::{Output, Packets, QueuedPacket};
@@ -61,7 +61,7 @@ const PACKET_MAX_BYTES: usize = 65_535;
 
 thread_local! {
     /// The frames that this thread is about to write to the device. The write holds no lock, so peers do it in parallel.
-    static TRAINS: RefCell<Trains> = RefCell::default();
+    static GRO_BATCH: RefCell<GroBatch> = RefCell::default();
 }
 
 /// The reason why the IP tunnel is not running.
@@ -117,11 +117,11 @@ impl Tunnel {
 
     /// Runs `work`, and then writes and sends the packets that it has let pass.
     fn with_output<T>(&self, device: &Device, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
-        let (result, mut unflushed) = TRAINS.with_borrow_mut(|trains| {
+        let (result, mut unflushed) = GRO_BATCH.with_borrow_mut(|gro_batch| {
             let (now, joins) = (self.sessions().now(), device.joins_datagrams());
-            let mut out = Output { now, trains, joins, unflushed: Default::default(), fitting: None };
+            let mut out = Output { now, gro_batch, joins, unflushed: Default::default(), fitting: None };
             let result = work(&mut out);
-            out.trains.drain(|frame| {
+            out.gro_batch.drain(|frame| {
                 if let Err(e) = device.write(frame) {
                     // Either the kernel rejected this frame, or the device has disappeared, which the next read reports.
                     tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
@@ -267,9 +267,9 @@ impl Tunnel {
                 read => read?,
             };
             let (mut packets, before) = (lock(&self.packets), count);
-            match Pieces::of(&mut frame[..len]) {
-                Ok(mut pieces) => {
-                    while let Some(len) = pieces.next_into(packet) {
+            match GsoSegments::of(&mut frame[..len]) {
+                Ok(mut segments) => {
+                    while let Some(len) = segments.next_into(packet) {
                         count += 1;
                         if !self.queue_tcp(&packet[..len]) {
                             packets.take_from_device(out, &mut packet[..len]);

@@ -20,7 +20,7 @@ use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
     gate::{Gate, Passed, Stop, tables::Tables},
-    offload::Trains,
+    offload::GroBatch,
     packet::{End, Header, fragment, too_big},
 };
 use std::{
@@ -59,7 +59,7 @@ pub(super) struct Packets {
 /// Where the packets of one batch go.
 pub(super) struct Output<'a> {
     pub now: Mono,
-    pub trains: &'a mut Trains,
+    pub gro_batch: &'a mut GroBatch,
     /// Whether the device takes several datagrams in one frame.
     pub joins: bool,
     pub unflushed: Unflushed,
@@ -181,7 +181,7 @@ impl Packets {
         header.set_address(packet, End::Dest, passed.was_for);
         if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..header }, mtu) {
             // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
-            out.trains.push(&error, out.joins);
+            out.gro_batch.push(&error, out.joins);
         }
         self.drop_passed(TunnelRefusal::TooBig, passed);
     }
@@ -224,7 +224,7 @@ impl Packets {
         if !self.occupied.is_empty() {
             self.vacate_for(packet);
         }
-        out.trains.push(packet, out.joins);
+        out.gro_batch.push(packet, out.joins);
         self.note(passed);
     }
 
@@ -247,10 +247,10 @@ impl Packets {
 
     fn wait(&self, packet: &[u8], passed: Passed) {
         let (queued, admit) = (QueuedPacket { packet: packet[..passed.len].to_vec(), passed }, self.admit.clone());
-        let lanes = self.shaper.lanes(passed.service);
-        let lane = if passed.to_target { &lanes.to_target } else { &lanes.to_source };
+        let limiters = self.shaper.limiters(passed.service);
+        let limiter = if passed.to_target { &limiters.to_target } else { &limiters.to_source };
         let flow = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, &queued.packet).flow;
-        if !lane.pass(FlowId(flow), passed.len, move || _ = admit.send(queued)) {
+        if !limiter.pass(FlowId(flow), passed.len, move || _ = admit.send(queued)) {
             self.drop_passed(TunnelRefusal::OverLimit, &passed);
         }
     }

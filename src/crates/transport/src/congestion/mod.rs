@@ -37,7 +37,7 @@ pub use resume::{RATE_LIFETIME, SavedRate};
 
 use crate::packet::{
     MTU_BYTES,
-    frame::{Company, Feedback},
+    frame::{CrossTraffic, Feedback},
 };
 use arctic_core::model::{Congestion, Mono};
 use bbr::Bbr;
@@ -288,8 +288,8 @@ impl CongestionController {
         }
     }
 
-    /// Records the feedback of the next ACK frame. `own` is the company on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: Company) {
+    /// Records the feedback of the next ACK frame. `own` is the cross traffic on this host's uplink.
+    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: CrossTraffic) {
         self.mode.on_feedback(now, feedback, own);
     }
 
@@ -304,8 +304,8 @@ impl CongestionController {
     }
 
     /// Returns the other traffic at both ends of the path, as of the latest ACK frame.
-    pub fn company(&self) -> Company {
-        self.mode.company
+    pub fn cross_traffic(&self) -> CrossTraffic {
+        self.mode.cross_traffic
     }
 
     /// Returns how long the latest packet waited on its way to the peer.
@@ -328,7 +328,7 @@ impl CongestionController {
         self.bbr.on_ack_frame(&Ack {
             now,
             arrived,
-            reached_us: self.mode.arrived_us.take().filter(|_| self.mode.company != Company::default()),
+            reached_us: self.mode.arrived_us.take().filter(|_| self.mode.cross_traffic != CrossTraffic::default()),
             min_rtt,
             newest,
             delivered,

@@ -7,7 +7,7 @@ use super::{
     one_way::{OneWay, Reading},
     pacer::Limits,
 };
-use crate::packet::frame::{Company, Feedback};
+use crate::packet::frame::{CrossTraffic, Feedback};
 use arctic_core::model::{CongestionMode, Mono};
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ pub(super) struct Mode {
     pub one_way: OneWay,
     pub loss: LossSignal,
     regime: Regime,
-    /// The company at both ends.
-    pub company: Company,
+    /// The cross traffic at both ends.
+    pub cross_traffic: CrossTraffic,
     /// Whether the queue is overloaded, beside other peers that have not been asked to keep it short.
     pub finds_crowd: bool,
     pub arrived_us: Option<u32>,
@@ -72,7 +72,7 @@ impl Mode {
 
     pub fn report(&self, bbr: &Bbr) -> CongestionMode {
         match self.regime {
-            Regime::LowDelay(_) if self.company.has_call => CongestionMode::Call,
+            Regime::LowDelay(_) if self.cross_traffic.has_call => CongestionMode::Call,
             Regime::LowDelay(_) => CongestionMode::Crowd,
             Regime::Contested | Regime::Underused => CongestionMode::Competing,
             Regime::Bbr if bbr.is_bounded() => CongestionMode::Bounded,
@@ -81,13 +81,15 @@ impl Mode {
         }
     }
 
-    /// Records the feedback of the next ACK frame. `own` is the company on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, company }: Feedback, own: Company) {
+    /// Records the feedback of the next ACK frame. `own` is the cross traffic on this host's uplink.
+    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, cross_traffic }: Feedback, own: CrossTraffic) {
         let own_clock = now.since_start().as_micros() as u32;
-        let (busier, clock) = if company.peers >= own.peers { (company, arrived_us) } else { (own, own_clock) };
-        let (has_call, is_crowded) = (company.has_call || own.has_call, company.is_crowded || own.is_crowded);
-        let is_return_crowded = company.is_return_crowded || own.is_return_crowded;
-        self.company = Company { has_call, is_crowded, is_return_crowded, ..busier };
+        let (busier, clock) =
+            if cross_traffic.peers >= own.peers { (cross_traffic, arrived_us) } else { (own, own_clock) };
+        let (has_call, is_crowded) =
+            (cross_traffic.has_call || own.has_call, cross_traffic.is_crowded || own.is_crowded);
+        let is_return_crowded = cross_traffic.is_return_crowded || own.is_return_crowded;
+        self.cross_traffic = CrossTraffic { has_call, is_crowded, is_return_crowded, ..busier };
         (self.arrived_us, self.shared_clock_us) = (Some(arrived_us), clock);
     }
 
@@ -97,33 +99,36 @@ impl Mode {
     }
 
     pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr) {
-        let (company, reading) = (self.company, self.one_way.reading());
-        if company.has_call && matches!(self.regime, Regime::Underused) {
+        let (cross_traffic, reading) = (self.cross_traffic, self.one_way.reading());
+        if cross_traffic.has_call && matches!(self.regime, Regime::Underused) {
             self.competes_until = None;
         }
         if !self.keeps_queue_short() && self.competes_until.is_none_or(|until| now >= until) {
             self.regime = Regime::Bbr;
         }
-        if !company.has_call && !company.is_crowded {
+        if !cross_traffic.has_call && !cross_traffic.is_crowded {
             let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
-            self.finds_crowd = self.has_reading && company.peers > 1 && !reading.is_app_limited && is_overloaded;
+            self.finds_crowd = self.has_reading && cross_traffic.peers > 1 && !reading.is_app_limited && is_overloaded;
             self.leave_low_delay();
         } else if matches!(self.regime, Regime::Bbr) {
-            self.regime = take_over(now, &reading, bbr, company).map(Box::new).map_or(Regime::Bbr, Regime::LowDelay);
+            self.regime =
+                take_over(now, &reading, bbr, cross_traffic).map(Box::new).map_or(Regime::Bbr, Regime::LowDelay);
         }
         if let Regime::LowDelay(low_delay) = &mut self.regime {
-            low_delay.on_company(company);
+            low_delay.on_cross_traffic(cross_traffic);
         }
         if !std::mem::take(&mut self.has_reading) {
             return;
         }
         let Regime::LowDelay(low_delay) = &mut self.regime else {
-            return self.loss.skip(reading.paced_rate == 0.0 && reading.standing_for == 0.0 && company.peers == 0);
+            return self
+                .loss
+                .skip(reading.paced_rate == 0.0 && reading.standing_for == 0.0 && cross_traffic.peers == 0);
         };
-        low_delay.on_reading(now, company, &mut self.one_way, &mut self.loss);
+        low_delay.on_reading(now, cross_traffic, &mut self.one_way, &mut self.loss);
         let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
-        let is_contested = low_delay.is_contested(company, was_contested);
-        if is_contested || low_delay.wastes_link(company) {
+        let is_contested = low_delay.is_contested(cross_traffic, was_contested);
+        if is_contested || low_delay.wastes_link(cross_traffic) {
             self.regime = if is_contested { Regime::Contested } else { Regime::Underused };
             let period = 1 << PERIOD_BITS[usize::from(was_contested)];
             let left = Duration::from_micros((period - self.shared_clock_us % period).into());
@@ -134,8 +139,8 @@ impl Mode {
 }
 
 /// Starts the low-delay loop as soon as there is an estimate of the link's rate.
-fn take_over(now: Mono, reading: &Reading, bbr: &Bbr, company: Company) -> Option<LowDelay> {
+fn take_over(now: Mono, reading: &Reading, bbr: &Bbr, cross_traffic: CrossTraffic) -> Option<LowDelay> {
     let arrives = if reading.is_app_limited { 0.0 } else { reading.paced_rate / reading.stretch.max(1.0) };
     let measured = (arrives > 0.0 && reading.queue > reading.tolerance + STARTUP_QUEUE).then_some(arrives);
-    Some(LowDelay::new(now, bbr.known_rate().or(measured)?, arrives.min(bbr.max_bw()), reading.rtt, company))
+    Some(LowDelay::new(now, bbr.known_rate().or(measured)?, arrives.min(bbr.max_bw()), reading.rtt, cross_traffic))
 }

@@ -40,7 +40,14 @@ impl Space {
     /// Keeps the datagram frames of the next packet.
     pub(super) fn keep_for_copy(&mut self, now: Mono, avoids_metered: bool, dscp: u8, frames: &[u8]) {
         let (path, number, frames) = (self.id, self.next_number, frames.to_vec());
-        self.lane.copies.originals.push_back(Original { path, number, sent_at: now, avoids_metered, dscp, frames });
+        self.datagram_queue.copies.originals.push_back(Original {
+            path,
+            number,
+            sent_at: now,
+            avoids_metered,
+            dscp,
+            frames,
+        });
     }
 
     fn may_copy(&self, now: Mono, original: &Original) -> bool {
@@ -52,7 +59,7 @@ impl Space {
             && is_allowed
             && fits
             && !self.is_troubled()
-            && !self.lane.is_overloaded(now)
+            && !self.datagram_queue.is_overloaded(now)
     }
 
     fn is_troubled(&self) -> bool {
@@ -65,8 +72,9 @@ impl Multiplexer {
     pub(crate) fn review_copies(&mut self, now: Mono) {
         let all = &mut self.spaces.all;
         for index in 0..all.len() {
-            let (is_troubled, Space { lane, sent_packets, .. }) = (all[index].is_troubled(), &mut all[index]);
-            let Copies { originals, doubtful_until, .. } = &mut lane.copies;
+            let (is_troubled, Space { datagram_queue: queue, sent_packets, .. }) =
+                (all[index].is_troubled(), &mut all[index]);
+            let Copies { originals, doubtful_until, .. } = &mut queue.copies;
             let mut is_over =
                 |old: &mut Original| now - old.sent_at > PLAYABLE_FOR || sent_packets.all_acked(old.number, 1);
             while originals.pop_front_if(&mut is_over).is_some() {}
@@ -74,14 +82,14 @@ impl Multiplexer {
                 *doubtful_until = now + DOUBT_LASTS;
             }
             for _ in 0..if now < *doubtful_until { originals.len() } else { 0 } {
-                let Some(original) = all[index].lane.copies.originals.pop_front() else { break };
+                let Some(original) = all[index].datagram_queue.copies.originals.pop_front() else { break };
                 // The trouble may lie with the uplink at either end.
                 let (own, peer) = all[index].duty.slots;
                 let is_related = |other: &Space| other.duty.slots.0 == own || other.duty.slots.1 == peer;
                 let others = all.iter_mut().filter(|other| other.may_copy(now, &original));
                 match others.min_by_key(|other| (is_related(other), other.cost(), other.round_trip())) {
-                    Some(other) => other.lane.copies.due.push_back(original),
-                    None => all[index].lane.copies.originals.push_back(original),
+                    Some(other) => other.datagram_queue.copies.due.push_back(original),
+                    None => all[index].datagram_queue.copies.originals.push_back(original),
                 }
             }
         }
@@ -89,11 +97,12 @@ impl Multiplexer {
 
     pub(crate) fn poll_call_copy(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         let space = &mut self.spaces[path];
-        let original = space.lane.copies.due.pop_front().filter(|original| now - original.sent_at <= PLAYABLE_FOR)?;
+        let original =
+            space.datagram_queue.copies.due.pop_front().filter(|original| now - original.sent_at <= PLAYABLE_FOR)?;
         Frame::Copy { path: original.path.0, number: original.number, frames: &original.frames }.encode(out);
         space.presence.has_call = true;
         space.congestion.spare_next();
-        space.lane.load.on_sent(true);
+        space.datagram_queue.load.on_sent(true);
         self.datagrams.sent_tos = original.dscp << 2;
         Some(self.send_datagrams(now, path, Some(SentFrames::new()), out))
     }

@@ -60,7 +60,7 @@ impl Packet {
 
 /// CoDel signals congestion once packets have waited for more than `target` throughout an `interval`.
 #[derive(Clone, Copy)]
-pub(super) struct Patience {
+pub(super) struct CodelParams {
     pub target: Duration,
     pub interval: Duration,
 }
@@ -111,15 +111,15 @@ impl Flow {
         (self.next_signal, self.signals) = (None, 0);
     }
 
-    /// Drops packets from the head of the queue until one may be sent. Without `patience`, only stale ones are dropped.
-    pub fn prune(&mut self, now: Mono, patience: Option<Patience>, buffers: &mut Buffers) {
-        while self.must_drop(now, patience) {
+    /// Drops packets from the head of the queue until one may be sent. Without `codel`, only stale ones are dropped.
+    pub fn prune(&mut self, now: Mono, codel: Option<CodelParams>, buffers: &mut Buffers) {
+        while self.must_drop(now, codel) {
             buffers.dropped += 1;
             self.pop(buffers);
         }
     }
 
-    fn must_drop(&mut self, now: Mono, patience: Option<Patience>) -> bool {
+    fn must_drop(&mut self, now: Mono, codel: Option<CodelParams>) -> bool {
         let (is_last, holds_call) = (self.packets.len() == 1, self.holds_call(now));
         let Some(packet) = self.packets.front_mut() else { return false };
         if now >= packet.expires {
@@ -129,9 +129,11 @@ impl Flow {
         if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && may_be_tunnelled_speech(&packet.bytes)) {
             return false;
         }
-        let patience = patience
-            .map(|usual| if holds_call { Patience { target: usual.target.min(CALL_TARGET), ..usual } } else { usual });
-        let Some(Patience { target, interval }) = patience.filter(|patience| waited > patience.target) else {
+        let codel =
+            codel.map(
+                |usual| if holds_call { CodelParams { target: usual.target.min(CALL_TARGET), ..usual } } else { usual },
+            );
+        let Some(CodelParams { target, interval }) = codel.filter(|codel| waited > codel.target) else {
             self.forget_congestion();
             return false;
         };

@@ -26,7 +26,7 @@ mod repair;
 mod resequencer;
 mod sequences;
 
-pub(crate) use queue::Lane;
+pub(crate) use queue::DatagramQueue;
 
 use crate::{
     budget::{Pool, Share},
@@ -208,13 +208,13 @@ impl Multiplexer {
         if let Some(path) = flow.path {
             let space = &mut spaces[path];
             let capacity = space.congestion.saved_rate().map(|saved| saved.bytes_per_second);
-            flow.review_rate(now, packet.len(), capacity, &mut space.lane.live_rate);
+            flow.review_rate(now, packet.len(), capacity, &mut space.datagram_queue.live_rate);
             // The slow start of a download would overflow the queue that it shares with live media or a call.
-            let has_company = space.lane.live_rate.is_heavy() || space.congestion.company().has_call;
-            if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && has_company {
-                space.lane.load.limit(now);
+            let shares_queue = space.datagram_queue.live_rate.is_heavy() || space.congestion.cross_traffic().has_call;
+            if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && shares_queue {
+                space.datagram_queue.load.limit(now);
             }
-            space.lane.list(path, key, flow);
+            space.datagram_queue.list(path, key, flow);
             space.presence.has_call |= seen.is_tunnelled && class != TrafficClass::Background;
             // A marked packet now and then, as from NTP, is no reason to slow transfers down.
             space.presence.has_call |= seen.kind != Kind::Other
@@ -272,8 +272,8 @@ impl Multiplexer {
         }
         space.delivered.mark(number);
         self.last_data = Some(now);
-        inbox.resequencer.patience = persistence(space.round_trip());
-        let (repairer, known) = (&mut space.lane.repairer, inbox.len());
+        inbox.resequencer.gap_timeout = persistence(space.round_trip());
+        let (repairer, known) = (&mut space.datagram_queue.repairer, inbox.len());
         for frame in frames {
             let deliver = |frames: &[u8], is_repaired: bool| {
                 frame::decode_padded(frames)

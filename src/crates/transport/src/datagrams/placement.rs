@@ -29,12 +29,12 @@ impl Spaces {
         let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
         // Otherwise the queue would form in the network, from where no other path can take it.
         if !others.is_empty() && !flow.is_live {
-            self[own].lane.load.limit(now);
+            self[own].datagram_queue.load.limit(now);
         }
         let is_held = flow.packets.front().is_some_and(|packet| now - packet.queued_at > GAIN_TIME);
         for &path in others.iter().filter(|_| is_held) {
-            self[path].lane.load.limit(now);
-            self[path].lane.list(path, key, flow);
+            self[path].datagram_queue.load.limit(now);
+            self[path].datagram_queue.list(path, key, flow);
         }
         !others.is_empty()
     }
@@ -66,20 +66,20 @@ impl Spaces {
                 |other: &Space| (other.cost(), other.congestion.rtt.min().mul_f64(GAIN_FACTOR) + GAIN_TIME);
             self.first_choice(key.1).filter(|best| handicapped(best) < (current.cost(), current.congestion.rtt.min()))
         } else if !is_light
-            && now >= current.lane.next_move
-            && (flow.is_congested() || current.lane.load.is_overloaded(now))
+            && now >= current.datagram_queue.next_move
+            && (flow.is_congested() || current.datagram_queue.load.is_overloaded(now))
         {
-            let share = current.capacity(now) / current.lane.busy_flows().max(1) as f64;
-            let room = |other: &Space| other.capacity(now) / (other.lane.busy_flows() + 1) as f64;
+            let share = current.capacity(now) / current.datagram_queue.busy_flows().max(1) as f64;
+            let room = |other: &Space| other.capacity(now) / (other.datagram_queue.busy_flows() + 1) as f64;
             let roomier = self.for_datagrams(key.1).filter(|other| room(other) > GAIN_FACTOR * share);
             roomier.min_by(|a, b| a.cost().cmp(&b.cost()).then(room(b).total_cmp(&room(a))))
         } else {
             None
         };
         let Some(to) = better.map(|space| space.id) else { return };
-        let lane = &mut self[from].lane;
-        lane.retain(|other| *other != key);
-        lane.next_move = now + MOVE_PAUSE;
+        let queue = &mut self[from].datagram_queue;
+        queue.retain(|other| *other != key);
+        queue.next_move = now + MOVE_PAUSE;
         (flow.path, flow.placed_at) = (Some(to), now);
         flow.listed_on &= !(1 << from.0);
         flow.forget_congestion();
@@ -91,8 +91,8 @@ impl Space {
     fn capacity(&self, now: Mono) -> f64 {
         let saved =
             self.congestion.saved_rate().filter(|saved| now < saved.expires).map(|saved| saved.bytes_per_second);
-        let measured = self.lane.load.capacity(now);
-        measured.filter(|_| self.lane.load.is_overloaded(now)).or(saved).or(measured).unwrap_or(f64::INFINITY)
+        let measured = self.datagram_queue.load.capacity(now);
+        measured.filter(|_| self.datagram_queue.load.is_overloaded(now)).or(saved).or(measured).unwrap_or(f64::INFINITY)
     }
 }
 
@@ -103,7 +103,7 @@ impl Multiplexer {
         for index in std::mem::take(&mut sequences.lost) {
             let Some(piece) = sequences.get(index) else { continue };
             match self.spaces.first_choice(piece.origin.avoids_metered).map(|space| space.id) {
-                Some(path) => self.spaces[path].lane.lost.push_back(index),
+                Some(path) => self.spaces[path].datagram_queue.lost.push_back(index),
                 None => sequences.lost.push(index),
             }
         }
@@ -112,8 +112,8 @@ impl Multiplexer {
     /// Finds another path for each flow whose path no longer takes it.
     pub(crate) fn place_flows(&mut self) {
         for space in &mut self.spaces.all {
-            space.lane.retain(|_| false);
-            self.datagrams.sequences.lost.extend(space.lane.lost.drain(..));
+            space.datagram_queue.retain(|_| false);
+            self.datagrams.sequences.lost.extend(space.datagram_queue.lost.drain(..));
         }
         for (key, flow) in &mut self.datagrams.flows.all {
             if !self.spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
@@ -121,7 +121,7 @@ impl Multiplexer {
             }
             flow.listed_on = 0;
             if let Some(path) = flow.path {
-                self.spaces[path].lane.list(path, *key, flow);
+                self.spaces[path].datagram_queue.list(path, *key, flow);
             }
         }
     }

@@ -101,7 +101,7 @@ pub(super) struct Resequencer {
     /// Whether the host has no memory for further pieces that would have to wait.
     pub is_short: bool,
     /// How long a piece waits for those before it.
-    pub patience: Duration,
+    pub gap_timeout: Duration,
     pub due: Option<Mono>,
     swept_at: Mono,
 }
@@ -125,7 +125,7 @@ impl Resequencer {
         } else {
             // A piece that fills a part of a gap does not prolong the wait of those behind it.
             let until =
-                sequence.held.range(piece.number..).next().map_or(now + self.patience, |(_, later)| later.until);
+                sequence.held.range(piece.number..).next().map_or(now + self.gap_timeout, |(_, later)| later.until);
             let held =
                 Held { data: piece.data.to_vec(), is_first: piece.is_first, is_last: piece.is_last, arrival, until };
             sequence.held_bytes += held.memory();
@@ -158,7 +158,7 @@ mod tests {
     fn push(to: &mut Resequencer, ms: u64, sequence: u64, number: u8, [is_first, is_last]: [bool; 2]) -> Vec<Vec<u8>> {
         let (now, mut delivered) = (Mono::from_ms(ms), vec![]);
         let mut deliver = |datagram: &[u8], _| delivered.push(datagram.to_vec());
-        to.patience = Duration::from_millis(500);
+        to.gap_timeout = Duration::from_millis(500);
         to.handle_timeout(now, &mut deliver);
         to.push(
             now,

@@ -29,7 +29,7 @@ const JOINED_MAX: usize = 64;
 const OPEN_MAX: usize = 8;
 
 /// Splits one frame from the TUN device into its packets.
-pub struct Pieces<'a> {
+pub struct GsoSegments<'a> {
     packet: &'a mut [u8],
     /// The offset of the UDP header and the payload size of each segment, or `None` if the frame is a single packet.
     cut: Option<(usize, usize)>,
@@ -38,7 +38,7 @@ pub struct Pieces<'a> {
     number: u16,
 }
 
-impl<'a> Pieces<'a> {
+impl<'a> GsoSegments<'a> {
     /// Parses a frame from the TUN device, and completes the checksum if the kernel offloaded it.
     pub fn of(frame: &'a mut [u8]) -> Result<Self, TunnelRefusal> {
         let (header, packet) = frame.split_first_chunk_mut::<FRAME_HEADER_BYTES>().ok_or(Malformed)?;
@@ -240,7 +240,7 @@ impl Frame {
 
 /// Coalesces packets into frames for the TUN device. The packets of each flow stay in order.
 #[derive(Default)]
-pub struct Trains {
+pub struct GroBatch {
     /// The frames for the TUN device, of which the first `used` hold packets. The others are kept for their
     /// allocations.
     frames: Vec<Frame>,
@@ -250,7 +250,7 @@ pub struct Trains {
     barrier: usize,
 }
 
-impl Trains {
+impl GroBatch {
     /// Queues a packet for the TUN device, coalescing it with earlier datagrams of its flow if possible. `joins` tells
     /// whether the device accepts frames with several datagrams.
     pub fn push(&mut self, packet: &[u8], joins: bool) {
@@ -318,14 +318,14 @@ mod tests {
     }
 
     fn crossed(packets: &[Vec<u8>]) -> (usize, Vec<Vec<u8>>) {
-        let mut trains = Trains::default();
-        packets.iter().for_each(|packet| trains.push(packet, true));
+        let mut gro_batch = GroBatch::default();
+        packets.iter().for_each(|packet| gro_batch.push(packet, true));
         let (mut frames, mut out) = (0, vec![]);
-        trains.drain(|frame| {
+        gro_batch.drain(|frame| {
             frames += 1;
             let (mut frame, mut to) = (frame.to_vec(), vec![0; 65_535]);
-            let mut pieces = Pieces::of(&mut frame).unwrap();
-            while let Some(len) = pieces.next_into(&mut to) {
+            let mut segments = GsoSegments::of(&mut frame).unwrap();
+            while let Some(len) = segments.next_into(&mut to) {
                 out.push(to[..len].to_vec());
             }
         });
@@ -417,14 +417,14 @@ mod tests {
 
     #[test]
     fn a_device_without_gso_gets_one_frame_per_packet() {
-        let mut trains = Trains::default();
+        let mut gro_batch = GroBatch::default();
         let packet = datagram(false, 1, 100, 1);
-        (0..3).for_each(|_| trains.push(&packet, false));
+        (0..3).for_each(|_| gro_batch.push(&packet, false));
         let mut frames = vec![];
-        trains.drain(|frame| frames.push(frame.to_vec()));
+        gro_batch.drain(|frame| frames.push(frame.to_vec()));
         assert_eq!(frames.len(), 3);
         assert!(frames.iter().all(|f| f[..FRAME_HEADER_BYTES] == [0; FRAME_HEADER_BYTES] && f[10..] == packet));
-        trains.drain(|_| panic!("a frame was written twice"));
+        gro_batch.drain(|_| panic!("a frame was written twice"));
     }
 
     #[test]
@@ -439,7 +439,7 @@ mod tests {
         let pseudo = pseudo_sum(&packet, udp);
         frame[10 + udp + 6..10 + udp + 8].copy_from_slice(&pseudo.to_be_bytes());
         let mut to = vec![0; 2000];
-        let len = Pieces::of(&mut frame).unwrap().next_into(&mut to).unwrap();
+        let len = GsoSegments::of(&mut frame).unwrap().next_into(&mut to).unwrap();
         assert_eq!(to[..len], packet);
     }
 
@@ -459,8 +459,8 @@ mod tests {
                 *place = kind;
             }
             let mut to = vec![0; 65_535];
-            if let Ok(mut pieces) = Pieces::of(&mut frame) {
-                while pieces.next_into(&mut to).is_some() {}
+            if let Ok(mut segments) = GsoSegments::of(&mut frame) {
+                while segments.next_into(&mut to).is_some() {}
             }
         }
     }

@@ -3,7 +3,7 @@
 
 use crate::packet::{
     ACK_DELAY,
-    frame::{ACK_RANGES_MAX, Ack, AckRanges, Company, Feedback},
+    frame::{ACK_RANGES_MAX, Ack, AckRanges, CrossTraffic, Feedback},
     ranges::RangeSet,
 };
 use arctic_core::model::Mono;
@@ -107,7 +107,12 @@ impl Acks {
 
     /// Returns an ACK frame if a packet awaits one, and the number for a LATEST frame.
     /// `recovered` counts the packets rebuilt from parity so far.
-    pub fn poll(&mut self, now: Mono, recovered: u64, company: Option<Company>) -> Option<(Ack, Option<u64>)> {
+    pub fn poll(
+        &mut self,
+        now: Mono,
+        recovered: u64,
+        cross_traffic: Option<CrossTraffic>,
+    ) -> Option<(Ack, Option<u64>)> {
         let (timed, arrived) = self.latest.or(self.largest).filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
@@ -122,8 +127,8 @@ impl Acks {
         }
         self.lowest.rotate_right(1);
         (self.lowest[0], self.unacked, self.due, self.sent_at) = (u64::MAX, 0, None, now);
-        let feedback =
-            company.map(|company| Feedback { arrived_us: arrived.since_start().as_micros() as u32, company });
+        let feedback = cross_traffic
+            .map(|cross_traffic| Feedback { arrived_us: arrived.since_start().as_micros() as u32, cross_traffic });
         let ack =
             Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback };
         Some((ack, Some(timed).filter(|timed| Some(*timed) != self.largest())))

@@ -12,7 +12,7 @@ pub(crate) fn cost(class: TrafficClass) -> u64 {
     }
 }
 
-pub(crate) struct Turns<T> {
+pub(crate) struct FairQueue<T> {
     flows: [VecDeque<T>; 3],
     /// The virtual time of each class's next turn, and of the latest turn.
     due: [u64; 3],
@@ -21,13 +21,13 @@ pub(crate) struct Turns<T> {
     order: [TrafficClass; 3],
 }
 
-impl<T> Default for Turns<T> {
+impl<T> Default for FairQueue<T> {
     fn default() -> Self {
         Self { flows: Default::default(), due: [0; 3], now: 0, order: TrafficClass::ALL }
     }
 }
 
-impl<T> Turns<T> {
+impl<T> FairQueue<T> {
     pub fn len(&self) -> usize {
         self.flows[0].len() + self.flows[1].len() + self.flows[2].len()
     }
@@ -88,28 +88,28 @@ mod tests {
     #[test]
     fn a_class_that_was_skipped_does_not_catch_up() {
         use TrafficClass::{Background, Normal};
-        let mut turns = Turns::default();
-        turns.push_back(Background, Background);
+        let mut queue = FairQueue::default();
+        queue.push_back(Background, Background);
         for _ in 0..100 {
-            turns.push_back(Normal, Normal);
-            let at = turns.iter().position(|class| *class == Normal).unwrap();
-            turns.remove(at);
+            queue.push_back(Normal, Normal);
+            let at = queue.iter().position(|class| *class == Normal).unwrap();
+            queue.remove(at);
         }
-        assert_eq!(turns.remove(0), Some(Background));
-        [Background, Normal].into_iter().for_each(|class| turns.push_back(class, class));
-        assert_eq!(turns.remove(0), Some(Normal));
+        assert_eq!(queue.remove(0), Some(Background));
+        [Background, Normal].into_iter().for_each(|class| queue.push_back(class, class));
+        assert_eq!(queue.remove(0), Some(Normal));
     }
 
     #[test]
     fn the_classes_share_by_weight_however_many_flows_they_have() {
-        let (mut turns, mut served) = (Turns::default(), [0; 3]);
+        let (mut queue, mut served) = (FairQueue::default(), [0; 3]);
         for (class, flows) in TrafficClass::ALL.into_iter().zip([50, 1, 9]) {
-            (0..flows).for_each(|_| turns.push_back(class, class));
+            (0..flows).for_each(|_| queue.push_back(class, class));
         }
         for _ in 0..330 {
-            let class = turns.remove(0).unwrap();
+            let class = queue.remove(0).unwrap();
             served[class as usize] += 1;
-            turns.push_back(class, class);
+            queue.push_back(class, class);
         }
         assert_eq!(served, [240, 80, 10]);
     }

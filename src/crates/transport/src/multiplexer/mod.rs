@@ -37,7 +37,7 @@ use crate::{
 };
 use arctic_core::model::Mono;
 use bytes::BufMut;
-use fair_queue::Turns;
+use fair_queue::FairQueue;
 use outgoing::RETRANSMIT_DELAY_DIVISOR;
 use scheduler::Scheduler;
 use space::{Space, Spaces};
@@ -114,9 +114,9 @@ pub struct Multiplexer {
     report: AckReport,
     pub(crate) streams: BTreeMap<StreamId, Stream>,
     /// The streams that were idle and now have data to send. They are served before the busy streams.
-    sendable_first: Turns<StreamId>,
+    sendable_first: FairQueue<StreamId>,
     /// The busy streams that have more data to send, which are served round-robin.
-    pub(crate) sendable: Turns<StreamId>,
+    pub(crate) sendable: FairQueue<StreamId>,
     /// The streams of which a duplicate has arrived, so that the peer should be told how much has been received.
     received_due: BTreeSet<StreamId>,
     resets_due: VecDeque<StreamId>,
@@ -164,8 +164,8 @@ impl Multiplexer {
             sharing: sharing::Sharing::default(),
             report: AckReport::default(),
             streams: BTreeMap::new(),
-            sendable_first: Turns::default(),
-            sendable: Turns::default(),
+            sendable_first: FairQueue::default(),
+            sendable: FairQueue::default(),
             received_due: BTreeSet::new(),
             resets_due: VecDeque::new(),
             uplinks: Default::default(),

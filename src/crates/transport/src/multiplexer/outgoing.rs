@@ -154,7 +154,8 @@ impl Multiplexer {
                 return Some(self.send(now, path, None, Urgency::Low, out));
             }
             let space = &self.spaces[path];
-            if !self.has_work(space) && !space.lane.has_work(now) && !space.lane.is_overloaded(now) {
+            if !self.has_work(space) && !space.datagram_queue.has_work(now) && !space.datagram_queue.is_overloaded(now)
+            {
                 self.spaces[path].congestion.on_app_limited();
             }
             return None;
@@ -165,7 +166,7 @@ impl Multiplexer {
             self.put_control(path, &mut frames, out);
             let is_control = !frames.is_empty();
             urgency = self.put_streams(now, path, &mut frames, out);
-            self.spaces[path].lane.on_stream_packet(out.len());
+            self.spaces[path].datagram_queue.on_stream_packet(out.len());
             self.spaces[path].presence.count(Direction::Out, out.len());
             if is_control {
                 urgency = urgency.max(Urgency::High);
@@ -184,8 +185,8 @@ impl Multiplexer {
 
     pub(crate) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
-        let company = self.ids.is_two_way().then_some(space.presence.inbound);
-        if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, company) {
+        let cross_traffic = self.ids.is_two_way().then_some(space.presence.inbound);
+        if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, cross_traffic) {
             Frame::Ack(ack).encode(out);
             latest.into_iter().for_each(|number| Frame::Latest(number).encode(out));
         }

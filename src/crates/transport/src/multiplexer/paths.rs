@@ -83,7 +83,7 @@ impl Multiplexer {
         self.add_space(now, path);
         self.abandon_flight(path);
         let space = &mut self.spaces[path];
-        space.lane.restart(is_new);
+        space.datagram_queue.restart(is_new);
         if is_new || !space.is_measured {
             space.congestion = CongestionController::new(now, round_trip, saved);
             space.mtu.restart(now);
@@ -140,7 +140,8 @@ impl Multiplexer {
             counts: space.packet_counts(),
             random_loss: space.loss.random,
             delivered_bytes: space.sent_packets.acked_bytes,
-            is_full: space.is_open && (self.next_for(space, &self.sendable).is_some() || space.lane.has_backlog()),
+            is_full: space.is_open
+                && (self.next_for(space, &self.sendable).is_some() || space.datagram_queue.has_backlog()),
             mtu: space.mtu.udp_payload(),
             saved_rate: space.congestion.saved_rate(),
         })

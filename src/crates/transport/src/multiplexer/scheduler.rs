@@ -3,7 +3,7 @@
 //! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
 //! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
 
-use super::{Multiplexer, PathId, fair_queue::Turns, space::Space};
+use super::{Multiplexer, PathId, fair_queue::FairQueue, space::Space};
 use crate::{
     packet::{
         frame::StreamId,
@@ -81,7 +81,7 @@ impl Multiplexer {
     }
 
     /// Returns the position in `queue` of the first stream that the path may serve.
-    pub(crate) fn next_for(&self, space: &Space, queue: &Turns<StreamId>) -> Option<usize> {
+    pub(crate) fn next_for(&self, space: &Space, queue: &FairQueue<StreamId>) -> Option<usize> {
         if queue.is_empty() || !space.duty.takes_streams || space.holds_back() {
             return None;
         }
@@ -116,7 +116,7 @@ impl Multiplexer {
 
     /// Lets the overflow paths join once data has been waiting for a while.
     fn watch_backlog(&mut self, now: Mono) {
-        let is_full = |space: &Space| space.lane.has_backlog() || space.lane.is_overloaded(now);
+        let is_full = |space: &Space| space.datagram_queue.has_backlog() || space.datagram_queue.is_overloaded(now);
         if self.sendable.is_empty() && self.sendable_first.is_empty() && !self.spaces.all.iter().any(is_full) {
             self.scheduler.full_since = None;
             return;

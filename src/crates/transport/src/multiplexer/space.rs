@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     congestion::CongestionController,
-    datagrams::Lane,
+    datagrams::DatagramQueue,
     packet::{
         fec::{LossRate, Parity, ParityDecoder, ParityEncoder},
         frame::StreamId,
@@ -33,7 +33,7 @@ pub(crate) struct Space {
     /// Whether the path has ever been open, so that its RTT is known.
     pub is_measured: bool,
     pub duty: Duty,
-    pub lane: Lane,
+    pub datagram_queue: DatagramQueue,
     pub presence: Presence,
     /// Whether the peer must be told that the queue is overloaded.
     pub crowded_due: bool,
@@ -100,7 +100,7 @@ impl Space {
             is_open: false,
             is_measured: false,
             duty: Duty::default(),
-            lane: Lane::default(),
+            datagram_queue: DatagramQueue::default(),
             crowded_due: false,
             presence: Presence::default(),
             yields: false,

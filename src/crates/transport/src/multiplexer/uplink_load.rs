@@ -2,7 +2,7 @@
 //! adds what it has carried in the last one, and reads the sums that are complete.
 
 use super::{Multiplexer, PathId};
-use crate::packet::frame::Company;
+use crate::packet::frame::CrossTraffic;
 use arctic_core::model::Mono;
 use std::{
     sync::{
@@ -70,7 +70,7 @@ impl UplinkLoad {
         bytes >= TRANSFER_MIN_BYTES.max(mean / TRICKLE_DIVISOR)
     }
 
-    fn company(&self, direction: Direction, period: u64) -> Company {
+    fn cross_traffic(&self, direction: Direction, period: u64) -> CrossTraffic {
         let sum = |period| self.sum(direction, period);
         let (current, complete) = (sum(period), sum(period.wrapping_sub(1)));
         let has_call = period < self.call_until.load(Relaxed);
@@ -79,7 +79,7 @@ impl UplinkLoad {
         let peers = (current.max(complete) >> PEERS_SHIFT) as u16;
         let kbytes = ((complete % (1 << PEERS_SHIFT)) as f64 / PERIOD.as_secs_f64()) as u32;
         let (peers, kbytes) = if peers > 1 { (peers, kbytes) } else { (0, 0) };
-        Company { has_call, is_crowded, is_return_crowded, peers, kbytes }
+        CrossTraffic { has_call, is_crowded, is_return_crowded, peers, kbytes }
     }
 }
 
@@ -97,8 +97,8 @@ pub(crate) struct Presence {
     is_counted: [bool; 2],
     pub has_call: bool,
     pub is_crowded: [bool; 2],
-    pub outbound: Company,
-    pub inbound: Company,
+    pub outbound: CrossTraffic,
+    pub inbound: CrossTraffic,
 }
 
 impl Presence {
@@ -112,7 +112,7 @@ impl Presence {
         }
     }
 
-    /// Tells the uplink about calls and overloads, and reads its company.
+    /// Tells the uplink about calls and overloads, and reads its cross traffic.
     fn exchange(&mut self) {
         // Reading first keeps the cores from taking the cache line from each other.
         let extend = |until: &AtomicU64, periods: u64| {
@@ -124,11 +124,11 @@ impl Presence {
             extend(&self.uplink.call_until, CALL_PERIODS);
         }
         [self.outbound, self.inbound] = DIRECTIONS.map(|direction| {
-            let (company, way) = (self.uplink.company(direction, self.period), direction as usize);
-            if (std::mem::take(&mut self.is_crowded[way]) || company.is_crowded) && company.peers > 1 {
+            let (cross_traffic, way) = (self.uplink.cross_traffic(direction, self.period), direction as usize);
+            if (std::mem::take(&mut self.is_crowded[way]) || cross_traffic.is_crowded) && cross_traffic.peers > 1 {
                 extend(&self.uplink.crowded_until[way], CROWDED_PERIODS);
             }
-            company
+            cross_traffic
         });
     }
 
@@ -147,9 +147,10 @@ impl Multiplexer {
 
     /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
     pub fn keeps_queue_short(&self) -> bool {
-        let mut companies =
-            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.company()]);
-        companies.any(|company| company.has_call || company.is_crowded || company.is_return_crowded)
+        let mut directions =
+            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.cross_traffic()]);
+        directions
+            .any(|cross_traffic| cross_traffic.has_call || cross_traffic.is_crowded || cross_traffic.is_return_crowded)
     }
 
     pub(super) fn publish_load(&mut self, now: Mono) {

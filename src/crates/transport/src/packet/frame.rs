@@ -43,12 +43,12 @@ pub(crate) struct Ack {
 pub(crate) struct Feedback {
     /// When the highest packet arrived, in microseconds on the receiver's clock. The number wraps around.
     pub arrived_us: u32,
-    pub company: Company,
+    pub cross_traffic: CrossTraffic,
 }
 
 /// The other traffic in one direction of an uplink.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Company {
+pub(crate) struct CrossTraffic {
     pub has_call: bool,
     /// Whether several peers have overloaded the queue, and still have transfers.
     pub is_crowded: bool,
@@ -232,11 +232,14 @@ impl Frame<'_> {
                     put(out, high - low);
                     above = *low;
                 }
-                if let Some(Feedback { arrived_us, company }) = ack.feedback {
+                if let Some(Feedback { arrived_us, cross_traffic }) = ack.feedback {
                     out.extend(arrived_us.to_be_bytes());
-                    let flags = [company.is_return_crowded, company.is_crowded, company.has_call];
-                    put(out, flags.into_iter().fold(company.peers.into(), |packed, flag| 2 * packed + u64::from(flag)));
-                    put(out, company.kbytes.into());
+                    let flags = [cross_traffic.is_return_crowded, cross_traffic.is_crowded, cross_traffic.has_call];
+                    put(
+                        out,
+                        flags.into_iter().fold(cross_traffic.peers.into(), |packed, flag| 2 * packed + u64::from(flag)),
+                    );
+                    put(out, cross_traffic.kbytes.into());
                 }
             }
             Frame::Parity { base, data, count, index, shard } => {
@@ -369,7 +372,7 @@ fn take_feedback(input: &mut &[u8]) -> Result<Feedback, FrameError> {
     let peers = u16::try_from(packed / 8).map_err(|_| FrameError::Number)?;
     let kbytes = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
     let [has_call, is_crowded, is_return_crowded] = [1, 2, 4].map(|bit| packed & bit != 0);
-    Ok(Feedback { arrived_us, company: Company { has_call, is_crowded, is_return_crowded, peers, kbytes } })
+    Ok(Feedback { arrived_us, cross_traffic: CrossTraffic { has_call, is_crowded, is_return_crowded, peers, kbytes } })
 }
 
 fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
@@ -440,7 +443,7 @@ mod tests {
                 Frame::Ping,
                 Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
                     arrived_us: offset as u32,
-                    company: Company {
+                    cross_traffic: CrossTraffic {
                         has_call: stream % 2 == 0,
                         is_crowded: stream % 3 == 0,
                         is_return_crowded: stream % 5 == 0,

@@ -15,7 +15,7 @@ mod sizing;
 pub(super) use copy_loop::{Shape, Start};
 
 use super::{
-    admission::{Client, Room},
+    admission::{Client, FlowAdmission},
     carrier::ProxyCarrier,
     deliveries::{Deliveries, Delivery},
 };
@@ -69,7 +69,7 @@ fn flows_max() -> usize {
 pub(crate) struct Copier {
     pub budget: Arc<Budget>,
     pub deliveries: Arc<Deliveries>,
-    pub room: Room,
+    pub admission: FlowAdmission,
     counters: Arc<Counters>,
     timing: Timing,
     lifecycle: Lifecycle,
@@ -84,7 +84,7 @@ impl Copier {
         lifecycle: Lifecycle,
     ) -> Self {
         Self {
-            room: Room::new(flows_max(), budget.clone(), findings),
+            admission: FlowAdmission::new(flows_max(), budget.clone(), findings),
             budget,
             deliveries: Arc::default(),
             counters,
@@ -162,7 +162,7 @@ impl Copier {
         let mut stop = pin!(Some(self.lifecycle.reached(Phase::is_stopping)));
         let mut timer = pin!(sleep_until(Instant::now()));
         let mut copying = CopyLoop::new(Instant::now(), carrier, edge.clone(), start, &self.budget);
-        copying.set_modest(self.room.is_modest(client));
+        copying.set_modest(self.admission.is_modest(client));
         let end = poll_fn(|cx| {
             // Check this first so that no write consumes the error. Only a read can tell whether a FIN preceded the
             // error.
@@ -191,7 +191,7 @@ impl Copier {
     /// other peer is free for the next stream.
     fn linger(&self, edge: Arc<TcpStream>, delivery: Delivery) {
         // The socket counts against the limit on flows. It stays open even at the limit, because its data was acknowledged.
-        let permit = self.room.permits.clone().try_acquire_owned().ok();
+        let permit = self.admission.permits.clone().try_acquire_owned().ok();
         let mut linger = Linger::new(Instant::now(), edge, delivery, self.budget.share(Pool::Sockets));
         self.lifecycle.spawn_flow(async move {
             let mut timer = pin!(sleep_until(linger.next_check()));

@@ -1,7 +1,7 @@
 //! Decides when the client of a captured connection gets its SYN-ACK.
 //!
 //! The kernel generates a SYN-ACK on the destination's behalf before the destination has been contacted. An nftables
-//! rule diverts that SYN-ACK to the engine (`arctic_linux::answers`), which releases most of them immediately, so that
+//! rule diverts that SYN-ACK to the engine (`arctic_linux::synack`), which releases most of them immediately, so that
 //! a request takes only one RTT. If the connection is likely to fail, the target peer connects first, and the client
 //! sees the destination's real response, as with plain routing. This applies to a port that was closed last time, and
 //! to a new IPv6 destination, because dual-stack clients choose the address family by this response (RFC 8305). A
@@ -33,7 +33,7 @@ use arctic_core::model::{Finding, Findings, lock};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask};
 use arctic_linux::{
     reinject::Reinjector,
-    synack::{Answers, Received, SynAck, other_listener},
+    synack::{Received, SynAck, SynAckQueue, other_listener},
 };
 use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
 use shares::{Share, Shares};
@@ -63,8 +63,8 @@ const REINJECT_BATCH: usize = 16;
 
 /// Listens on the nflog group that receives held SYN-ACKs, and reports a finding on failure. Without a listener, every
 /// client gets its SYN-ACK immediately.
-pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<Answers> {
-    let opened = MarkMask::new(own_mark).map(Answers::open)?;
+pub(crate) fn listen(own_mark: u32, findings: &Findings) -> Option<SynAckQueue> {
+    let opened = MarkMask::new(own_mark).map(SynAckQueue::open)?;
     let found =
         opened.as_ref().err().map(|e| {
             let (why, fix) = match other_listener() {
@@ -183,17 +183,17 @@ impl SynAckGate {
     }
 
     /// Reinjects SYNs, and decides when each SYN-ACK that nftables has held back is released, until a reload or shutdown.
-    pub async fn serve(self: Arc<Self>, answers: Option<Answers>, own_mark: u32) {
+    pub async fn serve(self: Arc<Self>, queue: Option<SynAckQueue>, own_mark: u32) {
         let Some(mask) = MarkMask::new(own_mark) else { return };
-        let answers = answers.map(Arc::new);
+        let queue = queue.map(Arc::new);
         let serving = async {
-            if answers.is_none() {
+            if queue.is_none() {
                 // The agent may lack raw sockets, which is no error until a SYN is forwarded.
                 self.syns.arrival().await;
             }
             let reinjector = Reinjector::open(mask)?;
-            match &answers {
-                Some(answers) => self.decide_all(answers, &reinjector, mask).await,
+            match &queue {
+                Some(queue) => self.decide_all(queue, &reinjector, mask).await,
                 None => loop {
                     if !self.reinject(&reinjector).await {
                         self.syns.arrival().await;
@@ -205,7 +205,7 @@ impl SynAckGate {
             tracing::error!("cannot pass on SYNs and SYN-ACKs, so new connections can fail until a restart: {e}");
         }
         // A connection that still waits for its destination keeps the socket open, but the next process needs the group now.
-        if let Some(Err(e)) = answers.map(|answers| answers.stop_listening()) {
+        if let Some(Err(e)) = queue.map(|queue| queue.stop_listening()) {
             tracing::warn!("cannot leave the SYN-ACKs to the next process: {e}");
         }
     }
@@ -229,7 +229,7 @@ impl SynAckGate {
 
     async fn decide_all(
         self: &Arc<Self>,
-        answers: &Arc<Answers>,
+        queue: &Arc<SynAckQueue>,
         reinjector: &Reinjector,
         mask: MarkMask,
     ) -> io::Result<Infallible> {
@@ -241,11 +241,11 @@ impl SynAckGate {
             // Take the time before the read, so that a delay between the two counts towards the age of packets that
             // arrive during it.
             let polled_at = Instant::now();
-            match answers.try_receive()? {
+            match queue.try_receive()? {
                 Received::Answers(received) => {
                     for answer in received {
                         if let Some(made_at) = freshness.admit(&answer, Instant::now()) {
-                            self.decide(answers, mask.number(answer.mark), answer, made_at);
+                            self.decide(queue, mask.number(answer.mark), answer, made_at);
                         } else if let Err(e) = reinjector.allow_another(&answer) {
                             tracing::debug!("the connection from {} to {} may stall: {e}", answer.client, answer.dest);
                         }
@@ -259,7 +259,7 @@ impl SynAckGate {
                         tokio::select! {
                             biased;
                             () = self.syns.arrival() => {}
-                            arrived = answers.arrival() => arrived?,
+                            arrived = queue.arrival() => arrived?,
                             now = poll_timer.tick() => lock(&self.unfinished).report(now),
                         }
                     }
@@ -269,7 +269,7 @@ impl SynAckGate {
         }
     }
 
-    fn decide(self: &Arc<Self>, answers: &Arc<Answers>, mark: u32, answer: SynAck, made_at: Instant) {
+    fn decide(self: &Arc<Self>, queue: &Arc<SynAckQueue>, mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
         let client = answer.client.ip();
         let is_in_doubt = self.source.reachability.is_in_doubt(mark);
@@ -277,7 +277,7 @@ impl SynAckGate {
             Some(false) => return,
             Some(true) => true,
             // The client retransmits its SYN, and the burst may have passed by then.
-            None if self.source.copier.room.should_wait((None, client)) => return,
+            None if self.source.copier.admission.should_wait((None, client)) => return,
             None => !is_in_doubt && destinations.may_send_synack_early(mark, client, answer.dest, now),
         };
         if !may_release {
@@ -285,12 +285,12 @@ impl SynAckGate {
                 let detail = format_args!("too many SYNs of {client} are waiting for their destinations");
                 return self.source.counters.refuse(Refusal::Busy, detail);
             };
-            self.lifecycle.spawn_flow(self.clone().connect_first(answers.clone(), answer, mark, made_at, share));
+            self.lifecycle.spawn_flow(self.clone().connect_first(queue.clone(), answer, mark, made_at, share));
         } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
-            log_failure(answers.vouch(&answer), &answer);
+            log_failure(queue.vouch(&answer), &answer);
         } else {
             lock(&self.unfinished).on_synack(answer.client, answer.dest, now);
-            log_failure(answers.pass_on(&answer), &answer);
+            log_failure(queue.pass_on(&answer), &answer);
         }
     }
 
@@ -298,7 +298,7 @@ impl SynAckGate {
     /// if the destination accepts the connection, and refuses the client if the destination refuses it.
     async fn connect_first(
         self: Arc<Self>,
-        answers: Arc<Answers>,
+        queue: Arc<SynAckQueue>,
         answer: SynAck,
         mark: u32,
         made_at: Instant,
@@ -311,7 +311,7 @@ impl SynAckGate {
                 let good = self.waiting.put(ends, opened, Instant::now());
                 if let Some(answer) = &good {
                     lock(&self.unfinished).on_synack(answer.client, answer.dest, Instant::now());
-                    log_failure(answers.pass_on(answer), answer);
+                    log_failure(queue.pass_on(answer), answer);
                 }
                 if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()
                     && let Some(opened) = self.waiting.take(answer.client, answer.dest)
@@ -322,11 +322,11 @@ impl SynAckGate {
             Ahead::Unanswered => drop(self.waiting.take(answer.client, answer.dest)),
             Ahead::Unreachable => {
                 self.waiting.take(answer.client, answer.dest);
-                log_failure(answers.deny_as_unreachable(&answer), &answer);
+                log_failure(queue.deny_as_unreachable(&answer), &answer);
             }
             Ahead::Refused => {
                 self.waiting.take(answer.client, answer.dest);
-                log_failure(answers.deny(&answer), &answer);
+                log_failure(queue.deny(&answer), &answer);
             }
         }
     }

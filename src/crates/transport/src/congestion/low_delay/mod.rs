@@ -14,7 +14,7 @@ use super::{
     one_way::{OneWay, Reading},
     pacer::Limits,
 };
-use crate::packet::frame::Company;
+use crate::packet::frame::CrossTraffic;
 use arctic_core::model::Mono;
 use retreat::Retreat;
 use std::time::Duration;
@@ -138,22 +138,22 @@ struct Cut {
 
 impl LowDelay {
     /// `found` is the link's rate as far as BBR knows it, and `sent` the rate at which this sender's data arrives.
-    pub fn new(now: Mono, found: f64, sent: f64, rtt: f64, company: Company) -> Self {
-        let peers = f64::from(company.peers.max(1));
+    pub fn new(now: Mono, found: f64, sent: f64, rtt: f64, cross_traffic: CrossTraffic) -> Self {
+        let peers = f64::from(cross_traffic.peers.max(1));
         let rate = (START * sent.min(found).max((rtt / START_RTT).clamp(0.5, 1.0) * found / peers)).max(RATE_MIN);
         let starting_among = Some(peers);
         Self { rate, starting_among, capacity: rate, settled_at: now, grown: 2.5 * CYCLE, ..Self::default() }
     }
 
     /// Makes room for peers that begin at the same time, each of which has measured the whole link.
-    pub fn on_company(&mut self, company: Company) {
+    pub fn on_cross_traffic(&mut self, cross_traffic: CrossTraffic) {
         // The rate of a peer that has finished is not wasted.
-        if company.peers < std::mem::replace(&mut self.peers, company.peers) {
+        if cross_traffic.peers < std::mem::replace(&mut self.peers, cross_traffic.peers) {
             self.total_peak = 0.0;
         }
-        if let Some(before) = self.starting_among.as_mut().filter(|before| **before < company.peers.into()) {
-            self.rate = (self.rate * *before / f64::from(company.peers)).max(RATE_MIN);
-            *before = company.peers.into();
+        if let Some(before) = self.starting_among.as_mut().filter(|before| **before < cross_traffic.peers.into()) {
+            self.rate = (self.rate * *before / f64::from(cross_traffic.peers)).max(RATE_MIN);
+            *before = cross_traffic.peers.into();
         }
     }
 
@@ -170,40 +170,40 @@ impl LowDelay {
     }
 
     /// Returns whether traffic that does not yield takes whatever this sender gives up.
-    pub fn is_contested(&self, company: Company, was_contested: bool) -> bool {
+    pub fn is_contested(&self, cross_traffic: CrossTraffic, was_contested: bool) -> bool {
         let has_fallen = self.rate <= (CONTESTED_FALL * self.contest.rate).max(RATE_MIN);
         let cuts = if was_contested { CONTESTED_CUTS / 2.0 } else { CONTESTED_CUTS };
-        let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(company);
+        let has_yielded = (has_fallen || was_contested) && self.contest.has_left_room(cross_traffic);
         self.contest.cuts >= cuts && has_yielded
     }
 
     /// Returns whether a crowd leaves most of its link unused, because the path's own delay keeps changing.
-    pub fn wastes_link(&self, company: Company) -> bool {
-        let has_fallen = company.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
-        !company.has_call && self.episode.cuts > 0.0 && has_fallen
+    pub fn wastes_link(&self, cross_traffic: CrossTraffic) -> bool {
+        let has_fallen = cross_traffic.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
+        !cross_traffic.has_call && self.episode.cuts > 0.0 && has_fallen
     }
 
-    pub fn on_reading(&mut self, now: Mono, company: Company, one_way: &mut OneWay, loss: &mut LossSignal) {
+    pub fn on_reading(&mut self, now: Mono, cross_traffic: CrossTraffic, one_way: &mut OneWay, loss: &mut LossSignal) {
         let reading = one_way.reading();
         let has_queue = reading.queue > reading.tolerance + (PACKET_BYTES / self.rate).min(PACKET_TIME_MAX);
         let is_idle = reading.is_app_limited && reading.paced_rate < IDLE_BELOW * self.rate;
         let fading = 1.0 + reading.length / PEAK_MEMORY;
-        self.total_peak = company.total().max(self.total_peak / fading);
+        self.total_peak = cross_traffic.total().max(self.total_peak / fading);
         self.review_cut(now, &reading, loss);
         if is_idle || reading.start < self.settled_at {
-            return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && company.peers == 0);
+            return loss.skip(reading.paced_rate < RATE_MIN && !has_queue && cross_traffic.peers == 0);
         }
-        if self.bias(company) < AHEAD_BELOW {
+        if self.bias(cross_traffic) < AHEAD_BELOW {
             one_way.fade_idle_noise();
         }
         // A sender that is this far ahead of a crowd may have taken the overflow of their queue for random loss.
-        if company.is_crowded && self.bias(company) <= 1.0 / BIAS_MAX {
+        if cross_traffic.is_crowded && self.bias(cross_traffic) <= 1.0 / BIAS_MAX {
             loss.doubt_background();
         }
         match loss.test(reading.queue > reading.tolerance, self.rate * reading.rtt / PACKET_BYTES) {
-            Some(passed) => self.on_loss(now, &reading, company, passed, loss),
-            None if has_queue => self.on_queue(now, &reading, company, one_way, loss),
-            None => self.grow(now, &reading, company),
+            Some(passed) => self.on_loss(now, &reading, cross_traffic, passed, loss),
+            None if has_queue => self.on_queue(now, &reading, cross_traffic, one_way, loss),
+            None => self.grow(now, &reading, cross_traffic),
         }
         self.rate = self.rate.max(BESIDE_CALLS * reading.exempt_rate).max(RATE_MIN);
     }
@@ -227,29 +227,29 @@ impl LowDelay {
         &mut self,
         now: Mono,
         reading: &Reading,
-        company: Company,
+        cross_traffic: CrossTraffic,
         one_way: &mut OneWay,
         loss: &mut LossSignal,
     ) {
         let capacity = self.arrived(reading, 1.0);
         if self.episode.cuts == 0.0 {
-            self.measure_variation(capacity, company.total());
+            self.measure_variation(capacity, cross_traffic.total());
             (self.episode_queue, self.lossy) = (reading.queue, Retreat::default());
-            if company.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
+            if cross_traffic.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
                 loss.on_room();
             } else {
                 loss.on_overload();
             }
         }
-        self.episode.on_cut(self.rate, company);
+        self.episode.on_cut(self.rate, cross_traffic);
         let stays = reading.queue > QUEUE_STAYS * self.episode_queue && (1.0 / STEEP..STEEP).contains(&reading.stretch);
         self.episode_queue = self.episode_queue.min(reading.queue);
-        if stays && self.episode.cuts >= FUTILE_CUTS && self.episode.has_left_room(company) {
+        if stays && self.episode.cuts >= FUTILE_CUTS && self.episode.has_left_room(cross_traffic) {
             one_way.rebase();
-            self.contest.on_cut(self.rate, company);
+            self.contest.on_cut(self.rate, cross_traffic);
             self.restore(now, self.episode.rate);
         } else {
-            self.cut(now, reading, company, capacity);
+            self.cut(now, reading, cross_traffic, capacity);
         }
     }
 
@@ -262,28 +262,35 @@ impl LowDelay {
         self.total = total;
     }
 
-    fn on_loss(&mut self, now: Mono, reading: &Reading, company: Company, passed: f64, loss: &mut LossSignal) {
+    fn on_loss(
+        &mut self,
+        now: Mono,
+        reading: &Reading,
+        cross_traffic: CrossTraffic,
+        passed: f64,
+        loss: &mut LossSignal,
+    ) {
         let capacity = self.arrived(reading, passed);
-        let had_ended = company.has_call && self.lossy.cuts > 0.0 && self.grown > LOSSLESS_GROWTH;
+        let had_ended = cross_traffic.has_call && self.lossy.cuts > 0.0 && self.grown > LOSSLESS_GROWTH;
         if passed < RANDOM_PASSES
             || had_ended
             || capacity > FALLING * self.capacity
             || reading.queue > reading.tolerance
         {
             loss.on_overload();
-            if company.has_call && self.lossy.cuts > 0.0 && reading.queue < reading.tolerance {
+            if cross_traffic.has_call && self.lossy.cuts > 0.0 && reading.queue < reading.tolerance {
                 let is_same = (1.0 / SAME_RATE..SAME_RATE).contains(&(capacity / self.capacity));
                 self.plateau = if is_same { (2.0 * self.plateau).clamp(PLATEAU, PLATEAU_MAX) } else { PLATEAU };
                 self.grows_from = now + Duration::from_secs_f64(self.plateau);
             }
             self.lossy = Retreat::default();
         }
-        self.lossy.on_cut(self.rate, company);
-        if self.lossy.cuts >= FUTILE_LOSS_CUTS && self.lossy.has_left_room(company) {
+        self.lossy.on_cut(self.rate, cross_traffic);
+        if self.lossy.cuts >= FUTILE_LOSS_CUTS && self.lossy.has_left_room(cross_traffic) {
             loss.on_room();
             self.restore(now, self.lossy.rate);
         } else {
-            self.cut(now, reading, company, capacity);
+            self.cut(now, reading, cross_traffic, capacity);
         }
     }
 
@@ -299,14 +306,14 @@ impl LowDelay {
         (arrived * passed).clamp(CUT_MIN * self.rate, self.rate)
     }
 
-    fn cut(&mut self, now: Mono, reading: &Reading, company: Company, capacity: f64) {
+    fn cut(&mut self, now: Mono, reading: &Reading, cross_traffic: CrossTraffic, capacity: f64) {
         let is_for_loss = self.lossy.cuts > 0.0;
-        self.contest.on_cut(self.rate, company);
+        self.contest.on_cut(self.rate, cross_traffic);
         self.last_cut = Some(Cut { at: now, rate_before: self.rate, grown_before: self.grown, is_for_loss });
-        let bias = self.bias(company);
+        let bias = self.bias(cross_traffic);
         let kept = capacity / self.rate * (BETA * bias.powf(CUT_BIAS)).min(1.0);
         // A queue that faster peers keep full drops a slow sender's packets however far it yields.
-        self.rate *= if is_for_loss && !company.has_call { kept.powf(1.0 / bias.max(1.0)) } else { kept };
+        self.rate *= if is_for_loss && !cross_traffic.has_call { kept.powf(1.0 / bias.max(1.0)) } else { kept };
         // The queue has gone on growing while the acknowledgement was under way, until the window was full.
         let queue =
             (reading.queue - reading.tolerance / 2.0).max(0.0) + (reading.stretch - 1.0).clamp(0.0, 0.2) * reading.rtt;
@@ -324,7 +331,7 @@ impl LowDelay {
             (Retreat::default(), Retreat::default(), now, now);
     }
 
-    fn grow(&mut self, now: Mono, reading: &Reading, company: Company) {
+    fn grow(&mut self, now: Mono, reading: &Reading, cross_traffic: CrossTraffic) {
         let lag = reading.rtt + READING_LAG;
         let slope = SLOPE.min(SLOPE_PER_LAG / lag) * (1.0 + VARIATION_SLOPE * self.excess_variation());
         self.episode = Retreat::default();
@@ -333,8 +340,9 @@ impl LowDelay {
             return;
         }
         self.grown += slope * reading.length;
-        let slope = slope * (1.0 + ACCELERATION * (self.grown - CYCLE).max(0.0)) * self.bias(company).powf(GROWTH_BIAS);
-        let most = if company.has_call { GROWTH_MAX.min(OVERSHOOT / lag) } else { GROWTH_MAX };
+        let slope =
+            slope * (1.0 + ACCELERATION * (self.grown - CYCLE).max(0.0)) * self.bias(cross_traffic).powf(GROWTH_BIAS);
+        let most = if cross_traffic.has_call { GROWTH_MAX.min(OVERSHOOT / lag) } else { GROWTH_MAX };
         self.rate *= 1.0 + (slope.min(most / lag) * reading.length).min(GROWTH_MAX);
     }
 
@@ -342,7 +350,11 @@ impl LowDelay {
         (self.variation - STEADY).max(0.0)
     }
 
-    fn bias(&self, company: Company) -> f64 {
-        if company.share() > 0.0 { (company.share() / self.rate).clamp(1.0 / BIAS_MAX, BIAS_MAX) } else { 1.0 }
+    fn bias(&self, cross_traffic: CrossTraffic) -> f64 {
+        if cross_traffic.share() > 0.0 {
+            (cross_traffic.share() / self.rate).clamp(1.0 / BIAS_MAX, BIAS_MAX)
+        } else {
+            1.0
+        }
     }
 }

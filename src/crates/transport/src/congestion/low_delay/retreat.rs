@@ -1,6 +1,6 @@
 //! Finds out that lowering the rate does not help, because something else causes the delay or the loss.
 
-use crate::packet::frame::Company;
+use crate::packet::frame::CrossTraffic;
 
 /// The rate of all peers has fallen once it is below this share of its peak.
 const TOTAL_FALL: f64 = 0.8;
@@ -15,8 +15,8 @@ pub(super) struct Retreat {
 }
 
 impl Retreat {
-    pub fn on_cut(&mut self, rate: f64, company: Company) {
-        *self = Self { cuts: self.cuts + 1.0, rate: self.rate.max(rate), total: self.total.max(company.total()) };
+    pub fn on_cut(&mut self, rate: f64, cross_traffic: CrossTraffic) {
+        *self = Self { cuts: self.cuts + 1.0, rate: self.rate.max(rate), total: self.total.max(cross_traffic.total()) };
     }
 
     pub fn forgive(&mut self, cuts: f64) {
@@ -24,12 +24,12 @@ impl Retreat {
     }
 
     /// Returns whether the host's peers together have left room on the link. One of them cannot tell that by its own rate.
-    pub fn has_left_room(&self, company: Company) -> bool {
-        company.peers == 0 || company.total() < TOTAL_FALL * self.total
+    pub fn has_left_room(&self, cross_traffic: CrossTraffic) -> bool {
+        cross_traffic.peers == 0 || cross_traffic.total() < TOTAL_FALL * self.total
     }
 }
 
-impl Company {
+impl CrossTraffic {
     /// Returns the rate of all peers in bytes per second.
     pub(super) fn total(self) -> f64 {
         1e3 * f64::from(self.kbytes)

@@ -4,7 +4,7 @@ mod packing;
 
 use super::{
     copies::Copies,
-    flows::{Allowance, Flow, FlowKey, Patience},
+    flows::{Allowance, CodelParams, Flow, FlowKey},
     live::Rate,
     load::{Load, Totals},
     repair::{Protector, Repairer},
@@ -12,7 +12,7 @@ use super::{
 use crate::{
     multiplexer::{
         Multiplexer, PathId,
-        fair_queue::{Turns, cost},
+        fair_queue::{FairQueue, cost},
         space::Space,
     },
     packet::{MTU_BYTES, loss::SentFrames},
@@ -33,11 +33,11 @@ const LIGHT: usize = 0;
 const LIVE: usize = 1;
 const HEAVY: usize = 2;
 
-/// The datagrams of one path.
+/// The datagram flows that wait for one path, and the state with which that path sends and repairs datagrams.
 #[derive(Default)]
-pub(crate) struct Lane {
+pub(crate) struct DatagramQueue {
     /// The flows with waiting packets. Those of one list take turns.
-    lists: [Turns<FlowKey>; 3],
+    lists: [FairQueue<FlowKey>; 3],
     pub(super) live_rate: Rate,
     /// The indexes of the pieces that this path must send again.
     pub(super) lost: VecDeque<u64>,
@@ -56,12 +56,19 @@ pub(crate) struct Lane {
     pub(super) load: Load,
     protector: Protector,
     pub(super) copies: Copies,
-    /// Whether the packet that is being built holds a call, and whether it holds a flow that avoids metered paths.
-    holds: (bool, bool),
+    holds: Holds,
     pub(super) repairer: Option<Repairer>,
 }
 
-impl Lane {
+/// What the packet that is being built holds.
+#[derive(Clone, Copy, Default)]
+struct Holds {
+    has_call: bool,
+    /// Whether one of its flows avoids metered paths.
+    avoids_metered: bool,
+}
+
+impl DatagramQueue {
     pub(super) fn list(&mut self, path: PathId, key: FlowKey, flow: &mut Flow) {
         self.is_ready = true;
         if let Some(packet) = flow.packets.back().filter(|_| flow.listed_on & (1 << path.0) == 0) {
@@ -123,74 +130,83 @@ impl Space {
     pub(crate) fn measure_load(&mut self, now: Mono) {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
-        self.lane.load.on_ack(totals, rtt.min(), self.congestion.queue_delay(), self.congestion.company().has_call);
-        self.lane.load.delay = rtt.smoothed().saturating_sub(rtt.min());
-        self.lane.protector.on_ack(counts, self.lane.load.is_peak());
-        if self.lane.is_overloaded(now) {
-            self.lane.protector.pause(now);
+        self.datagram_queue.load.on_ack(
+            totals,
+            rtt.min(),
+            self.congestion.queue_delay(),
+            self.congestion.cross_traffic().has_call,
+        );
+        self.datagram_queue.load.delay = rtt.smoothed().saturating_sub(rtt.min());
+        self.datagram_queue.protector.on_ack(counts, self.datagram_queue.load.is_peak());
+        if self.datagram_queue.is_overloaded(now) {
+            self.datagram_queue.protector.pause(now);
         }
     }
 
     /// Returns when datagrams or their parity can next be sent.
     pub(crate) fn datagram_timeout(&self) -> Option<Mono> {
-        let due = if self.lane.has_packets() { Mono::default() } else { self.lane.protector.due()?.0 };
-        if self.lane.is_ready {
+        let due =
+            if self.datagram_queue.has_packets() { Mono::default() } else { self.datagram_queue.protector.due()?.0 };
+        if self.datagram_queue.is_ready {
             Some(due)
         } else {
             self.congestion.has_room().then(|| due.max(self.congestion.next_send()))
         }
     }
 
-    fn patience(&self) -> Patience {
+    fn codel_params(&self) -> CodelParams {
         let rtt = self.round_trip();
-        Patience { target: (rtt / 2).clamp(TARGET_MIN, TARGET_MAX), interval: (3 * rtt).max(INTERVAL_MIN) }
+        CodelParams { target: (rtt / 2).clamp(TARGET_MIN, TARGET_MAX), interval: (3 * rtt).max(INTERVAL_MIN) }
     }
 }
 
 impl Multiplexer {
     /// Returns whether a path has datagrams that need not wait for its controller, because nothing shows that it is full.
     pub(crate) fn has_free_datagrams(&self, now: Mono, space: &Space) -> bool {
-        space.lane.has_work(now) && !space.lane.load.is_limited(now) && self.next_for(space, &self.sendable).is_none()
+        space.datagram_queue.has_work(now)
+            && !space.datagram_queue.load.is_limited(now)
+            && self.next_for(space, &self.sendable).is_none()
     }
 
     /// Writes a payload of datagrams or their parity to `out` if it is their turn, and returns its packet number.
     pub(crate) fn poll_datagrams(&mut self, now: Mono, path: PathId, may_send: bool, out: &mut Vec<u8>) -> Option<u64> {
-        while self.spaces[path].lane.has_work(now) {
+        while self.spaces[path].datagram_queue.has_work(now) {
             let space = &self.spaces[path];
             let (has_rival, is_free) = (self.has_work(space), self.has_free_datagrams(now, space));
-            let patience = (!is_free).then(|| space.patience());
+            let codel = (!is_free).then(|| space.codel_params());
             let may_overdraw = is_free || space.congestion.next_send() <= now + OVERDRAFT_MAX;
-            let lane = &mut self.spaces[path].lane;
-            let parity = lane.protector.due().filter(|(due, _)| *due <= now);
-            let is_light = (!lane.lists[LIGHT].is_empty() || parity.is_some_and(|(_, is_light)| is_light))
-                && lane.allowance.is_left(now);
-            let first = lane.lists[LIGHT].front().and_then(|key| self.datagrams.flows.all.get(key));
-            let is_spared = ((parity.is_some() || !lane.fragments.is_empty()) && lane.was_spared)
-                || first.is_some_and(|flow| lane.load.spares(now, flow));
-            lane.is_ready = is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || lane.advance <= 0));
-            if !lane.is_ready {
+            let queue = &mut self.spaces[path].datagram_queue;
+            let parity = queue.protector.due().filter(|(due, _)| *due <= now);
+            let is_light = (!queue.lists[LIGHT].is_empty() || parity.is_some_and(|(_, is_light)| is_light))
+                && queue.allowance.is_left(now);
+            let first = queue.lists[LIGHT].front().and_then(|key| self.datagrams.flows.all.get(key));
+            let is_spared = ((parity.is_some() || !queue.fragments.is_empty()) && queue.was_spared)
+                || first.is_some_and(|flow| queue.load.spares(now, flow));
+            queue.is_ready =
+                is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || queue.advance <= 0));
+            if !queue.is_ready {
                 return None;
             }
-            let live = lane.lists[LIVE].front_class();
-            let [own, rival] = [live.or(lane.lists[HEAVY].front_class()), self.sendable.front_class()]
+            let live = queue.lists[LIVE].front_class();
+            let [own, rival] = [live.or(queue.lists[HEAVY].front_class()), self.sendable.front_class()]
                 .map(|class| cost(class.unwrap_or_default()));
             let rival = if live.is_some() { LIVE_WEIGHT * rival } else { rival };
-            lane.was_spared = is_spared;
+            queue.was_spared = is_spared;
             let frames = match parity {
                 Some(_) => self.put_repair(now, path, out),
-                None => self.put_datagrams(now, path, is_light, patience, out),
+                None => self.put_datagrams(now, path, is_light, codel, out),
             };
-            let lane = &mut self.spaces[path].lane;
+            let queue = &mut self.spaces[path].datagram_queue;
             if is_light {
-                lane.allowance.spend(now, out.len());
+                queue.allowance.spend(now, out.len());
             } else {
-                lane.load.on_sent(is_spared);
-                lane.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
+                queue.load.on_sent(is_spared);
+                queue.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
             }
             if !out.is_empty() {
                 // BBR's rate includes a one-way stream, so the transfers beside it get only the rest.
                 let congestion = &mut self.spaces[path].congestion;
-                if is_spared && (is_light || congestion.company().has_call || !may_overdraw) {
+                if is_spared && (is_light || congestion.cross_traffic().has_call || !may_overdraw) {
                     congestion.spare_next();
                 }
                 return Some(self.send_datagrams(now, path, frames, out));
@@ -201,7 +217,7 @@ impl Multiplexer {
     }
 
     fn put_repair(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<SentFrames> {
-        self.datagrams.sent_tos = self.spaces[path].lane.protector.put_parity(now, out) << 2;
+        self.datagrams.sent_tos = self.spaces[path].datagram_queue.protector.put_parity(now, out) << 2;
         self.datagrams.parity_bytes += out.len() as u64;
         Some(SentFrames::new())
     }

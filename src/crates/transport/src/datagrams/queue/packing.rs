@@ -1,11 +1,11 @@
 //! Fills one packet with datagrams.
 
-use super::{HEAVY, LIGHT, LIVE, Lane, TARGET_MAX, TARGET_MIN};
+use super::{DatagramQueue, HEAVY, Holds, LIGHT, LIVE, TARGET_MAX, TARGET_MIN};
 use crate::{
     datagrams::{
         Datagrams,
         calls::Kind,
-        flows::{Flows, Patience},
+        flows::{CodelParams, Flows},
         headers::is_media,
         repair::{self, Content},
         sequences::{Origin, Sequences, persistence},
@@ -48,7 +48,7 @@ impl Packing<'_> {
     }
 }
 
-impl Lane {
+impl DatagramQueue {
     /// Appends lost pieces, and returns whether none is left.
     fn put_lost(&mut self, sequences: &mut Sequences, packing: &mut Packing<'_>) -> bool {
         while let Some(&index) = self.lost.front() {
@@ -61,19 +61,19 @@ impl Lane {
                 packing.out.extend_from_slice(&piece.frame);
                 packing.pieces.push(SentFrame::Piece(index));
                 (packing.tos, piece.is_due) = (piece.origin.tos, false);
-                self.holds.1 |= piece.origin.avoids_metered;
+                self.holds.avoids_metered |= piece.origin.avoids_metered;
             }
             self.lost.pop_front();
         }
         true
     }
 
-    /// Appends the frames of as many datagrams from one list as fit. `patience` is `None` while nothing holds them back.
+    /// Appends the frames of as many datagrams from one list as fit. `codel` is `None` while nothing holds them back.
     fn put_frames(
         &mut self,
         now: Mono,
         datagrams: &mut Datagrams,
-        patience: Option<Patience>,
+        codel: Option<CodelParams>,
         packing: &mut Packing<'_>,
     ) {
         let Datagrams { flows: Flows { all, buffers, .. }, sequences, last_split, shows_dscp, .. } = datagrams;
@@ -86,8 +86,8 @@ impl Lane {
                 return;
             };
             // The queue behind a video's key frame drains by itself.
-            let relaxed = |usual| if rank == LIVE { Patience { target: TARGET_MAX, ..usual } } else { usual };
-            flow.prune(now, patience.map(relaxed), buffers);
+            let relaxed = |usual| if rank == LIVE { CodelParams { target: TARGET_MAX, ..usual } } else { usual };
+            flow.prune(now, codel.map(relaxed), buffers);
             let holds_call = flow.holds_call(now);
             if let Some(packet) = flow.packets.front_mut() {
                 let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
@@ -106,7 +106,7 @@ impl Lane {
                     packing.pieces.push(SentFrame::Piece(index));
                     packing.delays_call |= holds_call;
                     (packing.tos, packet.sent_bytes) = (tos, packet.sent_bytes + length);
-                    self.holds.1 |= key.1;
+                    self.holds.avoids_metered |= key.1;
                     if packet.sent_bytes < packet.bytes.len() {
                         return;
                     }
@@ -120,23 +120,24 @@ impl Lane {
                     return;
                 }
                 if rank == HEAVY || (rank == LIVE && self.lists[HEAVY].is_empty()) {
-                    let is_held = patience.is_some() && waited > TARGET_MIN;
+                    let is_held = codel.is_some() && waited > TARGET_MIN;
                     self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
                 }
-                if patience.is_some_and(|patience| waited > patience.target) {
+                if codel.is_some_and(|codel| waited > codel.target) {
                     self.load.prolong(now);
                     self.protector.pause(now);
                 }
                 flow.turn_bytes += bytes;
                 packing.has_message |= flow.kind == Kind::Other && rank == LIGHT && !is_media(&packet.bytes);
                 self.load.has_download |= flow.kind == Kind::Download;
-                self.holds = (self.holds.0 || flow.kind == Kind::Call, self.holds.1 || key.1);
+                self.holds.has_call |= flow.kind == Kind::Call;
+                self.holds.avoids_metered |= key.1;
                 flow.pop(buffers);
             }
             if flow.packets.is_empty() {
                 self.lists[rank].remove(0);
                 flow.listed_on &= !(1 << packing.path.0);
-            } else if flow.turn_bytes >= MTU_BYTES && (rank == LIGHT || patience.is_some()) {
+            } else if flow.turn_bytes >= MTU_BYTES && (rank == LIGHT || codel.is_some()) {
                 // While nothing has to wait, a flow's packets stay together, so that the receiver can coalesce them.
                 flow.turn_bytes %= MTU_BYTES;
                 self.lists[rank].remove(0);
@@ -167,7 +168,7 @@ impl Multiplexer {
         now: Mono,
         path: PathId,
         is_light: bool,
-        patience: Option<Patience>,
+        codel: Option<CodelParams>,
         out: &mut Vec<u8>,
     ) -> Option<SentFrames> {
         // Packets of equal size leave in one GSO batch, so a heavy flow carries an ACK only when that is due.
@@ -191,32 +192,32 @@ impl Multiplexer {
             has_message: false,
             delays_call: false,
         };
-        let Space { lane, mtu, congestion, .. } = &mut self.spaces[path];
-        lane.put_frames(now, &mut self.datagrams, patience, &mut packing);
+        let Space { datagram_queue: queue, mtu, congestion, .. } = &mut self.spaces[path];
+        queue.put_frames(now, &mut self.datagrams, codel, &mut packing);
         let Packing { tos, pieces, has_message, delays_call, .. } = packing;
         self.datagrams.sent_tos = tos;
-        if !lane.fragments.is_empty() {
+        if !queue.fragments.is_empty() {
             mtu.want_exact();
         }
         if !pieces.is_empty() && !is_light {
-            lane.load.has_ordered = true;
+            queue.load.has_ordered = true;
             congestion.on_download();
         }
         let content = if delays_call {
             Content::OrderedWithCall
         } else if !pieces.is_empty() {
-            Content::Ordered { random_loss: congestion.loss_for_parity(), is_held: lane.load.held_since.is_some() }
+            Content::Ordered { random_loss: congestion.loss_for_parity(), is_held: queue.load.held_since.is_some() }
         } else if is_light {
             Content::Light { has_message }
         } else {
             Content::Heavy
         };
-        let is_affordable = is_light || lane.load.packets_per_second <= PARITY_RATE_MAX;
+        let is_affordable = is_light || queue.load.packets_per_second <= PARITY_RATE_MAX;
         if self.sends_parity && is_affordable && (start + 1..=room - repair::OVERHEAD_BYTES).contains(&out.len()) {
-            lane.protector.protect(now, content, tos >> 2, out, start);
+            queue.protector.protect(now, content, tos >> 2, out, start);
         }
-        let (has_call, avoids_metered) =
-            if lane.fragments.is_empty() { std::mem::take(&mut lane.holds) } else { lane.holds };
+        let Holds { has_call, avoids_metered } =
+            if queue.fragments.is_empty() { std::mem::take(&mut queue.holds) } else { queue.holds };
         if has_call && out.len() > start && !self.spaces.is_single() {
             self.spaces[path].keep_for_copy(now, avoids_metered, tos >> 2, &out[start..]);
         }

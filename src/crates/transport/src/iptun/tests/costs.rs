@@ -2,10 +2,10 @@
 //! other's.
 
 use super::*;
-use crate::iptun::offload::{FRAME_HEADER_BYTES, Pieces, Trains};
+use crate::iptun::offload::{FRAME_HEADER_BYTES, GroBatch, GsoSegments};
 use arctic_testing::{count, print_cost};
 
-const TRAIN: usize = 32;
+const BATCH_PACKETS: usize = 32;
 
 /// The state machines of both ends, called in the same order as the data plane's driver calls them.
 struct Passage {
@@ -14,44 +14,44 @@ struct Passage {
     /// A GSO frame as read from the source peer's TUN device.
     frame: Vec<u8>,
     space: Vec<u8>,
-    trains: Trains,
+    gro_batch: GroBatch,
     delivered_bytes: usize,
 }
 
 impl Passage {
     fn new() -> Self {
-        let (mut trains, mut frame) = (Trains::default(), vec![]);
+        let (mut gro_batch, mut frame) = (GroBatch::default(), vec![]);
         let mut packet = udp("10.1.0.2", "10.9.0.2", 5000, 443, &[7; 1200]);
         // Set Don't Fragment, as QUIC does.
         (packet[6], packet[10], packet[11]) = (0x40, 0, 0);
         let sum = arctic_core::wire::ip::checksum(&packet[..20]);
         packet[10..12].copy_from_slice(&sum.to_be_bytes());
-        (0..TRAIN).for_each(|_| trains.push(&packet, true));
-        trains.drain(|joined| frame = joined.to_vec());
-        assert!(frame.len() > FRAME_HEADER_BYTES + TRAIN * 1200);
+        (0..BATCH_PACKETS).for_each(|_| gro_batch.push(&packet, true));
+        gro_batch.drain(|joined| frame = joined.to_vec());
+        assert!(frame.len() > FRAME_HEADER_BYTES + BATCH_PACKETS * 1200);
         let (gates, space) = (Three::new(&[(None, Some("10.9.0.0/16"))]), vec![0; 2000]);
-        Self { gates, peer: id(1), frame, space, trains, delivered_bytes: 0 }
+        Self { gates, peer: id(1), frame, space, gro_batch, delivered_bytes: 0 }
     }
 
-    fn carry_train(&mut self) {
+    fn carry_batch(&mut self) {
         let now = &mut self.gates.now;
         *now = *now + Duration::from_micros(1);
-        let mut pieces = Pieces::of(&mut self.frame).unwrap();
-        while let Some(len) = pieces.next_into(&mut self.space) {
+        let mut segments = GsoSegments::of(&mut self.frame).unwrap();
+        while let Some(len) = segments.next_into(&mut self.space) {
             self.gates.one.take_from_device(&mut self.space[..len], *now).unwrap();
             let packet = &mut self.space[..len];
             let passed = self.gates.exit.take_from_peer(self.peer, packet, *now).unwrap();
-            self.trains.push(&packet[..passed.len], true);
+            self.gro_batch.push(&packet[..passed.len], true);
         }
-        self.trains.drain(|frame| self.delivered_bytes += frame.len());
+        self.gro_batch.drain(|frame| self.delivered_bytes += frame.len());
     }
 }
 
 #[test]
 fn forwarding_packets_does_not_allocate() {
     let mut passage = Passage::new();
-    passage.carry_train();
-    assert_eq!(count(|| (0..20).for_each(|_| passage.carry_train())), 0);
+    passage.carry_batch();
+    assert_eq!(count(|| (0..20).for_each(|_| passage.carry_batch())), 0);
     assert_eq!(passage.delivered_bytes, 21 * passage.frame.len());
 }
 
@@ -73,5 +73,5 @@ fn storing_packets_for_parity_does_not_allocate() {
 #[ignore = "a benchmark"]
 fn cost_of_the_tunnel() {
     let mut passage = Passage::new();
-    print_cost("tunnel: 32 packets, both ends", || passage.carry_train());
+    print_cost("tunnel: 32 packets, both ends", || passage.carry_batch());
 }
