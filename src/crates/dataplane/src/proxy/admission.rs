@@ -15,9 +15,11 @@ use tokio::{
     time::{Instant, sleep},
 };
 
-/// How many times the free part a client may hold, and all clients of one site together.
-const CLIENT_FACTOR: f64 = 8.0;
-const SITE_FACTOR: f64 = 16.0;
+/// A client is admitted while it holds less than this multiple of what is still free, of both the memory budget and the
+/// limit on flows.
+const CLIENT_HELD_PER_FREE_MAX: f64 = 8.0;
+/// The same multiple for all clients of one site together.
+const SITE_HELD_PER_FREE_MAX: f64 = 16.0;
 /// Against the limit on flows, no holder counts as larger than this, so that at most 256 places are kept for others.
 const COUNTED_FLOWS_MAX: usize = 2048;
 /// Open flows can overdraw the memory budget. Until this multiple of it is used, modest holders are admitted anyway.
@@ -127,7 +129,7 @@ impl FlowAdmission {
             (self.usage(), self.clients.count(&client), self.sites.count(&client.0));
         let fits = |used: f64, count_max: usize| {
             let held = |count: usize| used * count.min(count_max) as f64 / flows.max(1) as f64;
-            held(own) < CLIENT_FACTOR * (1.0 - used) && held(of_site) < SITE_FACTOR * (1.0 - used)
+            held(own) < CLIENT_HELD_PER_FREE_MAX * (1.0 - used) && held(of_site) < SITE_HELD_PER_FREE_MAX * (1.0 - used)
         };
         let is_modest = || {
             2 * self.clients.sum(|(site, _), count| *site == client.0 && count < MODEST_FLOWS)

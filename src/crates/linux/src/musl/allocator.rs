@@ -10,7 +10,8 @@ use std::{
 /// The sizes of kept blocks are the powers of two from 16 KiB to 8 MiB.
 const SMALLEST_BITS: u32 = 14;
 const SIZES: usize = 10;
-/// This many blocks of each size are kept, but only one from the second number on. Together they have at most 19 MiB.
+/// This many blocks of each size are kept, but only one of each size from `SINGLE_FROM_BYTES` on. Together they have at
+/// most 19 MiB.
 const SLOTS: usize = 4;
 const SINGLE_FROM_BYTES: usize = 1 << 20;
 const ALIGNMENT: usize = 16;

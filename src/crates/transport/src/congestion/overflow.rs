@@ -22,8 +22,9 @@ const WEIGHT_MAX: f64 = 0.125;
 /// rounds in a row have changed the mean RTT by less than this factor.
 const STEADY_ROUNDS: u32 = 4;
 const STEADY_RTT_FACTOR: f64 = 1.1;
-/// The bound falls only while the queue has room for less than the first share of the time, and ends above the second.
+/// The bound falls only while the queue has room for less than this share of the time.
 const FULL_ROOM_SHARE: f64 = 0.3;
+/// The bound ends once the queue has room for more than this share of the time.
 const FREE_ROOM_SHARE: f64 = 0.4;
 /// A round lowers the bound if it loses this share in addition to the random loss.
 const LOSS_THRESH: f64 = 0.02;

@@ -13,8 +13,9 @@ use std::{collections::VecDeque, time::Duration};
 
 /// A packet that is older than this could no longer be played.
 const PLAYABLE_FOR: Duration = Duration::from_millis(150);
-/// A path is doubtful while it is suspect or packets wait this long on their way to the peer, and for the second time afterwards.
+/// A path is doubtful while it is suspect, or while packets wait this long on their way to the peer.
 const DOUBTFUL_DELAY: Duration = Duration::from_millis(80);
+/// How long a path stays doubtful after the cause has passed.
 const DOUBT_LASTS: Duration = Duration::from_secs(2);
 const COPY_OVERHEAD_BYTES: usize = 1 + 9 + 1;
 

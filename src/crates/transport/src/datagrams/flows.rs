@@ -16,8 +16,9 @@ const QUEUED_MAX_BYTES: usize = 4 << 20;
 const SPARE_MAX: usize = 256;
 /// The rate in bytes per second up to which traffic is light. It has room for a voice call and its parity.
 pub(super) const LIGHT_RATE: u64 = 32_000;
-/// Light traffic may be this far ahead of that rate, and heavy traffic is light again after at most the second time.
+/// Light traffic may be this far ahead of `LIGHT_RATE`.
 const LIGHT_BURST: Duration = Duration::from_millis(250);
+/// Heavy traffic that pauses is light again after at most this time.
 const HEAVY_MEMORY: Duration = Duration::from_secs(1);
 /// CoDel's target for a queue in which a call waits with a download.
 const CALL_TARGET: Duration = Duration::from_millis(20);

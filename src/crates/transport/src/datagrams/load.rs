@@ -22,7 +22,8 @@ const CALLS_LOSSY_SAMPLES: u32 = 12;
 /// Beside a call, this wait shows a full path, and datagrams then obey the controller for longer.
 const CALL_QUEUE: Duration = Duration::from_millis(10);
 const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
-/// A path is full if all packets of a sample wait for the first time, or if they wait for the second and some are lost.
+/// A path is full if all packets of a sample wait longer than `LONG_QUEUE`. It is also full if they wait longer than
+/// `SHORT_QUEUE` and more than the share `OVERFLOW_LOSS` is lost.
 const LONG_QUEUE: Duration = Duration::from_millis(60);
 const SHORT_QUEUE: Duration = Duration::from_millis(5);
 const OVERFLOW_LOSS: f64 = 0.02;

@@ -48,8 +48,9 @@ use repair::Repairer;
 use sequences::{Sequences, persistence};
 use std::time::Duration;
 
-/// A datagram is dropped as stale after this wait, or after the second one if the session has yet to open its first path.
+/// A datagram is dropped as stale after this wait.
 const WAIT_MAX: Duration = Duration::from_secs(1);
+/// The longest wait while the session has yet to open its first path.
 const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The part of a UDP payload that is kept for the header, the tag and the frame headers.
 const OVERHEAD_BYTES: u16 = 32;

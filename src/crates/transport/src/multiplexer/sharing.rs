@@ -11,9 +11,10 @@ use std::{collections::BTreeMap, time::Duration};
 const SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// The number of samples over which the RTTs are averaged.
 const SAMPLES: u32 = 32;
-/// Two paths share a bottleneck while the difference of their RTTs varies by less than this share of either RTT. The verdict
-/// is kept up to the second limit.
+/// Two paths share a bottleneck once the difference of their RTTs varies by less than this multiple of what the
+/// steadier RTT varies.
 const SHARED_BELOW: f64 = 0.7;
+/// Paths that share a bottleneck count as separate again above this multiple.
 const SEPARATE_ABOVE: f64 = 1.2;
 /// A full queue hardly varies. The verdict therefore also stands while both paths wait at least this many seconds, and their
 /// waits differ by less than this share. A path with its own bottleneck would have drained its queue by holding back.

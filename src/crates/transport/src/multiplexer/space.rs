@@ -46,9 +46,10 @@ pub(crate) struct Space {
     pub lead: u64,
     /// The same for a stream that avoids metered paths.
     pub unmetered_lead: u64,
-    /// The packets below these numbers have been considered for a copy on another path: because they hold up their
-    /// stream, and because a copy would arrive sooner.
+    /// The packets below this number have been checked for whether they hold up their stream, and so need a copy on
+    /// another path.
     pub rescued_to: u64,
+    /// The packets below this number have been checked for whether a copy on another path would arrive sooner.
     pub overtaken_to: u64,
     pub last_heard: Mono,
     /// When stream data last arrived on the path.

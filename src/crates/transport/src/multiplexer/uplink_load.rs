@@ -17,9 +17,10 @@ pub(super) const PERIOD: Duration = Duration::from_millis(500);
 const CALL_PERIODS: u64 = 10;
 /// An uplink stays crowded for this many periods after it last had several transfers.
 const CROWDED_PERIODS: u64 = 4;
-/// A peer has a transfer if its streams carry this much in a period, and the mean of those peers divided by the second
-/// number. A trickle beside one transfer thus makes no crowd.
+/// A peer has a transfer only if its streams carry at least this much in a period.
 const TRANSFER_MIN_BYTES: u64 = 4000;
+/// It must also carry the mean of the peers with transfers, divided by this. A trickle beside one transfer thus makes
+/// no crowd.
 const TRICKLE_DIVISOR: u64 = 10;
 /// A sum holds its period, the number of peers and their kilobytes, from the highest bits to the lowest.
 const PERIOD_SHIFT: u32 = 40;

@@ -21,8 +21,9 @@ const BASE: u64 = (BASE_MTU_BYTES + IP_AND_UDP_BYTES) as u64;
 const LARGEST: u64 = (MTU_BYTES + IP_AND_UDP_BYTES) as u64;
 /// The sizes that fit Ethernet with IPv4, Ethernet with IPv6 or PPPoE, and most tunnels.
 const COMMON: [u64; 3] = [LARGEST, LARGEST - 20, (COMMON_MTU_BYTES + IP_AND_UDP_BYTES) as u64];
-/// A search ends when one more byte has failed in this many rounds, and gives up after the second number of rounds.
+/// A search ends once a probe that is one byte larger than the known MTU has failed in this many rounds.
 const FINAL_ROUNDS: u32 = 3;
+/// A search gives up after this many rounds.
 const SEARCH_ROUNDS_MAX: u32 = 32;
 /// The number of consecutive lost large datagrams that suggests an MTU black hole.
 const LOST_IN_A_ROW_MAX: u64 = 8;

@@ -41,7 +41,9 @@ impl Multiplexer {
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.
     pub(crate) fn unsent_max(&self) -> usize {
-        // A slower path takes data only from a backlog that exceeds its lead, and the writer wakes at half of the limit.
+        // A path's lead is what the quicker paths deliver before its own packet would arrive. The path gets data only
+        // while a stream's backlog exceeds that lead. The writer refills the backlog only once it has fallen to half of
+        // the limit, so the limit must hold twice the lead.
         let needed = |space: &Space| space.congestion.expected_within(UNSENT_TIME) + 2 * space.lead;
         let needed = 2 * UNSENT_MIN_BYTES + self.spaces.active().map(needed).sum::<u64>() as usize;
         let is_measured = self.spaces.active().any(|space| space.congestion.saved_rate().is_some());

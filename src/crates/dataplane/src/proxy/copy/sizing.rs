@@ -49,9 +49,10 @@ const UNSENT_SECONDS: f64 = 0.1;
 const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 /// The most bytes by which the kernel may exceed a socket's limit on unsent data, which is the size of one GSO packet.
 const PACKET_MAX_BYTES: usize = 64 << 10;
-/// Open flows may fill their buffers until this multiple of the budget is used. The second one applies to an
-/// established flow, so that a crowd of newcomers cannot end it.
-const OVERDRAFT: [f64; 2] = [1.25, 1.75];
+/// Open flows may fill their buffers until this multiple of the budget is used.
+const OVERDRAFT: f64 = 1.25;
+/// The multiple for an established flow. It is higher, so that a crowd of newcomers cannot end that flow.
+const ESTABLISHED_OVERDRAFT: f64 = 1.75;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Sizes {
@@ -253,8 +254,9 @@ impl Sizing {
     /// Charges for buffered bytes, and returns whether the host has the memory. Many idle flows can begin at once, so
     /// refusing new flows is not enough.
     pub fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
+        let overdraft = if is_established { ESTABLISHED_OVERDRAFT } else { OVERDRAFT };
         // When an advance is returned, the same bytes exceed the flow's share by more, but they take no new memory.
-        let used_max = if bytes <= self.charged { f64::INFINITY } else { OVERDRAFT[usize::from(is_established)] };
+        let used_max = if bytes <= self.charged { f64::INFINITY } else { overdraft };
         let is_granted = self.share.try_set_backlog(bytes, used_max);
         if is_granted {
             self.charged = bytes;

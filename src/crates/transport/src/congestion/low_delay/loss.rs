@@ -3,8 +3,9 @@
 //! Losses beyond the *background* add up until they are significant (a CUSUM test). The background is learned only from
 //! packets that cannot have met a full bottleneck. Otherwise senders would take each other's overload for random loss.
 
-/// The background loss is at most this share of the delivered packets, and begins at the second share.
+/// The background loss counts as at most this share of the delivered packets.
 const BACKGROUND_MAX: f64 = 0.2;
+/// The estimate of the background begins as if `ASSUMED_PACKETS` packets had shown this share of loss.
 const ASSUMED_LOSS: f64 = 0.01;
 const ASSUMED_PACKETS: f64 = 30.0;
 const REMEMBERED_PACKETS: f64 = 2000.0;
@@ -12,10 +13,11 @@ const REMEMBERED_PACKETS: f64 = 2000.0;
 const FORGETTING: f64 = 0.85;
 /// A background of up to this share is too low to let a sender displace its peers.
 const HARMLESS_LOSS: f64 = 0.05;
-/// Loss counts as far as it exceeds this multiple of the background and this share.
+/// Loss is excess as far as it exceeds `SLACK_FACTOR` times the background plus the share `SLACK`.
 const SLACK_FACTOR: f64 = 1.3;
 const SLACK: f64 = 0.01;
-/// The excess is significant from this many events, and the background of this many packets and this many RTTs.
+/// The excess is significant above this many loss events, plus those that the background would cause in
+/// `EXCESS_PACKETS` packets and `EXCESS_RTTS` round trips.
 const EXCESS_EVENTS: f64 = 2.5;
 const EXCESS_PACKETS: f64 = 100.0;
 const EXCESS_RTTS: f64 = 0.5;

@@ -26,8 +26,9 @@ const BESIDE_CALLS: f64 = 0.25;
 /// loop catches up quickly, it begins at up to half as much.
 const START: f64 = 0.7;
 const START_RTT: f64 = 0.16;
-/// An application-limited sender is idle below this share of its rate, and any sender's rate grows only above the second.
+/// An application-limited sender is idle while it uses less than this share of its rate.
 const IDLE_BELOW: f64 = 0.3;
+/// The rate grows only while the sender uses at least this share of it.
 const USED_ABOVE: f64 = 0.5;
 /// The window allows for this much queue, which bounds the harm when the link suddenly slows down.
 const WINDOW_QUEUE: f64 = 0.02;
@@ -37,35 +38,37 @@ const CATCH_UP: f64 = 0.003;
 /// The tolerance includes the time of one packet, up to this.
 const PACKET_TIME_MAX: f64 = 0.004;
 
-/// A cut ends at this share of the rate that has arrived, but takes that for no less than the second share of the old rate.
+/// A cut lowers the rate to this share of the rate that has arrived.
 const BETA: f64 = 0.89;
+/// In a cut, the rate that has arrived counts as at least this share of the old rate.
 const CUT_MIN: f64 = 0.4;
 /// Above this stretch the queue grows quickly, so the window may have held the sender below its rate.
 const STEEP: f64 = 1.1;
-/// After a cut, the sender drains this share of the queue at this share of its rate, for at most one RTT and this time.
+/// After a cut, the sender drains the share `DRAINED` of the queue. It does so by sending at `DRAIN_GAIN` times its
+/// rate, for at most one RTT plus `DRAIN_MAX`.
 const DRAINED: f64 = 0.75;
 const DRAIN_GAIN: f64 = 0.4;
 const DRAIN_MAX: f64 = 0.3;
 
 /// The *lag* between a change of the rate and its reading is the RTT and this time.
 const READING_LAG: f64 = 0.04;
-/// The rate grows by this share in a second, or by the second share in one lag if that is less.
+/// The rate grows by the share `SLOPE` in a second, or by `SLOPE_PER_LAG` in one lag if that is less.
 const SLOPE: f64 = 0.12;
 const SLOPE_PER_LAG: f64 = 0.025;
-/// Once it has grown by this share without a cut, the link has become faster, and the slope rises by this factor for each
-/// further unit of growth.
+/// Once the rate has grown by the share `CYCLE` without a cut, the link has become faster. Each further unit of growth
+/// then adds `ACCELERATION` times the usual slope.
 const CYCLE: f64 = 0.18;
 const ACCELERATION: f64 = 23.0;
 /// The most growth in one lag, and the queue that it may build beside a call.
 const GROWTH_MAX: f64 = 0.25;
 const OVERSHOOT: f64 = 0.03;
-/// Beside a call, the rate waits this long after loss has shown the bottleneck, because each probe costs the call packets.
-/// The wait doubles up to the second number while the bottleneck's rate stays within the third factor.
+/// Beside a call, the rate waits this long after loss has shown the bottleneck, because each probe costs the call
+/// packets. The wait doubles up to `PLATEAU_MAX` while the bottleneck's rate stays within the factor `SAME_RATE`.
 const PLATEAU: f64 = 4.0;
 const PLATEAU_MAX: f64 = 16.0;
 const SAME_RATE: f64 = 1.2;
-/// A link varies as far as its rate changes by more than this share between cuts, on the average of this many. Each unit of
-/// variation multiplies the slope by the third number.
+/// A link's variation is the share by which its rate changes between cuts, averaged over `VARIATION_CUTS` cuts. Each
+/// unit of variation above `STEADY` adds `VARIATION_SLOPE` times the usual slope.
 const STEADY: f64 = 0.08;
 const VARIATION_CUTS: f64 = 6.0;
 const VARIATION_SLOPE: f64 = 20.0;
@@ -82,7 +85,8 @@ const AHEAD_BELOW: f64 = 0.85;
 /// The path has become longer if this many cuts in a row leave this share of the queue.
 const FUTILE_CUTS: f64 = 3.0;
 const QUEUE_STAYS: f64 = 0.6;
-/// Loss is random if it causes this many cuts in a row, each below this share of the last, and passes at least the third.
+/// Loss is random if it causes this many cuts in a row. A cut counts only if the rate that arrives has fallen to at
+/// most `FALLING` times that of the last cut, and at least the share `RANDOM_PASSES` of the packets gets through.
 const FUTILE_LOSS_CUTS: f64 = 4.0;
 const FALLING: f64 = 0.97;
 const RANDOM_PASSES: f64 = 0.75;
@@ -94,8 +98,8 @@ const CLEAR_TOLERANCE: f64 = 0.01;
 const SACRIFICE_MAX: f64 = 0.5;
 /// After futile cuts, the rate returns by at most this factor.
 const RESTORED: f64 = 3.0;
-/// Other traffic contests the link after this many cuts that leave this share of the rate. Each unit of growth forgives
-/// the third number of cuts.
+/// Other traffic contests the link once this many cuts have lowered the rate to `CONTESTED_FALL` times its earlier
+/// value. Each unit of growth takes `GROWTH_FORGIVES` cuts off the count.
 const CONTESTED_CUTS: f64 = 8.0;
 const CONTESTED_FALL: f64 = 0.5;
 const GROWTH_FORGIVES: f64 = 15.0;

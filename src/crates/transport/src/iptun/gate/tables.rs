@@ -39,8 +39,9 @@ pub(super) struct Upkeep {
 pub struct Tables<'a>(pub &'a mut Gate);
 
 impl Tables<'_> {
-    /// Takes over from an earlier process. New aliases begin at a `random` number, which makes it unlikely that they
-    /// meet entries that the driver could not read.
+    /// Takes over the aliases and flows of an earlier process. Conntrack may still have entries for further aliases,
+    /// which the driver could not read, and a new client with such an alias would get another client's replies. New
+    /// aliases are therefore numbered from `random` on, which makes that unlikely.
     pub fn inherit(&mut self, aliases: &[(u16, Owner)], flows: Vec<Inherited>, random: u16, now: Mono) {
         aliases.iter().for_each(|(number, owner)| _ = self.0.aliases.claim(*number, Some(*owner), now));
         self.0.aliases.last = random;

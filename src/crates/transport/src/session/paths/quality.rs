@@ -11,9 +11,10 @@ const EVIDENCE_LASTS: Duration = Duration::from_secs(60);
 
 /// The share of lost packets above which a path is lossy.
 const LOSS_MAX: f64 = 0.1;
-/// The packets that are lost beyond that share add up to a score. One sample moves it by at most the first number, so
-/// that no single burst decides. The path is lossy from the second number until the score is back at zero.
+/// The packets that are lost beyond `LOSS_MAX` add up to a score. One sample moves it by at most this much, so that no
+/// single burst decides.
 const SCORE_STEP: f64 = 3.0;
+/// A path is lossy from this score on, until the score is back at zero.
 const SCORE_LOSSY: f64 = 10.0;
 
 /// A full path is throttled below a tenth of its best rate, within these bounds in bytes per second.

@@ -18,7 +18,8 @@ use std::{
 
 /// The pause between two rounds is half the search's age, up to a limit. This one applies while traffic would gain.
 const URGENT_PAUSE: Duration = Duration::from_secs(1);
-/// While a transfer has no path, those that have gone down within the second time are also challenged between the rounds.
+/// While a transfer has no path, the paths that have gone down within `RESUME_WITHIN` are also challenged between the
+/// rounds, at this interval.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 const RESUME_WITHIN: Duration = Duration::from_secs(10);
 /// The limit while no path works and nothing waits, and while traffic would gain from a path that has long been missing.

@@ -17,8 +17,9 @@ use std::time::Duration;
 const WAITING_MAX: usize = 2048;
 /// A member may send freely for this long after the receiver has last sent something back.
 const CONSENT_LASTS: Duration = Duration::from_secs(30);
-/// Otherwise each byte takes this long, which is enough for handshakes, and the member may be the second time ahead.
+/// Without that consent, a member may send one byte in this time, which is enough for handshakes.
 const UNASKED_BYTE: Duration = Duration::from_micros(250);
+/// How far a member without consent may run ahead of that rate.
 const UNASKED_BURST: Duration = Duration::from_secs(8);
 
 /// Keeps a member from flooding a peer through this host.
