@@ -78,7 +78,9 @@ impl MainTableReader {
         self.has_changed |= self.changes.borrow_and_update().has_changed();
         let lifetime = Duration::from_secs(self.table.routes / ROUTES_PER_SECOND);
         if since_boot() >= self.read_at + if self.has_changed { lifetime / URGENT_DIVISOR } else { lifetime } {
-            (self.table, self.read_at, self.has_changed) = (MainTable::read(&self.rtnl)?, since_boot(), false);
+            self.table = MainTable::read(&self.rtnl)?;
+            self.read_at = since_boot();
+            self.has_changed = false;
         }
         Ok((&self.rtnl, &self.table))
     }

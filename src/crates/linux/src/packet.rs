@@ -50,7 +50,8 @@ fn bind(socket: &Socket, index: u32, protocol: u16) -> io::Result<()> {
     let mut storage = SockAddrStorage::zeroed();
     // SAFETY: `sockaddr_ll` is a socket address type, and all zeros is a valid value of it.
     let address: &mut libc::sockaddr_ll = unsafe { storage.view_as() };
-    (address.sll_family, address.sll_protocol) = (libc::AF_PACKET as u16, protocol.to_be());
+    address.sll_family = libc::AF_PACKET as u16;
+    address.sll_protocol = protocol.to_be();
     address.sll_ifindex = i32::try_from(index).map_err(io::Error::other)?;
     // SAFETY: the storage holds an address of this length, which was written above.
     socket.bind(&unsafe { SockAddr::new(storage, size_of::<libc::sockaddr_ll>() as libc::socklen_t) })

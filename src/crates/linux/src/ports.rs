@@ -90,7 +90,8 @@ impl Recent {
     fn add(&mut self, period: u64) -> usize {
         if period != self.period {
             self.before = if period == self.period + 1 { self.count } else { 0 };
-            (self.period, self.count) = (period, 0);
+            self.period = period;
+            self.count = 0;
         }
         self.count += 1;
         self.before + self.count

@@ -85,7 +85,8 @@ impl Tun {
             let mut request = handle.address().get();
             // The kernel filters by the header, whereas the builder's filters would read every address of the host.
             let header = &mut request.message_mut().header;
-            (header.family, header.index) = (AddressFamily::Inet, self.index);
+            header.family = AddressFamily::Inet;
+            header.index = self.index;
             request.execute()
         });
         if addresses.map_err(os_error)?.is_empty() {

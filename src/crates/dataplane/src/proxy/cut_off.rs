@@ -122,7 +122,8 @@ impl Targets {
             self.change(key, |target| target.returned = Some((Instant::now(), hold_down)))?;
         }
         self.change(key, |target| {
-            (target.is_under_test, target.is_cut_off) = (false, false);
+            target.is_under_test = false;
+            target.is_cut_off = false;
             if outcome != Outcome::Unknown {
                 target.last_reached = Some((Instant::now(), passed));
             }

@@ -65,7 +65,8 @@ impl Destinations {
         }
         let (in_a_row, last) = taken.entry((mark, dest)).or_insert((0, now));
         let before = if now - *last < VOUCHED_FOR { *in_a_row } else { 0 };
-        (*in_a_row, *last) = (if answers { before.saturating_add(1) } else { 0 }, now);
+        *in_a_row = if answers { before.saturating_add(1) } else { 0 };
+        *last = now;
         drop(taken);
         let known = &mut *lock(&self.known);
         if dest.is_ipv4() && known.accepts(&(mark, dest)).is_none() {

@@ -104,7 +104,10 @@ impl Opening {
             match self.read_client(cx, client) {
                 Ok(()) => {}
                 Err(_) if self.held.len() == self.header_bytes => return Poll::Ready(Reply::ClientLeft),
-                Err(_) => (self.client_ended, self.client_was_reset) = (true, true),
+                Err(_) => {
+                    self.client_ended = true;
+                    self.client_was_reset = true;
+                }
             }
         }
         let sendable = if progress.withholds_data { self.header_bytes } else { self.held.len() };

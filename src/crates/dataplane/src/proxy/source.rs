@@ -299,7 +299,8 @@ impl Source {
             let forwarding = self.forwarding.borrow().clone();
             let known = forwarding.services.get(&service).ok_or(NotOpened::Cut)?;
             let target = known.target;
-            (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
+            opening.header.transparent = known.transparent;
+            opening.header.limited = known.limit_mbps > 0;
             let via = self.choose(&forwarding, known, &opening.header)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let can_move = !known.other_targets.is_empty();

@@ -65,7 +65,8 @@ impl Frames {
     /// Starts parsing the next stream.
     pub fn next_stream(&mut self) {
         self.is_owed = self.has_final_frames && !self.saw_final_frame;
-        (self.ended, self.saw_final_frame) = (false, false);
+        self.ended = false;
+        self.saw_final_frame = false;
     }
 
     /// Writes to `out` the current stream's data that was received together with the end of the previous stream.
@@ -89,7 +90,9 @@ impl Frames {
                 if at != kept {
                     arrived.copy_within(at..at + bytes, kept);
                 }
-                (at, kept, self.left) = (at + bytes, kept + bytes, self.left - bytes);
+                at += bytes;
+                kept += bytes;
+                self.left -= bytes;
                 continue;
             }
             match self.half_length.take() {

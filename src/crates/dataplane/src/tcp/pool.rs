@@ -614,7 +614,8 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
                     if down {
                         tracing::info!(peer = %target.peer, "the target peer is reachable again");
                     }
-                    (down, backoff.until) = (false, None);
+                    down = false;
+                    backoff.until = None;
                     target.add(stream);
                 }
                 Ok(Err(DialError::NoPort { .. })) => backoff.pause(Instant::now()),

@@ -23,7 +23,8 @@ impl Written {
         let before = generation(netlink)?;
         super::replace(netlink, &tables)?;
         if self.tables.as_ref() != Some(&tables) {
-            (self.tables, self.reads_as) = (Some(tables), None);
+            self.tables = Some(tables);
+            self.reads_as = None;
         }
         // If another program committed in between, the kernel's generation will be higher than this.
         self.generation = following(before);

@@ -115,7 +115,9 @@ impl Bbr {
     /// Returns to Startup, which treats the last rate like one from an earlier session.
     pub fn restart(&mut self, now: Mono) {
         let before = std::mem::replace(self, Self::new(now, self.base_rtt.get(), self.saved_rate));
-        (self.random_loss, self.queue, self.overflow) = (before.random_loss, before.queue, before.overflow);
+        self.random_loss = before.random_loss;
+        self.queue = before.queue;
+        self.overflow = before.overflow;
     }
 
     /// Returns to Startup without an estimate, because the sender has been holding back.
@@ -333,7 +335,8 @@ impl Bbr {
     fn check_full_bw(&mut self, now: Mono, is_overloaded: bool) -> bool {
         let State::Startup { full_bw, full_bw_count } = &mut self.state else { return false };
         if self.max_bw.get() >= FULL_BW_GROWTH * *full_bw {
-            (*full_bw, *full_bw_count) = (self.max_bw.get(), 0);
+            *full_bw = self.max_bw.get();
+            *full_bw_count = 0;
             return false;
         }
         *full_bw_count += 1;
@@ -365,7 +368,9 @@ impl Bbr {
         if matches!(self.state, State::ProbeRtt { .. }) {
             self.base_rtt.on_probe_sent(now);
         }
-        (self.state, self.entered_at, self.resume) = (state, now, None);
+        self.state = state;
+        self.entered_at = now;
+        self.resume = None;
     }
 
     /// Moves on to the next state if the current one has done its job.

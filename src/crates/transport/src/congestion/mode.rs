@@ -90,7 +90,8 @@ impl Mode {
             (cross_traffic.has_call || own.has_call, cross_traffic.is_crowded || own.is_crowded);
         let is_return_crowded = cross_traffic.is_return_crowded || own.is_return_crowded;
         self.cross_traffic = CrossTraffic { has_call, is_crowded, is_return_crowded, ..busier };
-        (self.arrived_us, self.shared_clock_us) = (Some(arrived_us), clock);
+        self.arrived_us = Some(arrived_us);
+        self.shared_clock_us = clock;
     }
 
     /// Records the packet to which the feedback's time belongs.

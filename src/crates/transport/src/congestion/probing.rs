@@ -44,7 +44,8 @@ impl Probing {
 
     /// Starts the wait for the next probe again, and discards the result of the last one.
     pub fn postpone(&mut self, now: Mono) {
-        (self.since, self.pending) = (now, None);
+        self.since = now;
+        self.pending = None;
     }
 
     pub fn on_queue(&mut self) {
@@ -67,20 +68,24 @@ impl Probing {
     /// Starts a cycle, and returns the pacing gain of its probe.
     pub fn start_cycle(&mut self, max_bw: f64) -> f64 {
         self.is_steady = !self.had_queue && (self.cycle_bw - max_bw).abs() < STEADY_CHANGE * max_bw;
-        (self.cycle_bw, self.had_queue, self.is_growing) = (max_bw, false, false);
+        self.cycle_bw = max_bw;
+        self.had_queue = false;
+        self.is_growing = false;
         if self.is_steady { STEADY.0 } else { VARYING.0 }
     }
 
     /// Records that the path has carried all that was expected of it, and returns the pacing gain of the next probe.
     pub fn start_growing(&mut self) -> f64 {
-        (self.is_steady, self.is_growing) = (false, true);
+        self.is_steady = false;
+        self.is_growing = true;
         VARYING.0
     }
 
     /// Records that all packets of a probe have been sent.
     pub fn on_probe_sent(&mut self, now: Mono, gain: f64, max_bw: f64, bdp: f64) {
         let found_from = max_bw * (1.0 + (gain - 1.0) * FOUND_SHARE);
-        (self.since, self.pending) = (now, Some(Pending { gain, found_from, target: gain * bdp }));
+        self.since = now;
+        self.pending = Some(Pending { gain, found_from, target: gain * bdp });
     }
 
     /// Returns the bytes that may stay in flight while the sender waits for the result of a probe that is likely to

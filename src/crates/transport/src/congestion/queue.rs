@@ -105,12 +105,15 @@ impl Queue {
     pub fn on_ack_frame(&mut self, ack: &Ack) {
         let rtt = (ack.arrived - ack.newest.at).max(ack.min_rtt);
         self.jitter = (self.jitter * 31 + rtt.abs_diff(self.latest)) / 32;
-        (self.latest, self.smoothed) = (rtt, (self.smoothed * 3 + rtt) / 4);
+        self.latest = rtt;
+        self.smoothed = (self.smoothed * 3 + rtt) / 4;
         if ack.now - self.period_start > FLOOR_PERIOD {
-            (self.floors, self.period_start) = ([rtt, self.floors[0]], ack.now);
+            self.floors = [rtt, self.floors[0]];
+            self.period_start = ack.now;
         }
         self.floors[0] = self.floors[0].min(rtt);
-        (self.slice.lowest, self.slice.highest) = (self.slice.lowest.min(rtt), self.slice.highest.max(rtt));
+        self.slice.lowest = self.slice.lowest.min(rtt);
+        self.slice.highest = self.slice.highest.max(rtt);
         let has_lasted = ack.now - self.slice.start >= self.floor().mul_f64(SLICE_RTT_SHARE);
         if has_lasted && self.slice.tally.packets >= SLICE_PACKETS {
             self.end_slice(ack.now);

@@ -31,7 +31,8 @@ impl RateSampler {
 
     pub fn on_sent(&mut self, now: Mono, in_flight: u64) -> DeliveryState {
         if in_flight == 0 {
-            (self.first_sent_at, self.delivered_at) = (now, now);
+            self.first_sent_at = now;
+            self.delivered_at = now;
         }
         let Self { delivered, delivered_at, first_sent_at, .. } = *self;
         let is_app_limited = self.app_limited_until.is_some_and(|until| delivered <= until);
@@ -46,7 +47,8 @@ impl RateSampler {
     /// bytes per second while that packet was in flight.
     pub fn on_acked(&mut self, now: Mono, newest: &SentPacket, bytes: u64, min_rtt: Duration) -> Option<f64> {
         self.delivered += bytes;
-        (self.delivered_at, self.first_sent_at) = (now, self.first_sent_at.max(newest.at));
+        self.delivered_at = now;
+        self.first_sent_at = self.first_sent_at.max(newest.at);
         // Acknowledgements that arrive bunched up cannot show more than the rate at which the data was sent.
         let then = newest.delivery;
         let interval = (newest.at - then.first_sent_at).max(now - then.delivered_at);

@@ -27,7 +27,8 @@ impl RttEstimator {
         self.variance = (self.variance * 3 + self.smoothed.abs_diff(rtt)) / 4;
         self.smoothed = (self.smoothed * 7 + rtt) / 8;
         if rtt <= self.min || now - self.min_at > MIN_RTT_LIFETIME.max(self.smoothed * MIN_RTT_LIFETIME_RTTS) {
-            (self.min, self.min_at) = (rtt, now);
+            self.min = rtt;
+            self.min_at = now;
         }
     }
 
@@ -130,7 +131,8 @@ impl BaseRtt {
     /// Records the mean RTT of a round in which the sender may have had a queue.
     pub fn on_round(&mut self, now: Mono, mean: Duration) {
         if mean <= self.value.mul_f64(CONFIRMING_FACTOR) + CONFIRMING_MARGIN {
-            (self.value, self.freshness) = (self.value.min(mean), Freshness::Confirmed(now));
+            self.value = self.value.min(mean);
+            self.freshness = Freshness::Confirmed(now);
         } else if let Freshness::Idle { rounds } = &mut self.freshness {
             *rounds += 1;
         }
@@ -138,12 +140,14 @@ impl BaseRtt {
 
     /// Records the mean RTT of a round in which the sender was nearly idle.
     pub fn on_idle_round(&mut self, mean: Duration) {
-        (self.value, self.freshness) = (mean, Freshness::Idle { rounds: 0 });
+        self.value = mean;
+        self.freshness = Freshness::Idle { rounds: 0 };
     }
 
     /// Records the end of ProbeRtt, whose result arrives one RTT later.
     pub fn on_probe_sent(&mut self, now: Mono) {
-        (self.probe_sent_at, self.freshness) = (now, Freshness::Confirmed(now));
+        self.probe_sent_at = now;
+        self.freshness = Freshness::Confirmed(now);
     }
 
     /// Records an acknowledged packet. The first one that was sent after a ProbeRtt completes its measurement.

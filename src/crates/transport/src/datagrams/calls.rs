@@ -72,7 +72,10 @@ impl Exchange {
             let (packets, before) = (self.packets, std::mem::replace(&mut self.packets_before, self.packets));
             self.is_regular = [0, 1]
                 .map(|way| packets[way] >= PACKETS_MIN && packets[way].abs_diff(before[way]) <= 2 + packets[way] / 8);
-            (self.period, self.packets, self.bytes, self.full_packets) = (period, [0; 2], [0; 2], [0; 2]);
+            self.period = period;
+            self.packets = [0; 2];
+            self.bytes = [0; 2];
+            self.full_packets = [0; 2];
         }
         self.packets[way] += 1;
         self.full_packets[way] += u32::from(packet.len() as u32 >= FULL_PACKET_BYTES);

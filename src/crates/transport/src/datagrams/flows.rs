@@ -109,7 +109,8 @@ impl Flow {
     }
 
     pub fn forget_congestion(&mut self) {
-        (self.next_signal, self.signals) = (None, 0);
+        self.next_signal = None;
+        self.signals = 0;
     }
 
     /// Drops packets from the head of the queue until one may be sent. Without `codel`, only stale ones are dropped.

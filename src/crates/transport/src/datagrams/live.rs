@@ -35,7 +35,8 @@ impl Rate {
     fn add(&mut self, now: Mono, bytes: usize) -> f64 {
         let passed = self.at.replace(now).map_or(0.0, |before| (now - before).as_secs_f64());
         let fading = MEMORY / (MEMORY + passed);
-        (self.bytes, self.seconds) = (self.bytes * fading + bytes as f64, (self.seconds + passed) * fading);
+        self.bytes = self.bytes * fading + bytes as f64;
+        self.seconds = (self.seconds + passed) * fading;
         self.bytes / self.seconds.max(MEMORY / 4.0)
     }
 }

@@ -92,7 +92,8 @@ impl Load {
         // The controller's window cannot hold such a queue, and yielding would only leave more of it to the others.
         let was_held = self.held_since.is_some_and(|since| since + min_rtt + delay < self.start.at);
         if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
-            (self.shared_until, self.limited_until) = (totals.at + SHARED_FOR, totals.at);
+            self.shared_until = totals.at + SHARED_FOR;
+            self.limited_until = totals.at;
         }
         let protects_call = std::mem::take(&mut self.has_download) && is_beside_call;
         let long_queue = if protects_call { CALL_QUEUE } else { LONG_QUEUE };
@@ -122,7 +123,10 @@ impl Load {
         }
         self.usual_delay = (7 * self.usual_delay + self.delay) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
-        (self.start, self.delays, self.is_heavy, self.call_majority) = (totals, None, false, 0);
+        self.start = totals;
+        self.delays = None;
+        self.is_heavy = false;
+        self.call_majority = 0;
     }
 
     /// Returns whether the delay is so far above the usual one that an overflow explains the losses beside it.
@@ -132,7 +136,8 @@ impl Load {
 
     /// Records a packet beyond the allowance for light flows.
     pub fn on_sent(&mut self, is_call: bool) {
-        (self.is_heavy, self.call_majority) = (true, self.call_majority + if is_call { 1 } else { -1 });
+        self.is_heavy = true;
+        self.call_majority += if is_call { 1 } else { -1 };
     }
 
     /// Makes datagrams obey the controller for a while.

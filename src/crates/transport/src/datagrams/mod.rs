@@ -139,7 +139,8 @@ impl Datagrams {
 impl Multiplexer {
     /// Lets downloads travel in order, and optionally shows the DSCP of datagrams. The peer must know PIECE and LATEST frames.
     pub fn use_extensions(&mut self, shows_dscp: bool) {
-        (self.datagrams.has_extensions, self.datagrams.shows_dscp) = (true, shows_dscp);
+        self.datagrams.has_extensions = true;
+        self.datagrams.shows_dscp = shows_dscp;
     }
 
     pub fn has_extensions(&self) -> bool {
@@ -188,7 +189,8 @@ impl Multiplexer {
             flow.on_speech(now);
         }
         flow.allowance.spend(now, packet.len());
-        (flow.class, flow.looks_elastic) = (class, seen.wants_order || Ecn::of(packet) != Ecn::NotCapable);
+        flow.class = class;
+        flow.looks_elastic = seen.wants_order || Ecn::of(packet) != Ecn::NotCapable;
         flow.kind = match (class, seen.kind) {
             (TrafficClass::Realtime, Kind::Other) => Kind::Call,
             (TrafficClass::Realtime | TrafficClass::Normal, kind) => kind,

@@ -80,7 +80,8 @@ impl Spaces {
         let queue = &mut self[from].datagram_queue;
         queue.retain(|other| *other != key);
         queue.next_move = now + MOVE_PAUSE;
-        (flow.path, flow.placed_at) = (Some(to), now);
+        flow.path = Some(to);
+        flow.placed_at = now;
         flow.listed_on &= !(1 << from.0);
         flow.forget_congestion();
     }

@@ -143,7 +143,8 @@ impl Protector {
         let delay =
             if matches!(content, Content::Ordered { is_held: true, .. }) { 4 * PARITY_DELAY } else { PARITY_DELAY };
         class.due = if class.owed >= class.parity_bytes() { Some(now) } else { class.due.or(Some(now + delay)) };
-        (class.is_light, class.dscp) = (matches!(content, Content::Light { .. }), dscp);
+        class.is_light = matches!(content, Content::Light { .. });
+        class.dscp = dscp;
         Frame::Protected { number: self.next_number as u32, frames: &[] }.encode(out);
         out[start..].rotate_left(end - start);
         self.next_number += 1;
@@ -159,7 +160,8 @@ impl Protector {
         let Some(class) = self.classes.iter_mut().find(|class| class.due.is_some_and(|due| due <= now)) else {
             return 0;
         };
-        (class.owed, class.due) = ((class.owed - class.parity_bytes()).max(0.0), None);
+        class.owed = (class.owed - class.parity_bytes()).max(0.0);
+        class.due = None;
         self.row = self.row.wrapping_add(1);
         if let Some(parity) = class.window.sum(self.row, self.next_number - 1) {
             Frame::Repair(&[]).encode(out);

@@ -74,7 +74,8 @@ impl Sequence {
     fn release(&mut self, now: Mono, is_forced: bool, deliver: &mut impl FnMut(&[u8], Arrival)) -> Option<Mono> {
         self.step_pieces = if self.held.is_empty() { 0 } else { self.step_pieces.max(self.held.len() / STEPS_MAX) };
         if now >= self.step_ends {
-            (self.credit, self.step_ends) = (self.step_pieces.max(STEP_MIN_PIECES), now + STEP);
+            self.credit = self.step_pieces.max(STEP_MIN_PIECES);
+            self.step_ends = now + STEP;
         }
         loop {
             let first = self.held.first_entry()?;

@@ -92,7 +92,8 @@ impl Sequences {
             return None;
         }
         Frame::Piece(Piece { sequence: *id, number: *next, is_first, is_last, data }).encode(out);
-        (*next, *expires) = (*next + 1, origin.expires.max(*expires));
+        *next += 1;
+        *expires = origin.expires.max(*expires);
         self.bytes += out.len() - start;
         self.pieces.push_back(Some(Unacked { origin, frame: out[start..].to_vec(), is_due: false, sequence: *id }));
         Some((self.base + self.pieces.len() as u64 - 1, data.len()))

@@ -434,7 +434,9 @@ impl Gate {
         if let Some(Role::ErrorAbout(at)) = role {
             let reply = header.quoted(packet, at)?;
             let flow = key_of(&reply, reply.dest, reply.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
-            (client, to.protocol, to.port) = (reply.dest, flow.protocol, flow.numbers.map(|(_, port)| port));
+            client = reply.dest;
+            to.protocol = flow.protocol;
+            to.port = flow.numbers.map(|(_, port)| port);
         }
         let Err(why) = self.forwarding.check_delivery(peer, Some(client), to) else { return Ok(()) };
         let denied = Flow { peer, service, client: header.source, snapshot: self.snapshots };

@@ -279,7 +279,8 @@ impl GroBatch {
     /// Passes every frame that is queued for the TUN device to `write`, and empties the queue.
     pub fn drain(&mut self, mut write: impl FnMut(&[u8])) {
         self.frames[..self.used].iter_mut().for_each(|frame| write(frame.sealed()));
-        (self.used, self.barrier) = (0, 0);
+        self.used = 0;
+        self.barrier = 0;
     }
 }
 

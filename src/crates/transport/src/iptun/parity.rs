@@ -229,7 +229,8 @@ impl Arrived {
         self.0.resize_with(Self::SLOTS as usize, Default::default);
         let (held, chunks) = &mut self.0[(number % Self::SLOTS) as usize];
         if *held <= Some(number) {
-            (*held, *chunks) = (Some(number), chunks_in(std::mem::take(chunks), packet));
+            *held = Some(number);
+            *chunks = chunks_in(std::mem::take(chunks), packet);
         }
     }
 }

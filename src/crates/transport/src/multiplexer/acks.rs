@@ -126,7 +126,10 @@ impl Acks {
             self.received.pop_first();
         }
         self.lowest.rotate_right(1);
-        (self.lowest[0], self.unacked, self.due, self.sent_at) = (u64::MAX, 0, None, now);
+        self.lowest[0] = u64::MAX;
+        self.unacked = 0;
+        self.due = None;
+        self.sent_at = now;
         let feedback = cross_traffic
             .map(|cross_traffic| Feedback { arrived_us: arrived.since_start().as_micros() as u32, cross_traffic });
         let ack =

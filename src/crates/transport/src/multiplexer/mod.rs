@@ -390,7 +390,8 @@ impl Multiplexer {
         let frames = frame::decode(payload)?;
         self.check(path, &frames)?;
         self.add_space(now, path);
-        (self.last_heard, self.spaces[path].last_heard) = (now, now);
+        self.last_heard = now;
+        self.spaces[path].last_heard = now;
         let is_parity = frames.iter().any(|f| matches!(f, Frame::Parity { .. }));
         let mut rebuilt = vec![];
         for frame in &frames {
@@ -501,7 +502,8 @@ impl Multiplexer {
                 }
             }
             Frame::Stream { stream, offset, end, data } => {
-                (self.received_bytes, self.last_data) = (self.received_bytes + data.len() as u64, Some(now));
+                self.received_bytes += data.len() as u64;
+                self.last_data = Some(now);
                 self.spaces[path].presence.count(uplink_load::Direction::In, data.len());
                 self.spaces[path].last_stream_data = Some(now);
                 self.on_stream(now, *stream, *offset, *end, data);
@@ -555,7 +557,9 @@ impl Multiplexer {
             if space.timeouts >= PERSISTENT_CONGESTION_TIMEOUTS && !report.lost_packets.is_empty() {
                 space.congestion.restart(now);
             }
-            (space.timeouts, space.last_acked, space.unanswered_since) = (0, now, None);
+            space.timeouts = 0;
+            space.last_acked = now;
+            space.unanswered_since = None;
             space.measure_load(now);
             if space.congestion.take_crowded() {
                 space.presence.is_crowded[uplink_load::Direction::Out as usize] = true;
@@ -575,8 +579,8 @@ impl Multiplexer {
             if let SentFrame::Stream(range) = *frame
                 && let Some(stream) = self.streams.get_mut(&range.stream)
             {
-                (self.acknowledged_bytes, self.last_data) =
-                    (self.acknowledged_bytes + u64::from(range.length), Some(now));
+                self.acknowledged_bytes += u64::from(range.length);
+                self.last_data = Some(now);
                 stream.sending.on_acked(range, &mut self.spare);
                 self.forget_if_delivered(range.stream);
             } else if let SentFrame::Piece(index) = *frame {

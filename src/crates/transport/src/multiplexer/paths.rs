@@ -92,8 +92,12 @@ impl Multiplexer {
             space.congestion.rtt.update(now, round_trip);
             space.congestion.restart(now);
         }
-        (space.is_open, space.is_measured, space.unanswered_since) = (true, true, None);
-        (self.last_heard, space.last_heard, space.last_acked) = (now, now, now);
+        space.is_open = true;
+        space.is_measured = true;
+        space.unanswered_since = None;
+        self.last_heard = now;
+        space.last_heard = now;
+        space.last_acked = now;
         self.learned_window = self.learned_window.max(assumed_window(round_trip));
         self.update_leads();
         self.place_flows();
@@ -102,7 +106,10 @@ impl Multiplexer {
     /// Stops sending on a path, and leaves its stream data in flight to the others. The path keeps its duty.
     pub fn close_path(&mut self, _now: Mono, path: PathId) {
         let Some(space) = self.spaces.get_mut(path) else { return };
-        (space.is_open, space.unanswered_since, space.ping_due, space.probes) = (false, None, false, 0);
+        space.is_open = false;
+        space.unanswered_since = None;
+        space.ping_due = false;
+        space.probes = 0;
         space.stall_ping_at = None;
         self.abandon_flight(path);
         self.update_leads();
@@ -156,7 +163,8 @@ impl Multiplexer {
         space.paused.clear();
         space.parity.clear();
         space.copies.clear();
-        (space.timeouts, space.group_urgency) = (0, Urgency::Low);
+        space.timeouts = 0;
+        space.group_urgency = Urgency::Low;
         report.lost.into_iter().for_each(|frame| self.retransmit(frame));
     }
 }

@@ -97,7 +97,8 @@ impl Multiplexer {
 
     /// Sends an UPLINKS frame with this content of at most 128 bytes until it is acknowledged or replaced.
     pub fn send_uplinks(&mut self, content: Vec<u8>) {
-        (self.uplinks.own, self.uplinks.is_due) = (content, true);
+        self.uplinks.own = content;
+        self.uplinks.is_due = true;
     }
 
     /// Returns the content of the UPLINKS frame that has arrived last.
@@ -116,8 +117,9 @@ impl Multiplexer {
 
     /// Records that a handshake or a challenge has shown the path to work in both directions.
     pub fn on_path_validated(&mut self, now: Mono) {
-        (self.last_heard, self.spaces[PathId::BASE].last_acked, self.spaces[PathId::BASE].unanswered_since) =
-            (now, now, None);
+        self.last_heard = now;
+        self.spaces[PathId::BASE].last_acked = now;
+        self.spaces[PathId::BASE].unanswered_since = None;
         self.forget_challenges();
     }
 

@@ -157,7 +157,8 @@ impl Space {
     }
 
     pub fn ping(&mut self) {
-        (self.ping_due, self.probes) = (true, self.probes.max(1));
+        self.ping_due = true;
+        self.probes = self.probes.max(1);
     }
 
     pub fn packet_counts(&self) -> PacketCounts {

@@ -151,7 +151,8 @@ impl ParityEncoder {
     /// consecutive.
     pub fn add(&mut self, now: Mono, number: u64, payload: &[u8]) -> bool {
         if !self.is_open() {
-            (self.base, self.since) = (number, now);
+            self.base = number;
+            self.since = now;
         }
         debug_assert!(number == self.base + self.packets as u64 && payload.len() <= SOURCE_MAX_BYTES);
         self.payloads.resize_with(self.payloads.len().max(self.packets + 1), Vec::new);
@@ -321,7 +322,8 @@ impl ParityDecoder {
         self.groups.remove(&base);
         let restored = restored.unwrap_or_default();
         let skipped = self.late.min(restored.len() as u64);
-        (self.rebuilt, self.late) = (self.rebuilt + restored.len() as u64 - skipped, self.late - skipped);
+        self.rebuilt = self.rebuilt + restored.len() as u64 - skipped;
+        self.late -= skipped;
         // With the group complete, any further parity for it finds nothing to recover.
         restored.iter().for_each(|(number, payload)| self.payloads.insert(*number, payload));
         restored

@@ -271,7 +271,8 @@ impl SentPackets {
     /// Forgets all sent packets, and adds the frames of those in flight to the lost ones in `report`.
     pub fn abandon(&mut self, congestion: &mut CongestionController, report: &mut AckReport) {
         self.base += self.packets.len() as u64;
-        (self.cursor, self.outstanding) = (self.base, 0);
+        self.cursor = self.base;
+        self.outstanding = 0;
         for packet in self.packets.drain(..).flatten().filter(|packet| !packet.lost) {
             congestion.on_lost(&packet.sent);
             report.lost.extend(packet.frames);

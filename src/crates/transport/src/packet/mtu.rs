@@ -119,7 +119,10 @@ impl MtuDiscovery {
     pub fn recheck(&mut self, now: Mono) {
         if self.search.is_none() && self.verification.is_none() {
             self.verification = (self.confirmed > BASE).then(|| Verification { acked: 1, ..Verification::default() });
-            (self.wants_exact, self.is_exact, self.is_needed, self.probe_at) = (true, false, true, now);
+            self.wants_exact = true;
+            self.is_exact = false;
+            self.is_needed = true;
+            self.probe_at = now;
         }
     }
 
@@ -194,9 +197,12 @@ impl MtuDiscovery {
             self.restart(now);
         }
         if self.sent == self.round.len() {
-            (self.round, self.sent, self.arrived) = (self.next_round(), 0, 0);
+            self.round = self.next_round();
+            self.sent = 0;
+            self.arrived = 0;
             if self.search.is_none() {
-                (self.probe_at, self.is_needed) = (now + self.wait, false);
+                self.probe_at = now + self.wait;
+                self.is_needed = false;
                 self.wait = (self.wait * 2).min(PROBE_INTERVAL_MAX);
             }
         }
@@ -213,7 +219,8 @@ impl MtuDiscovery {
         let confirmed = self.confirmed;
         let common = COMMON.into_iter().filter(|bytes| *bytes > confirmed);
         let Some(search) = &mut self.search else {
-            (self.search, self.too_large) = ((self.wants_exact && !self.is_exact).then(Search::default), None);
+            self.search = (self.wants_exact && !self.is_exact).then(Search::default);
+            self.too_large = None;
             return common.chain(self.wants_exact.then_some(confirmed + 1)).collect();
         };
         search.rounds += 1;
@@ -244,21 +251,25 @@ impl MtuDiscovery {
         }
         for bytes in lost {
             if *bytes > BASE && self.fits(*bytes) {
-                (self.lost, self.lost_bytes) = (self.lost + 1, self.lost_bytes.max(*bytes));
+                self.lost += 1;
+                self.lost_bytes = self.lost_bytes.max(*bytes);
             }
         }
         let proven =
             if self.wants_exact { arrived } else { COMMON.into_iter().find(|bytes| *bytes <= arrived).unwrap_or(BASE) };
         if proven > self.confirmed {
             if self.is_exact {
-                (self.is_needed, self.probe_at) = (true, Mono::default());
+                self.is_needed = true;
+                self.probe_at = Mono::default();
             }
-            (self.confirmed, self.is_exact) = (proven, false);
+            self.confirmed = proven;
+            self.is_exact = false;
             self.search =
                 self.search.take().filter(|_| proven < LARGEST).map(|search| Search { final_rounds: 0, ..search });
         }
         if arrived >= self.lost_bytes {
-            (self.lost, self.lost_bytes) = (0, 0);
+            self.lost = 0;
+            self.lost_bytes = 0;
         } else if self.lost >= LOST_IN_A_ROW_MAX {
             self.verification = Some(Verification { acked, ..Verification::default() });
         }

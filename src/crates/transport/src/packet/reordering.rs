@@ -43,7 +43,8 @@ impl Reordering {
 
     pub fn forget_old(&mut self, now: Mono) {
         if now - self.current_since >= MEMORY {
-            (self.previous, self.current_since) = (std::mem::take(&mut self.current), now);
+            self.previous = std::mem::take(&mut self.current);
+            self.current_since = now;
         }
     }
 }

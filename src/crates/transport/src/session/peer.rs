@@ -248,7 +248,8 @@ impl Peer {
 
     /// Stops starting sessions, because a new process takes over.
     pub fn retire(&mut self) {
-        (self.is_retired, self.has_news) = (true, true);
+        self.is_retired = true;
+        self.has_news = true;
         self.next = Session::new(Mono::default(), self.next.handle, &mut self.facts);
     }
 

@@ -200,7 +200,9 @@ impl Direction {
     fn check_buffers(&mut self, undelivered: usize) -> bool {
         // A flow that was fast once and now only trickles must not keep its memory.
         let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
-        (self.bytes_at_check, self.queued_at_check, self.is_full) = (self.bytes, undelivered, self.has_backlog());
+        self.bytes_at_check = self.bytes;
+        self.queued_at_check = undelivered;
+        self.is_full = self.has_backlog();
         !self.is_full && self.sizing.on_caught_up(is_idle)
     }
 }
@@ -285,7 +287,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
 
     /// The flow of a modest client counts as established from its start.
     pub fn set_modest(&mut self, is_modest: bool) {
-        (self.outward.is_modest, self.inward.is_modest) = (is_modest, is_modest);
+        self.outward.is_modest = is_modest;
+        self.inward.is_modest = is_modest;
     }
 
     pub fn on_edge_failure(&mut self) {
@@ -402,7 +405,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
                     return Poll::Ready(Ok(()));
                 }
                 _ => {
-                    (self.outward.state, self.edge_failed) = (State::Cutting, true);
+                    self.outward.state = State::Cutting;
+                    self.edge_failed = true;
                     return Poll::Ready(Ok(()));
                 }
             };
@@ -420,7 +424,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     }
 
     fn count_outward(&mut self, bytes: usize) {
-        (self.last_byte, self.inward.unanswered_bytes) = (self.now, 0);
+        self.last_byte = self.now;
+        self.inward.unanswered_bytes = 0;
         self.flow.count(self.role == Role::Source, bytes);
         if let Some(shape) = &mut self.shape {
             shape.outward.consume(bytes);
@@ -474,7 +479,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
                 Poll::Ready(Ok(n)) => written += n,
                 // Linux reports a reset that follows a FIN as a broken pipe. That FIN is real, and is passed on.
                 Poll::Ready(Err(e)) => {
-                    (self.edge_failed, self.edge_error_taken) = (true, e.kind() != io::ErrorKind::BrokenPipe);
+                    self.edge_failed = true;
+                    self.edge_error_taken = e.kind() != io::ErrorKind::BrokenPipe;
                 }
                 Poll::Pending => return written,
             }
@@ -525,7 +531,8 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     }
 
     fn count_inward(&mut self, bytes: usize) {
-        (self.last_byte, self.outward.unanswered_bytes) = (self.now, 0);
+        self.last_byte = self.now;
+        self.outward.unanswered_bytes = 0;
         self.flow.count(self.role == Role::Exit, bytes);
         if let Some(quota) = self.inward_quota() {
             quota.consume(bytes);

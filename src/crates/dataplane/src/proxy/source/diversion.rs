@@ -92,7 +92,8 @@ impl Source {
         let (service, forwarding) = (opening.header.service, self.forwarding.borrow().clone());
         let attempting = async {
             let known = ForwardedService { target, ..forwarding.services.get(&service).ok_or(NotOpened::Cut)?.clone() };
-            (opening.header.transparent, opening.header.limited) = (known.transparent, known.limit_mbps > 0);
+            opening.header.transparent = known.transparent;
+            opening.header.limited = known.limit_mbps > 0;
             let via = self.choose(&forwarding, &known, &opening.header)?;
             let flow = SourceFlow::new(self, service, target, via.public_key());
             let mut attempt = Attempt {

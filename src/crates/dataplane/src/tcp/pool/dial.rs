@@ -53,7 +53,8 @@ impl Target {
         let before = course.remote.or(self.last_good().map(|addr| addr.ip()).filter(|_| report.is_bonded));
         let has_moved = remote.zip(before).is_some_and(|(now, before)| now != before);
         let has_changed = has_moved || uplink != course.uplink;
-        (course.remote, course.uplink) = (remote, uplink);
+        course.remote = remote;
+        course.uplink = uplink;
         drop(course);
         if has_changed {
             lock(&self.last_good).take_if(|_| has_moved);

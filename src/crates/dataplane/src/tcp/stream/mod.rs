@@ -306,7 +306,9 @@ impl TlsStream {
         }
         self.restart_at = Some(RESTART_AFTER_WINDOWS * sockets::congestion_window_bytes(&self.tcp).ok()?);
         self.frames.as_mut()?.next_stream();
-        (self.closing, self.sent, self.sealed) = (Closing::Open, 0, 0);
+        self.closing = Closing::Open;
+        self.sent = 0;
+        self.sealed = 0;
         self.most_carried = self.most_carried.max(carried - self.carried_before);
         self.carried_before = carried;
         Some(self)

@@ -112,7 +112,8 @@ impl Records {
             Secrets::Client(secrets) => secrets.update_tx_secret(),
             Secrets::Server(secrets) => secrets.update_tx_secret(),
         };
-        (self.sealing, self.rekey_at) = (Direction::new(next.map_err(invalid)?)?, REKEY_RECORDS);
+        self.sealing = Direction::new(next.map_err(invalid)?)?;
+        self.rekey_at = REKEY_RECORDS;
         Ok(())
     }
 

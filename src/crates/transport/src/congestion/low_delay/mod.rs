@@ -219,7 +219,10 @@ impl LowDelay {
         let shows_old_rate = reading.end <= cut.at;
         let has_passed = if cut.is_for_loss { !shows_old_rate && loss.has_ceased() } else { shows_old_rate };
         if has_passed && reading.queue < reading.tolerance / 2.0 && !reading.is_app_limited {
-            (self.rate, self.grown, self.settled_at, self.grows_from) = (cut.rate_before, cut.grown_before, now, now);
+            self.rate = cut.rate_before;
+            self.grown = cut.grown_before;
+            self.settled_at = now;
+            self.grows_from = now;
             self.contest.forgive(1.0);
             self.last_cut = None;
         } else if !shows_old_rate {
@@ -238,7 +241,8 @@ impl LowDelay {
         let capacity = self.arrived(reading, 1.0);
         if self.episode.cuts == 0.0 {
             self.measure_variation(capacity, cross_traffic.total());
-            (self.episode_queue, self.lossy) = (reading.queue, Retreat::default());
+            self.episode_queue = reading.queue;
+            self.lossy = Retreat::default();
             if cross_traffic.peers == 0 || reading.tolerance < CLEAR_TOLERANCE {
                 loss.on_room();
             } else {
@@ -325,14 +329,20 @@ impl LowDelay {
         let slowness =
             if !is_for_loss && reading.exempt_rate > self.rate { 1.0 + reading.exempt_rate / self.rate } else { 1.0 };
         let drain = (slowness * DRAINED * queue / (1.0 - DRAIN_GAIN)).min(DRAIN_MAX + reading.rtt);
-        (self.settled_at, self.is_draining) = (now + Duration::from_secs_f64(drain), true);
-        (self.capacity, self.grown, self.starting_among) = (capacity, 0.0, None);
+        self.settled_at = now + Duration::from_secs_f64(drain);
+        self.is_draining = true;
+        self.capacity = capacity;
+        self.grown = 0.0;
+        self.starting_among = None;
     }
 
     fn restore(&mut self, now: Mono, rate: f64) {
-        (self.rate, self.grown) = (rate.min(RESTORED * self.rate), CYCLE);
-        (self.episode, self.lossy, self.settled_at, self.grows_from) =
-            (Retreat::default(), Retreat::default(), now, now);
+        self.rate = rate.min(RESTORED * self.rate);
+        self.grown = CYCLE;
+        self.episode = Retreat::default();
+        self.lossy = Retreat::default();
+        self.settled_at = now;
+        self.grows_from = now;
     }
 
     fn grow(&mut self, now: Mono, reading: &Reading, cross_traffic: CrossTraffic) {

@@ -72,7 +72,8 @@ impl DatagramQueue {
     pub(super) fn list(&mut self, path: PathId, key: FlowKey, flow: &mut Flow) {
         self.is_ready = true;
         if let Some(packet) = flow.packets.back().filter(|_| flow.listed_on & (1 << path.0) == 0) {
-            (flow.listed_on, flow.turn_bytes) = (flow.listed_on | (1 << path.0), 0);
+            flow.listed_on |= 1 << path.0;
+            flow.turn_bytes = 0;
             let rank =
                 if flow.allowance.is_left(packet.queued_at) { LIGHT } else { self.rank_of(packet.queued_at, flow) };
             self.lists[rank].push_back(key, flow.class);

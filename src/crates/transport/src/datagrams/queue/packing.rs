@@ -60,7 +60,8 @@ impl DatagramQueue {
                 }
                 packing.out.extend_from_slice(&piece.frame);
                 packing.pieces.push(SentFrame::Piece(index));
-                (packing.tos, piece.is_due) = (piece.origin.tos, false);
+                packing.tos = piece.origin.tos;
+                piece.is_due = false;
                 self.holds.avoids_metered |= piece.origin.avoids_metered;
             }
             self.lost.pop_front();
@@ -105,7 +106,8 @@ impl DatagramQueue {
                     let Some((index, length)) = put else { return };
                     packing.pieces.push(SentFrame::Piece(index));
                     packing.delays_call |= holds_call;
-                    (packing.tos, packet.sent_bytes) = (tos, packet.sent_bytes + length);
+                    packing.tos = tos;
+                    packet.sent_bytes += length;
                     self.holds.avoids_metered |= key.1;
                     if packet.sent_bytes < packet.bytes.len() {
                         return;

@@ -45,7 +45,8 @@ impl Tables<'_> {
     pub fn inherit(&mut self, aliases: &[(u16, Owner)], flows: Vec<Inherited>, random: u16, now: Mono) {
         aliases.iter().for_each(|(number, owner)| _ = self.0.aliases.claim(*number, Some(*owner), now));
         self.0.aliases.last = random;
-        (self.0.upkeep.inherited, self.0.upkeep.inherited_at) = (flows, now);
+        self.0.upkeep.inherited = flows;
+        self.0.upkeep.inherited_at = now;
     }
 
     /// Resumes the inherited flows that match a service. Call this after each [`Gate::follow`].

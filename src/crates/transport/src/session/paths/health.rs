@@ -95,7 +95,8 @@ impl Validated {
 
     fn close(&mut self, cx: &mut Context<'_>, reason: &'static str) {
         cx.multiplexer.close_path(cx.now, self.id);
-        (self.is_open, self.alternative) = (false, None);
+        self.is_open = false;
+        self.alternative = None;
         self.suspect(self.silence.map_or(cx.now, |silence| silence.since));
         if self.reported != Some(PathHealth::Down) {
             self.tell(cx, PathHealth::Down, false, reason);
@@ -125,7 +126,8 @@ impl Paths {
             let has_worked = known.works(cx.now);
             known.figures = figures;
             if known.silence.take_if(|silence| silence.last_acked != figures.last_acked).is_some() && !has_worked {
-                (known.working_since, self.review_at) = (cx.now, cx.now);
+                known.working_since = cx.now;
+                self.review_at = cx.now;
             }
             if known.silence.is_none() && overdue_at(&figures).is_some_and(|overdue| overdue <= cx.now) {
                 self.on_overdue(cx, at);

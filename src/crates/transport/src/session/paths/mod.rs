@@ -253,7 +253,8 @@ impl Paths {
             if !latest.has_addresses_of(&self.own) {
                 self.on_new_candidates();
             }
-            (self.own, self.announce_at) = (Announcement { version: latest.version + 1, ..latest }, Mono::default());
+            self.own = Announcement { version: latest.version + 1, ..latest };
+            self.announce_at = Mono::default();
         }
     }
 

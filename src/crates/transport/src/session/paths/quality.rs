@@ -116,7 +116,8 @@ impl Paths {
             } else {
                 quality.sample = None;
                 if !quality.is_failure_counted && peer_heard > known.silence.map(|s| s.since + TAKE_OVER_AFTER) {
-                    (quality.failures, quality.is_failure_counted) = (quality.failures + 1, true);
+                    quality.failures += 1;
+                    quality.is_failure_counted = true;
                 }
             }
             let flaps = quality.failures > 1 && !(works && alarm.is_due(trusted_at));

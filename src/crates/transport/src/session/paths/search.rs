@@ -86,7 +86,8 @@ fn start_round(
         return None;
     }
     alarm.is_due(after(now));
-    (schedule.last_round, schedule.rounds) = (Some(now), schedule.rounds + 1);
+    schedule.last_round = Some(now);
+    schedule.rounds += 1;
     Some(*schedule)
 }
 

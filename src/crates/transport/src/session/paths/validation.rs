@@ -85,7 +85,11 @@ impl Validated {
         if !is_same(self.path, path) && doubt.is_none() {
             self.reported = None;
         }
-        (self.path, self.is_open, self.opened_at, self.silence, self.alternative) = (path, true, cx.now, None, None);
+        self.path = path;
+        self.is_open = true;
+        self.opened_at = cx.now;
+        self.silence = None;
+        self.alternative = None;
         self.figures = cx.multiplexer.figures(self.id).unwrap_or(self.figures);
         doubt.into_iter().for_each(|silence| self.suspect(silence.since));
         self.ping(cx);
@@ -236,7 +240,8 @@ impl Paths {
             if !known.is_open || is_better || (has_failed && known.opened_at + round_trip < cx.now) {
                 known.reopen(cx, path, round_trip);
             } else if is_other {
-                (known.alternative, known.arrives_by_alternative) = (Some((path, round_trip)), false);
+                known.alternative = Some((path, round_trip));
+                known.arrives_by_alternative = false;
             }
             return;
         }
