@@ -30,11 +30,10 @@ impl Content {
         let head = buffer.len().min(8 - self.rest_used);
         buffer[..head].copy_from_slice(&self.rest[self.rest_used..self.rest_used + head]);
         self.rest_used += head;
-        let mut words = buffer[head..].chunks_exact_mut(8);
-        for word in &mut words {
-            word.copy_from_slice(&self.next_word());
+        let (words, tail) = buffer[head..].as_chunks_mut::<8>();
+        for word in words {
+            *word = self.next_word();
         }
-        let tail = words.into_remainder();
         if !tail.is_empty() {
             self.rest = self.next_word();
             self.rest_used = tail.len();

@@ -180,7 +180,7 @@ mod slow {
     fn generated_pairs_are_exact_bounded_and_no_slower_than_their_better_link() {
         let is_quick_to_simulate = |link: &Link| link.capacity_bytes(seconds(20)) < 20e6;
         let links: Vec<Link> = (1..=60).map(Link::generated).filter(is_quick_to_simulate).collect();
-        for pair in links.chunks_exact(2) {
+        for pair in links.as_chunks::<2>().0 {
             let run = |links: &[Link]| Transfer::bonded(links, 1).run(seconds(20));
             let (both, better) = (run(pair), run(&pair[..1]).mbps.max(run(&pair[1..]).mbps));
             assert!(

@@ -95,7 +95,7 @@ impl Datagrams {
     pub fn receive(&self, buffers: &mut Buffers) -> io::Result<()> {
         buffers.filled = 0;
         let mut receive = || {
-            let mut slices = buffers.bytes.chunks_exact_mut(GSO_MAX_BYTES).map(IoSliceMut::new);
+            let mut slices = buffers.bytes.as_chunks_mut::<GSO_MAX_BYTES>().0.iter_mut().map(|b| IoSliceMut::new(b));
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| slices.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
             buffers.filled = self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
@@ -296,7 +296,7 @@ impl Buffers {
 
     /// Returns each datagram with its addresses, its interface and its ECN bits.
     pub fn marked_arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
-        let filled = self.metas[..self.filled].iter().zip(self.bytes.chunks_exact_mut(GSO_MAX_BYTES));
+        let filled = self.metas[..self.filled].iter().zip(self.bytes.as_chunks_mut::<GSO_MAX_BYTES>().0);
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };

@@ -14,7 +14,7 @@ pub enum EncodingError {
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark. The byte-order mark is removed.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
-    let units = |from_bytes: fn([u8; 2]) -> u16| bytes[2..].chunks_exact(2).map(move |c| from_bytes([c[0], c[1]]));
+    let units = |from_bytes: fn([u8; 2]) -> u16| bytes[2..].as_chunks::<2>().0.iter().copied().map(from_bytes);
     let utf16: Vec<u16> = match bytes {
         [0xFF, 0xFE, ..] => units(u16::from_le_bytes).collect(),
         [0xFE, 0xFF, ..] => units(u16::from_be_bytes).collect(),

@@ -230,7 +230,7 @@ impl Frame {
             packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
             header[..2].copy_from_slice(&[NEEDS_CHECKSUM, UDP_SEGMENTS]);
             let numbers = [(udp + UDP_HEADER_BYTES) as u16, data_len as u16, udp as u16, UDP_CHECKSUM];
-            for (place, number) in header[2..].chunks_exact_mut(2).zip(numbers) {
+            for (place, number) in header[2..].as_chunks_mut::<2>().0.iter_mut().zip(numbers) {
                 place.copy_from_slice(&number.to_ne_bytes());
             }
         }

@@ -197,22 +197,23 @@ impl Part {
         let (prefix, data) = text[1..].split_once(':').unwrap_or((&text[1..], ""));
         let prefix = Prefix::parse(prefix)?;
         let data = BASE64.decode(data).ok()?;
-        let short = |bytes: &[u8]| bytes.try_into().ok().map(Short);
         match kind {
             'b' if data.len() == FANOUT * SHORT_BYTES => {
                 let mut all = [Short::default(); FANOUT];
-                for (to, from) in all.iter_mut().zip(data.chunks_exact(SHORT_BYTES)) {
-                    *to = short(from)?;
+                for (to, from) in all.iter_mut().zip(data.as_chunks::<SHORT_BYTES>().0) {
+                    *to = Short(*from);
                 }
                 Some(Part::Branch(prefix, Box::new(all)))
             }
             'l' if data.len().is_multiple_of(HEAD_BYTES) => data
-                .chunks_exact(HEAD_BYTES)
+                .as_chunks::<HEAD_BYTES>()
+                .0
+                .iter()
                 .map(read_head)
                 .collect::<Option<_>>()
                 .map(|heads| Part::Leaf(prefix, heads)),
             'w' if data.len().is_multiple_of(SHORT_BYTES) => {
-                data.chunks_exact(SHORT_BYTES).map(short).collect::<Option<_>>().map(|ids| Part::Wants(prefix, ids))
+                Some(Part::Wants(prefix, data.as_chunks::<SHORT_BYTES>().0.iter().copied().map(Short).collect()))
             }
             'o' if data.is_empty() => Some(Part::Open(prefix)),
             _ => None,
@@ -220,7 +221,7 @@ impl Part {
     }
 }
 
-fn read_head(bytes: &[u8]) -> Option<ShortHead> {
+fn read_head(bytes: &[u8; HEAD_BYTES]) -> Option<ShortHead> {
     let (id, rest) = bytes.split_at_checked(SHORT_BYTES)?;
     let (version, tag) = rest.split_at_checked(VERSION_BYTES)?;
     let version = version.iter().fold(0, |sum, byte| sum << 8 | u64::from(*byte));
