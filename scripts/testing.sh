@@ -1,17 +1,25 @@
 # shellcheck shell=bash
-# Sourced by the scripts that test the agent, so that they all share one build.
+# Sourced by the demo and by the scripts that test the agent, so that they all share one build.
 
 PATH="$PWD/.vendor/nextest/bin:$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
 
 # The programs under test accept only the licenses of a throwaway vendor. Its key reaches the build through the environment,
 # so that a later `cargo build` or `cargo install` does not embed it.
-VENDOR_KEY=1 BUILD_ONLY=1 scripts/setup
+VENDOR_KEY=1 CLIPPY=1 BUILD_ONLY=1 scripts/setup
 ARCTIC_LICENSE_KEYS="$(printf '%s:' .vendor/*.pub)"
 export ARCTIC_LICENSE_KEYS
 
+# Each release of Rust adds lints, so they are fatal only with the version that Cargo.toml names. With any other version,
+# even a lint that is an error by default only warns.
+if [[ $(rustc --version) == "rustc $(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)."* ]]; then
+    lint_flag=-Dwarnings
+else
+    lint_flag=--cap-lints=warn
+fi
+
 # Clippy compiles the workspace, so that the code is not analysed twice.
 RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver"
-export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=-Dwarnings
+export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=$lint_flag
 # The compiler is faster with its memory in large pages.
 export MALLOC_CONF=thp:always,metadata_thp:always
 
