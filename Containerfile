@@ -22,7 +22,9 @@ FROM rust:1-slim-bookworm AS build
 WORKDIR /source
 COPY . .
 RUN cargo install --locked --path . --root /built && strip /built/bin/arctic
+RUN packaging/notices >/built/THIRD-PARTY-NOTICES
 
 FROM debian:12-slim
 COPY --from=build /built/bin/arctic /usr/bin/arctic
+COPY --from=build /source/LICENSE /built/THIRD-PARTY-NOTICES /usr/share/doc/arctic/
 CMD ["arctic", "agent", "run"]
