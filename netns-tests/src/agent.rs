@@ -67,7 +67,7 @@ pub struct AgentSettings {
 }
 
 /// Whether a test agent's data directory has free space, is full or is read-only when the agent starts. The directory
-/// is on a tmpfs of [`SMALL_DISK_BYTES`].
+/// is on a tmpfs of `SMALL_DISK_BYTES`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SmallDisk {
     Roomy,

@@ -40,7 +40,7 @@ where
     }
 }
 
-/// Like [`write`], for a change of this host's services, site or uplinks, which may have to be undone.
+/// Like [`write()`], for a change of this host's services, site or uplinks, which may have to be undone.
 pub(super) async fn configure<T, F>(r: &Request, f: F) -> Result<T, Refused>
 where
     T: Send + 'static,

@@ -17,7 +17,7 @@ pub struct Pace {
     /// pass.
     pub coalesce: Duration,
     /// The upper limit of the pause between reconciler passes during a burst of changes. Below this limit, the pause is
-    /// [`REST_FACTOR`] times the duration of the last pass. The pause keeps a long burst from overloading the host, and
+    /// `REST_FACTOR` times the duration of the last pass. The pause keeps a long burst from overloading the host, and
     /// does not delay an isolated change.
     pub rest_longest: Duration,
     /// The minimum interval between two checks of the service interfaces, which run when the kernel reports that a

@@ -136,7 +136,7 @@ fn is_fresh(voucher: &Voucher, now: UnixTime) -> bool {
 /// Renews this agent's vouchers for trusted peers once they are past half their lifetime, and returns how many it
 /// renewed. Peers can therefore still introduce new members to each other after a long partition.
 ///
-/// It renews at most [`RENEWED_AT_ONCE_MAX`] vouchers, lowest peer ids first, and none while peers reject this agent as
+/// It renews at most `RENEWED_AT_ONCE_MAX` vouchers, lowest peer ids first, and none while peers reject this agent as
 /// a duplicate identity.
 pub fn renew_vouchers<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<usize, L::Error> {
     let Some(context) = handshake_context(ledger, own)? else { return Ok(0) };

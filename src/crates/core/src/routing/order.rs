@@ -64,7 +64,7 @@ impl CompiledRoute {
         found
     }
 
-    /// Returns the route's sort key, with one element for each precedence rule ([`Criterion`]) except the final
+    /// Returns the route's sort key, with one element for each precedence rule (`Criterion`) except the final
     /// tie-break by service ID and route ID. A smaller key is preferred.
     pub(super) fn rank(&self) -> [u32; 7] {
         let longer = |net: Option<IpNet>| u32::MAX - net.map_or(0, |net| net.prefix_len().into());

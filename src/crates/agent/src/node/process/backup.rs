@@ -3,7 +3,7 @@
 //! A restore replaces two files, the database and the identity key, and may be killed at any point. It first writes
 //! both under temporary names next to the old files. The staged key is written last and commits the restore. If the
 //! restore is killed before that point, the host keeps its old state. If it is killed later, the next process that
-//! opens the data directory finishes it with [`complete_restore`].
+//! opens the data directory finishes it with `complete_restore`.
 
 use super::{
     data_dir::{self, DataDirError},

@@ -66,7 +66,7 @@ impl Log {
     }
 }
 
-/// Returns whether stderr should be colored. The operator's preference overrides `NO_COLOR`, as https://no-color.org
+/// Returns whether stderr should be colored. The operator's preference overrides `NO_COLOR`, as <https://no-color.org>
 /// specifies.
 fn wants_color(globals: &Globals, preferred: Option<bool>) -> bool {
     let variable = |name: &str| std::env::var_os(name).unwrap_or_default();
