@@ -51,10 +51,10 @@
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
 //! | How does the host's firewall judge captured TCP? | `kernel/ruleset/forward.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
-//! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites.rs` writes the automatic service. |
+//! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
 //! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/cluster_policy.rs` calls. |
-//! | What outlasts a lost database, and what undoes a change? | `store/guards.rs`, and `store/undo` with its driver `node/apply/confirm.rs`. |
+//! | What outlasts a lost database, and what undoes a change? | `store/guards.rs`, and `store/undo` with its driver `node/apply/confirm`. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
 //! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/reachability/contacts.rs` tells the links and the sessions. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |

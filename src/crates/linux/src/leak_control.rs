@@ -1,6 +1,6 @@
 //! Implements `kernel::LeakControl` for Linux.
 
-use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing_lock, run_with, sysctl::NeededBy};
+use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
     BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, OpenFlow, RoutingLock,
 };
@@ -16,7 +16,7 @@ impl LeakControl for LinuxKernel {
             let routed = if wanted.destinations.is_empty() { Ok(vec![]) } else { read_routed.await };
             let networks = routed.clone().unwrap_or_default();
             let written = self.run(attempted, move |s| {
-                let outcome = routing_lock::set(&s.route, &wanted, &networks)?;
+                let outcome = routing::lock::set(&s.route, &wanted, &networks)?;
                 let loose = outcome.plain_links.into_iter().map(|link| HostSetting::LooseReversePath { link });
                 lock(&sysctls).set(NeededBy::RoutingLock, loose.collect())?;
                 Ok(outcome.has_changed)

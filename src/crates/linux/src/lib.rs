@@ -9,14 +9,11 @@ pub mod datagram;
 mod dns;
 pub mod egress;
 pub mod heap;
-mod host_routes;
-mod host_routing;
 mod host_sockets;
 mod interface;
 mod leak_control;
 mod link;
 pub mod listener;
-mod main_table;
 mod monitor;
 #[cfg(any(target_env = "musl", test))]
 pub mod musl;
@@ -26,15 +23,11 @@ mod netlink;
 mod netlink_socket;
 mod nft;
 mod packet;
-mod policy;
 pub mod ports;
 pub mod reinject;
-mod route;
-mod routing_lock;
+mod routing;
 mod rtnl;
-mod rule;
 pub mod sockets;
-mod spare_routes;
 pub mod synack;
 mod sysctl;
 pub mod tun;
@@ -42,11 +35,11 @@ mod uplinks;
 
 pub use claim::HostClaim;
 pub use conntrack::translated_destination;
-pub use host_routes::is_delivered_locally;
 #[cfg(feature = "fuzzing")]
 pub use nft::fuzzing;
 #[allow(deprecated)]
 pub use nft::{Duplicator, Repeater};
+pub use routing::host_routes::is_delivered_locally;
 
 use arctic_core::{
     model::lock,
@@ -58,10 +51,10 @@ use arctic_host::kernel::{
     Neighbours, Obstacle, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken,
     TcpEntry, UplinkFacts,
 };
-use main_table::MainTableReader;
 use monitor::Monitor;
 use netlink::Netlink;
 use netlink_sys::protocols::NETLINK_NETFILTER;
+use routing::{host_routes, host_routing, main_table::MainTableReader, policy, rule, spare_routes};
 use rtnl::Rtnl;
 use rustix::{
     process::{Resource, Rlimit, getrlimit, setrlimit},

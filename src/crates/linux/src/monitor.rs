@@ -2,10 +2,11 @@
 //! then read the actual state. If Arctic's nftables tables were deleted, it restores them before it reports the change.
 
 use super::{
-    Sockets, host_routes, lock,
+    Sockets, lock,
     netlink::{Message, Netlink, messages},
     nft::{self, NFNLGRP_NFTABLES},
-    route::table_of,
+    routing::host_routes,
+    routing::route::table_of,
     rtnl::Rtnl,
 };
 use arctic_host::kernel::{Hints, POLICY_TABLES};

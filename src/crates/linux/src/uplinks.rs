@@ -2,7 +2,7 @@
 
 use super::{
     link,
-    main_table::MainTable,
+    routing::main_table::MainTable,
     rtnl::{Rtnl, opaque},
 };
 use arctic_host::kernel::{Family, KernelError, UplinkFacts};

@@ -1,8 +1,8 @@
 //! Reads the routes that other programs have given the host, and asks the kernel where an address leads.
 
-use super::{
+use super::route::{self, gateway};
+use crate::{
     failed, netlink,
-    route::{self, gateway},
     rtnl::{Rtnl, address_family, attribute, opaque},
 };
 use arctic_core::{

@@ -1,9 +1,10 @@
 //! Reads the routes, the policy rules and the name servers to which a route for everything yields.
 
-use super::{
-    dns, host_routes, netlink,
+use super::{host_routes, rule};
+use crate::{
+    dns, netlink,
     rtnl::{Rtnl, address_family},
-    rule, since_boot,
+    since_boot,
 };
 use arctic_core::{
     routing::{NextHop, is_default_route, is_private},

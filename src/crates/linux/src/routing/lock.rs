@@ -1,11 +1,11 @@
 //! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes and the dead-end device.
 
-use super::{
-    host_routes, link,
+use super::{host_routes, route, rule};
+use crate::{
+    link,
     net::FAR_AWAY,
-    route,
     rtnl::{Rtnl, attribute, opaque},
-    rule, sysctl,
+    sysctl,
 };
 use arctic_core::{routing::is_default_route, wire::ip};
 use arctic_host::kernel::{
@@ -321,6 +321,6 @@ fn target_of(route: &RouteMessage) -> Target {
             .copied()
             .filter(|_| route.header.kind != RouteType::BlackHole),
         source: raw_attribute(route, libc::RTA_PREFSRC).and_then(|source| ip::address(&source)),
-        mtu: super::netlink::attribute(&metrics, RTAX_MTU).and_then(|mtu| mtu.try_into().ok()).map(u32::from_ne_bytes),
+        mtu: crate::netlink::attribute(&metrics, RTAX_MTU).and_then(|mtu| mtu.try_into().ok()).map(u32::from_ne_bytes),
     }
 }

@@ -1,8 +1,8 @@
 //! Keeps a summary of the main routing table, which stays small and cheap even if the table holds a full BGP feed.
 
-use super::{
+use super::route;
+use crate::{
     netlink::{self, NLM_F_DUMP, Netlink},
-    route,
     rtnl::{Rtnl, address_family},
     since_boot,
 };
@@ -167,7 +167,7 @@ fn links_of_hops(mut hops: &[u8]) -> impl Iterator<Item = u32> {
 /// Returns the interfaces of each nexthop object. With `nexthop_compat_mode=0`, a route names only its object.
 fn nexthop_objects() -> Result<BTreeMap<u32, Vec<u32>>, KernelError> {
     let attempted = "reading nexthop objects";
-    let socket = Netlink::open(netlink_sys::protocols::NETLINK_ROUTE).map_err(|e| super::failed(attempted, &e))?;
+    let socket = Netlink::open(netlink_sys::protocols::NETLINK_ROUTE).map_err(|e| crate::failed(attempted, &e))?;
     let listed = socket.list(RTM_GETNEXTHOP, NLM_F_DUMP, attempted, |w| w.raw(&[0; NEXTHOP_BYTES]))?;
     let number = |object: &[u8], kind| number_of(netlink::attribute(object, kind)?);
     let objects = listed.iter().filter_map(|message| message.payload.get(NEXTHOP_BYTES..));

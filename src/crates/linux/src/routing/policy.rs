@@ -1,6 +1,7 @@
 //! Reconciles Arctic's policy routing: the rules, and the routes in the tables that they select.
 
-use super::{route, rtnl::Rtnl, rule};
+use super::{route, rule};
+use crate::rtnl::Rtnl;
 use arctic_host::kernel::{Family, KernelError, PolicyChange, PolicyItem, PolicyRouting, PolicyRule};
 use rtnetlink::packet_route::{route::RouteMessage, rule::RuleMessage};
 use std::collections::BTreeSet;

@@ -1,6 +1,6 @@
 //! Reads and writes the routes in Arctic's routing tables.
 
-use super::rtnl::{Rtnl, address_family, attribute};
+use crate::rtnl::{Rtnl, address_family, attribute};
 use arctic_host::kernel::{Family, KernelError, LOCK_TABLES, POLICY_PROTOCOL, POLICY_TABLES, PolicyItem};
 use rtnetlink::{
     RouteMessageBuilder,

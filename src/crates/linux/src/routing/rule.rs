@@ -1,6 +1,6 @@
 //! Reads and writes Arctic's policy routing rules, and reads those of other programs.
 
-use super::rtnl::{Rtnl, address_family, attribute, opaque};
+use crate::rtnl::{Rtnl, address_family, attribute, opaque};
 use arctic_host::kernel::{
     Family, ForeignRule, HostRule, KernelError, LOCK_TABLES, LockAction, LockRule, LockSelector, POLICY_LAST_RESORT,
     POLICY_PROTOCOL, POLICY_TABLES, PolicyItem, PolicyRule, Selector,

@@ -5,10 +5,11 @@
 
 use super::{
     host_routes::{next_hop, only_hop},
+    route, rule,
+};
+use crate::{
     net::FAR_AWAY,
-    route,
     rtnl::{Rtnl, address_family},
-    rule,
 };
 use arctic_core::routing::NextHop;
 use arctic_host::kernel::{Family, KernelError, POLICY_PROTOCOL, alias_network};

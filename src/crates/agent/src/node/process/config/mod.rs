@@ -298,7 +298,7 @@ mod tests {
         Config::read(get).and(shows_dscp(get)).and(records_clients(get)).unwrap();
         let listed = SETTINGS.iter().chain(&LATER_SETTINGS).map(|(variable, ..)| (*variable).to_owned()).collect();
         assert_eq!(*asked.borrow(), listed);
-        let spec = include_str!("../../../../../../docs/spec/operations.md");
+        let spec = include_str!("../../../../../../../docs/spec/operations.md");
         let table = spec.split("## 2.").next().unwrap();
         let cells = table.lines().filter_map(|row| row.strip_prefix("| `")?.split(" | ").next());
         let written = cells.flat_map(|cell| cell.split(['`', ' ', '/']).filter(|w| !w.is_empty()).map(str::to_owned));
