@@ -1,0 +1,10 @@
+//! Reads the host's routes and policy rules, and writes Arctic's own.
+
+pub mod host_routes;
+pub mod host_routing;
+pub mod lock;
+pub mod main_table;
+pub mod policy;
+pub mod route;
+pub mod rule;
+pub mod spare_routes;
