@@ -251,6 +251,30 @@ fn a_masqueraded_udp_flow_follows_its_route_being_added_and_deleted() {
     assert!(cluster.tokyo.stop().unwrap().success());
 }
 
+/// The next agent would take such a flow for one that the server has opened, and leave the client's datagrams unencrypted.
+#[test]
+fn a_stream_from_the_tunnel_does_not_become_a_plain_flow_at_a_stop() {
+    require!(PRODUCT);
+    let World { cluster, sites, .. } = carrying("stream", MASQUERADE);
+    let server = sites.server.run(|| UdpSocket::bind(at(SERVER, OWN_PORT))).unwrap();
+    let client = sites.client.run(|| UdpSocket::bind("0.0.0.0:5060")).unwrap();
+    [&server, &client].iter().for_each(|socket| socket.set_read_timeout(Some(DEADLINE)).unwrap());
+    client.send_to(b"play", at(SERVER, OWN_PORT)).unwrap();
+    let (_, listener) = server.recv_from(&mut [0; 8]).unwrap();
+    server.send_to(b"sound", listener).unwrap();
+    client.recv(&mut [0; 8]).unwrap();
+    std::thread::scope(|scope| {
+        let stopping = scope.spawn(|| cluster.london.stop().unwrap());
+        while !stopping.is_finished() {
+            server.send_to(b"sound", listener).unwrap();
+            // This pause only limits the rate of the stream.
+            std::thread::sleep(std::time::Duration::from_millis(1));
+        }
+    });
+    let reversed = sites.london.sh(&format!("conntrack -L -p udp --orig-port-src {OWN_PORT}")).unwrap();
+    assert_eq!(reversed.trim(), "");
+}
+
 #[test]
 fn a_fail_closed_service_drops_its_traffic_while_the_agent_is_gone() {
     require!(PRODUCT);

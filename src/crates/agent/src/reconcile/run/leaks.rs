@@ -3,7 +3,7 @@
 use super::Reconcile;
 use crate::reconcile::{Source, firewall::LOCK_CHANGED, plain_flows::Coverage};
 use arctic_core::routing::{CompiledRoute, Forwarding};
-use std::sync::atomic::Ordering;
+use std::sync::{Arc, atomic::Ordering};
 
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
@@ -39,10 +39,16 @@ impl<S: Source> Reconcile<S> {
         let coverage = Coverage { ruleset: ruleset.clone(), adaptation: adaptation.clone(), carried, guarded };
         if let Err(e) = self.plain_flows.follow(&*self.kernel, coverage).await {
             self.reports.firewall.warn(&format!(
-                "offloaded flows that were already open may stay unencrypted ({e}); check that the kernel module \
+                "flows that were already open may stay unencrypted ({e}); check that the kernel module \
                  nf_conntrack_netlink is available"
             ));
         }
+    }
+
+    /// Stops the IP tunnel's packets before a stop removes the rules and the conntrack entries. A server's datagram that left the
+    /// tunnel after that would begin a plain flow, and the next agent would let the client's datagrams pass as its replies.
+    pub(super) fn close_tunnel(&self) {
+        self.settings.forwarding.send_modify(|forwarding| Arc::make_mut(forwarding).ip_tunnel = false);
     }
 
     /// Repairs the routing lock, and renews what it copies from the host's addresses. Returns whether that succeeded.

@@ -537,6 +537,7 @@ impl<S: Source> Reconcile<S> {
         let fails_closed =
             |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
         let may_have_guards = self.source.desired().map_or(true, fails_closed);
+        self.close_tunnel();
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped; the kernel state was kept");
         } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await {
