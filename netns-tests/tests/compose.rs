@@ -393,6 +393,27 @@ mod slow {
     use super::*;
 
     #[test]
+    fn a_move_that_outlasts_its_deadline_keeps_the_old_service() {
+        require!(PRODUCT);
+        let trio = Trio::start("late");
+        let file = |name, target| trio.file(name, &service("a", "oslo", target, &["10.91.0.0/16"]));
+        let (before, after) = (file("before.yaml", "tokyo"), file("after.yaml", "london"));
+        trio.apply(&before);
+        let mut command =
+            trio.operator.command(&["compose", "apply", &after, "--yes", "--confirm-within", "10s"]).unwrap();
+        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
+        assert!(lines.any(|line| line.ends_with("add routes to service a")));
+        kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
+        let is_reverted = || trio.ok(&["diff", &before, "--prune"]).ends_with("No changes\n");
+        eventually("the revert removes the new service", 2 * DEADLINE, is_reverted);
+        kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
+        let report: Vec<String> = lines.collect();
+        child.wait().unwrap();
+        assert!(is_reverted(), "{report:?}");
+    }
+
+    #[test]
     fn the_next_apply_completes_one_that_was_killed_or_interrupted_at_any_step() {
         require!(PRODUCT);
         let trio = Trio::start("killed");
