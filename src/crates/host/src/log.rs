@@ -1,8 +1,8 @@
 //! Formats log lines and writes them to standard output without blocking on the reader (operations.md §3). Each line is
-//! a JSON object with `ts`, `level`, `msg` and the event's fields.
+//! a JSON object with `ts`, `level`, `msg`, and the fields of the event and of its spans.
 
 use crate::env::{Clock, SystemClock};
-use arctic_core::model::lock;
+use arctic_core::model::{PeerId, lock};
 use serde_json::{Map, Value};
 use std::{
     fmt, fs,
@@ -13,11 +13,14 @@ use std::{
     time::Duration,
 };
 use tracing::{
-    Event, Level, Metadata, Subscriber,
+    Event, Level, Metadata, Span, Subscriber,
     field::{Field, Visit},
 };
 use tracing_subscriber::{
-    fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format::Writer},
+    fmt::{
+        FmtContext, FormatEvent, FormatFields, FormattedFields, MakeWriter,
+        format::{JsonFields, Writer},
+    },
     registry::LookupSpan,
 };
 
@@ -56,6 +59,12 @@ struct Waiting {
 
 /// The log output of this process.
 static OUTPUT: OnceLock<Output> = OnceLock::new();
+
+/// Returns the span of a task that deals with one peer. Like every span of Arctic, it has the level `error`, so that it
+/// exists whatever the log's level is. It has no parent, because the task may outlive the request that started it.
+pub fn peer_span(peer: PeerId) -> Span {
+    tracing::error_span!(parent: None, "peer", %peer)
+}
 
 /// Waits until the buffered log lines are written, or until the flush times out.
 pub fn flush() {
@@ -154,6 +163,7 @@ impl<'a> MakeWriter<'a> for Output {
     }
 }
 
+/// The format of the JSON log. It includes the fields of spans if the layer stores them as [`JsonFields`].
 pub struct JsonLines;
 
 impl<S, N> FormatEvent<S, N> for JsonLines
@@ -161,8 +171,13 @@ where
     S: Subscriber + for<'a> LookupSpan<'a>,
     N: for<'a> FormatFields<'a> + 'static,
 {
-    fn format_event(&self, _: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
+    fn format_event(&self, context: &FmtContext<'_, S, N>, mut writer: Writer<'_>, event: &Event<'_>) -> fmt::Result {
         let mut fields = Fields(Map::new());
+        for span in context.event_scope().into_iter().flat_map(|scope| scope.from_root()) {
+            let extensions = span.extensions();
+            let stored = extensions.get::<FormattedFields<JsonFields>>();
+            fields.0.extend(stored.and_then(|text| serde_json::from_str::<Map<_, _>>(text).ok()).unwrap_or_default());
+        }
         event.record(&mut fields);
         let message = fields.0.remove("message").unwrap_or_default();
         let mut line = Map::new();
@@ -232,6 +247,19 @@ mod tests {
         assert_eq!(text.lines().count(), 1);
         assert_eq!((&line["level"], &line["msg"]), (&"info".into(), &"say \"hi\"\nthere".into()));
         assert_eq!((&line["component"], &line["rules"]), (&"fwmgr".into(), &3.into()));
+    }
+
+    #[test]
+    fn a_line_has_the_fields_of_its_spans_unless_it_sets_them_itself() {
+        let kept = Kept::default();
+        let layer = tracing_subscriber::fmt::layer().fmt_fields(JsonFields::new()).event_format(JsonLines);
+        tracing::subscriber::with_default(tracing_subscriber::registry().with(layer.with_writer(kept.clone())), || {
+            let _request = tracing::error_span!("request", request_id = %"req_1", source = "outer").entered();
+            let _peer = tracing::error_span!("peer", peer = %"peer_2").entered();
+            tracing::info!(source = "inner", "done");
+        });
+        let line: Value = serde_json::from_slice(&kept.0.lock().unwrap()).unwrap();
+        assert_eq!(["msg", "request_id", "peer", "source"].map(|key| &line[key]), ["done", "req_1", "peer_2", "inner"]);
     }
 
     #[test]

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tracing::{Level, Metadata, Subscriber, level_filters::LevelFilter, subscriber::Interest};
 use tracing_subscriber::{
     Layer, fmt,
-    fmt::MakeWriter,
+    fmt::{MakeWriter, format::JsonFields},
     layer::{Context, Filter},
     registry::LookupSpan,
 };
@@ -76,7 +76,8 @@ where
     let recent = recent();
     recent.kept().own = place(level);
     recent.update_recorded_level();
-    fmt::layer().event_format(JsonLines).with_writer(recent).with_filter(RecordedLevel(recent))
+    let layer = fmt::layer().fmt_fields(JsonFields::new()).event_format(JsonLines);
+    layer.with_writer(recent).with_filter(RecordedLevel(recent))
 }
 
 fn place(level: Level) -> usize {

@@ -44,6 +44,7 @@ use std::{
 use time::{OffsetDateTime, format_description::well_known::Rfc2822};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tower::ServiceExt;
+use tracing::Instrument;
 
 /// The maximum number of open API connections. At the limit, a new connection evicts the oldest connection of the
 /// source address that has the most connections.
@@ -214,7 +215,8 @@ async fn answer(
     request.extensions_mut().insert(Connected { source, request_id, is_tls, channel_key });
     let caller = request.headers().get(HEADER_PEER).and_then(|id| id.to_str().ok()?.parse().ok());
     let is_short_heartbeat = channel_key.is_some() && request.headers().contains_key(HEADER_UNCHANGED);
-    let Ok(mut response) = router.oneshot(request.map(Body::new)).await;
+    let span = tracing::error_span!(parent: None, "request", %request_id);
+    let Ok(mut response) = router.oneshot(request.map(Body::new)).instrument(span).await;
     lock(&api.counts).request(response.status());
     // An idle link carries little else, so this response goes without the headers that change each time.
     let is_brief = is_short_heartbeat && response.status() == StatusCode::NO_CONTENT;

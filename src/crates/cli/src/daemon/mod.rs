@@ -251,7 +251,10 @@ fn start_log(config: &Config) {
     let layer = fmt::layer().with_writer(log::Output::start());
     let usual = if std::io::stdout().is_terminal() { LogFormat::Text } else { LogFormat::Json };
     match config.log_format.unwrap_or(usual) {
-        LogFormat::Json => registry.with(layer.event_format(log::JsonLines).with_filter(filter)).init(),
+        LogFormat::Json => {
+            let layer = layer.fmt_fields(fmt::format::JsonFields::new()).event_format(log::JsonLines);
+            registry.with(layer.with_filter(filter)).init();
+        }
         LogFormat::Text => registry.with(layer.with_ansi(false).with_filter(filter)).init(),
     }
 }

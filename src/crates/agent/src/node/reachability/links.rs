@@ -21,6 +21,7 @@ use arctic_core::{
     wire::channel::{Frame, Hello},
 };
 use arctic_host::env::{BoxStream, Detours};
+use arctic_host::log::peer_span;
 use std::{
     collections::BTreeMap,
     io,
@@ -37,6 +38,7 @@ use tokio::{
 };
 use tokio_rustls::StartHandshake;
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::Instrument;
 
 /// The number of administrators, and of restricted members, that a link may ask to relay.
 const RELAYS_MAX: usize = 3;
@@ -202,7 +204,7 @@ impl Reachability {
         let link = known.unwrap_or_else(|| {
             let link = Arc::new(PeerLink::new(row.peer_id, row.public_key, self.clock.clone()));
             links.insert(row.peer_id, (link.clone(), link.ended.clone().drop_guard()));
-            tokio::spawn(drive(self.this.clone(), link.clone()));
+            tokio::spawn(drive(self.this.clone(), link.clone()).instrument(peer_span(link.peer)));
             link
         });
         drop(links);
@@ -353,7 +355,8 @@ impl Reachability {
         });
         let running = Running { this: self.this.clone(), link, id, path, abort };
         tokio::spawn(async move {
-            running.carry(pump, Box::new(secured)).await;
+            let span = peer_span(running.link.peer);
+            running.carry(pump, Box::new(secured)).instrument(span).await;
             drop(permit);
         });
         Ok(())
@@ -394,7 +397,7 @@ async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
             (now, due, state.act(), changes)
         });
         for (id, path, abort) in dials {
-            tokio::spawn(Running { this: this.clone(), link: link.clone(), id, path, abort }.dial());
+            tokio::spawn(Running { this: this.clone(), link: link.clone(), id, path, abort }.dial().in_current_span());
         }
         let chosen = link.read(|state| state.machine.chosen().map(|(id, _)| id));
         if refreshed.is_none_or(|(at, with)| now - at >= REFRESH_INTERVAL || with != chosen)
@@ -462,7 +465,7 @@ impl Running {
                 self.carry(pump, secured).await;
             }
             Some(Err(e)) => {
-                tracing::debug!(peer = %link.peer, ?path, error = %e, "cannot open a channel to the peer");
+                tracing::debug!(?path, error = %e, "cannot open a channel to the peer");
                 link.update(|state, now| state.fail(*id, path, &e, now));
             }
             None => {}
@@ -471,7 +474,7 @@ impl Running {
 
     async fn carry(self, pump: Pump, secured: BoxStream) {
         let Self { link, id, path, abort, .. } = &self;
-        tracing::debug!(peer = %link.peer, ?path, "opened a channel to the peer");
+        tracing::debug!(?path, "opened a channel to the peer");
         self.offer_address();
         self.report_relay();
         let overdue = async {
@@ -486,7 +489,7 @@ impl Running {
             ended = pump.run(secured, |frame| self.observe(frame)) => ended,
         };
         let error = outcome.err().map(|e| e.to_string());
-        tracing::debug!(peer = %link.peer, ?path, error, "a channel to the peer has ended");
+        tracing::debug!(?path, error, "a channel to the peer has ended");
         link.update(|state, now| state.close(*id, now));
         self.report_relay();
     }

@@ -33,10 +33,12 @@ use arctic_core::{
     },
 };
 use arctic_host::env::Env;
+use arctic_host::log::peer_span;
 use serde_json::json;
 use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::Instrument;
 
 /// The longest time between two reviews of the contacts and of the handshakes that wait.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -275,7 +277,8 @@ impl GossipDriver {
     /// machine waits for the outcome of every request.
     async fn transmit_to_end(self: &Arc<Self>, transmit: Transmit) -> (PeerId, Result<Reply, RequestFailed>) {
         let (this, to, op) = (self.clone(), transmit.to, transmit.request.op());
-        let outgoing = AbortOnDropHandle::new(tokio::spawn(async move { this.transmit(transmit).await }));
+        let sending = async move { this.transmit(transmit).await };
+        let outgoing = AbortOnDropHandle::new(tokio::spawn(sending.instrument(peer_span(to))));
         outgoing.await.unwrap_or_else(|e| {
             tracing::error!(peer = %to, op = op.text(), error = %e, "a gossip request task ended unexpectedly");
             (to, Err(RequestFailed { op }))

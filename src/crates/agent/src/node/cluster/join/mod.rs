@@ -32,6 +32,7 @@ use arctic_core::{
     model::{Code, Endpoint, Mono, PeerId, PublicKey, Refused, Rng, lock},
     wire::handshake::{Finish, IDENTITY_PATH, Identity as PeerIdentity, Init, MessageError, SessionId, decode},
 };
+use arctic_host::log::peer_span;
 use arctic_host::{
     env::{Clock, Net},
     kernel::Kernel,
@@ -45,6 +46,7 @@ use std::{
 };
 use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
+use tracing::Instrument;
 
 /// The timeout for resolving one host name while the responder of a handshake calls the initiator back. It counts
 /// towards the callback's total time, [`REVERSE_BUDGET`].
@@ -223,7 +225,8 @@ impl Handshakes {
         let this = self.clone();
         // Run the handshake in its own task, so that even a panic is recorded as its end. Otherwise the attempt would
         // count as running forever.
-        let handshake = AbortOnDropHandle::new(tokio::spawn(async move { this.handshake(target, None, false).await }));
+        let handshake = async move { this.handshake(target, None, false).await };
+        let handshake = AbortOnDropHandle::new(tokio::spawn(handshake.instrument(peer_span(peer))));
         let outcome = handshake.await.map_err(Refused::internal).and_then(|ended| ended);
         // The peer may have begun its own handshake at the same time, and that one may have succeeded.
         let failed = outcome.is_err() && !peers::is_trusted(&self.store, peer);
