@@ -7,8 +7,15 @@ use crate::cli::{
     session::print_text,
 };
 use arctic_core::model::VERSION;
-use clap::{Arg, Command};
-use std::{fmt::Write, path::Path};
+use clap::Command;
+use clap_mangen::{
+    Man,
+    roff::{Roff, bold, roman},
+};
+use std::{
+    io::{self, Write},
+    path::Path,
+};
 
 pub fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
     let mut root = command();
@@ -43,62 +50,33 @@ fn page_name(command: &Command) -> String {
 }
 
 fn page(command: &Command, is_root: bool) -> String {
-    let name = page_name(command);
-    let about = command.get_about().map(ToString::to_string).unwrap_or_default();
-    let mut out = format!(".TH {} 1 \"\" \"arctic {VERSION}\" \"Arctic\"\n", escaped(&name.to_uppercase()));
-    let _ = write!(out, ".SH NAME\n{} \\- {}\n", escaped(&name), escaped(&about));
-    let usage = command.clone().render_usage().to_string();
-    let _ = write!(out, ".SH SYNOPSIS\n.nf\n{}\n.fi\n", escaped(usage.trim_start_matches("Usage: ")));
-    if let Some(long) = command.get_long_about() {
-        let _ = write!(out, ".SH DESCRIPTION\n{}\n", escaped(&long.to_string()));
+    // Only the main page lists the global options.
+    let shown = command.clone().mut_args(|arg| if arg.is_global_set() && !is_root { arg.hide(true) } else { arg });
+    let man = Man::new(shown.display_name(page_name(command)));
+    let title = page_name(command).to_uppercase();
+    let mut out = format!(".TH {title} 1 \"\" \"arctic {VERSION}\" \"Arctic\"\n").into_bytes();
+    let mut sections: Vec<fn(&Man, &mut dyn Write) -> io::Result<()>> = vec![
+        Man::render_name_section,
+        Man::render_synopsis_section,
+        Man::render_description_section,
+        Man::render_options_section,
+    ];
+    if visible(command).next().is_some() {
+        sections.push(Man::render_subcommands_section);
     }
-    let inner: Vec<&Command> = visible(command).collect();
-    if !inner.is_empty() {
-        out.push_str(".SH COMMANDS\n");
-    }
-    for inner in inner {
-        let about = inner.get_about().map(ToString::to_string).unwrap_or_default();
-        let _ =
-            write!(out, ".TP\n.B {}\n{}\n", escaped(inner.get_bin_name().unwrap_or(inner.get_name())), escaped(&about));
-    }
-    options(&mut out, "OPTIONS", command.get_arguments().filter(|a| !a.is_hide_set() && !a.is_global_set()));
-    if let Some(examples) = command.get_after_help().map(ToString::to_string).filter(|_| !is_root) {
-        let lines = examples.lines().skip(1).map(str::trim).collect::<Vec<_>>().join("\n");
-        let _ = write!(out, ".SH EXAMPLES\n.nf\n{}\n.fi\n", escaped(&lines));
-    }
+    sections.iter().try_for_each(|render| render(&man, &mut out)).expect("writing to memory cannot fail");
+    let mut end = Roff::new();
     if is_root {
-        options(&mut out, "GLOBAL OPTIONS", command.get_arguments().filter(|a| a.is_global_set()));
-        out.push_str(".SH EXIT STATUS\nSee \\fBarctic help exit\\-codes\\fP.\n");
-        out.push_str(".SH FILES\nSee \\fBarctic help files\\fP.\n");
+        end.control("SH", ["EXIT STATUS"]).text([roman("See "), bold("arctic help exit-codes"), roman(".")]);
+        end.control("SH", ["FILES"]).text([roman("See "), bold("arctic help files"), roman(".")]);
     } else {
-        out.push_str(".SH SEE ALSO\n.BR arctic (1)\n");
-    }
-    out
-}
-
-fn options<'a>(out: &mut String, heading: &str, arguments: impl Iterator<Item = &'a Arg>) {
-    let mut heading = Some(heading);
-    for arg in arguments {
-        if let Some(heading) = heading.take() {
-            let _ = writeln!(out, ".SH {heading}");
+        if let Some(examples) = command.get_after_help().map(ToString::to_string) {
+            let lines: Vec<&str> = examples.lines().skip(1).map(str::trim).collect();
+            end.control("SH", ["EXAMPLES"]).control("nf", []).text([roman(lines.join("\n"))]).control("fi", []);
         }
-        let value = arg.get_value_names().and_then(|n| n.first()).filter(|_| arg.get_action().takes_values());
-        let short = arg.get_short().map(|s| format!("-{s}"));
-        let long = arg.get_long().map(|l| format!("--{l}"));
-        let names: Vec<String> = short.into_iter().chain(long).collect();
-        let value = value.map(|v| format!(" {v}")).unwrap_or_default();
-        let help = arg.get_help().map(ToString::to_string).unwrap_or_default();
-        let _ = write!(out, ".TP\n.B {}\n{}\n", escaped(format!("{}{value}", names.join(", ")).trim()), escaped(&help));
+        end.control("SH", ["SEE ALSO"]).control("BR", ["arctic", "(1)"]);
     }
-}
-
-/// Escapes backslashes, dashes and leading dots, which are special in roff.
-fn escaped(text: &str) -> String {
-    let line = |line: &str| {
-        let line = line.replace('\\', "\\e").replace('-', "\\-");
-        if line.starts_with(['.', '\'']) { format!("\\&{line}") } else { line }
-    };
-    text.lines().map(line).collect::<Vec<_>>().join("\n")
+    String::from_utf8_lossy(&out).into_owned() + &end.render()
 }
 
 #[cfg(test)]
@@ -115,6 +93,8 @@ mod tests {
         assert!(names.contains(&"arctic") && names.contains(&"arctic-compose-apply"), "{names:?}");
         assert!(!names.iter().any(|n| n.contains("__complete")));
         assert!(pages.iter().all(|(_, text)| text.starts_with(".TH ") && text.contains(".SH NAME\n")));
-        assert_eq!(escaped(".x -y\\"), "\\&.x \\-y\\e");
+        let (_, apply) = pages.iter().find(|(name, _)| name == "arctic-compose-apply").unwrap();
+        assert!(apply.contains(r"\-\-confirm\-within") && apply.contains(".SH EXAMPLES\n"), "{apply}");
+        assert!(pages[0].1.contains(r"\-\-quiet") && !apply.contains(r"\-\-quiet"), "{apply}");
     }
 }
