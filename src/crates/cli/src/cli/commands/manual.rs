@@ -12,10 +12,7 @@ use clap_mangen::{
     Man,
     roff::{Roff, bold, roman},
 };
-use std::{
-    io::{self, Write},
-    path::Path,
-};
+use std::path::Path;
 
 pub fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
     let mut root = command();
@@ -55,16 +52,14 @@ fn page(command: &Command, is_root: bool) -> String {
     let man = Man::new(shown.display_name(page_name(command)));
     let title = page_name(command).to_uppercase();
     let mut out = format!(".TH {title} 1 \"\" \"arctic {VERSION}\" \"Arctic\"\n").into_bytes();
-    let mut sections: Vec<fn(&Man, &mut dyn Write) -> io::Result<()>> = vec![
-        Man::render_name_section,
-        Man::render_synopsis_section,
-        Man::render_description_section,
-        Man::render_options_section,
-    ];
-    if visible(command).next().is_some() {
-        sections.push(Man::render_subcommands_section);
-    }
-    sections.iter().try_for_each(|render| render(&man, &mut out)).expect("writing to memory cannot fail");
+    let mut render = || {
+        man.render_name_section(&mut out)?;
+        man.render_synopsis_section(&mut out)?;
+        man.render_description_section(&mut out)?;
+        man.render_options_section(&mut out)?;
+        visible(command).next().map_or(Ok(()), |_| man.render_subcommands_section(&mut out))
+    };
+    render().expect("writing to memory cannot fail");
     let mut end = Roff::new();
     if is_root {
         end.control("SH", ["EXIT STATUS"]).text([roman("See "), bold("arctic help exit-codes"), roman(".")]);
