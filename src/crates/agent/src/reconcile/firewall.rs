@@ -178,18 +178,15 @@ impl Firewall {
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes all firewall state except the two locks of fail-closed services (`ON_STOP=clear`).
-    /// Capture rules are removed before the policy rules.
+    /// Removes the nftables rules, and leaves the two locks of fail-closed services (`ON_STOP=clear`).
     pub async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
         let server_ports = std::mem::take(&mut self.server_ports);
-        let tables = match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
+        match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
             Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,
             // This process has written no rules, so any guards are those of the boot or of an earlier agent.
             None if may_have_guards => Ok(()),
             _ => kernel.remove_tables().await,
-        };
-        let policy = kernel.set_policy(&PolicyRouting::default()).await;
-        tables.and(policy.map(drop))
+        }
     }
 }
 

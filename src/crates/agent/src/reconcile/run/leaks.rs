@@ -1,8 +1,9 @@
 //! What the reconciler loop does so that another program's change leaves no traffic unencrypted.
 
 use super::Reconcile;
-use crate::reconcile::{Source, firewall::LOCK_CHANGED, plain_flows::Coverage};
+use crate::reconcile::{Source, bindings, firewall::LOCK_CHANGED, plain_flows::Coverage};
 use arctic_core::routing::{CompiledRoute, Forwarding};
+use arctic_host::kernel::{KernelError, PolicyRouting, Ruleset};
 use std::sync::{Arc, atomic::Ordering};
 
 impl<S: Source> Reconcile<S> {
@@ -45,16 +46,24 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Stops the IP tunnel's packets before a stop removes the rules and the conntrack entries. A server's datagram that left the
-    /// tunnel after that would begin a plain flow, and the next agent would let the client's datagrams pass as its replies.
-    pub(super) fn close_tunnel(&self) {
+    /// Deletes the conntrack entries of the IP tunnel's flows at a stop, so that plain routing can give them its own NAT.
+    ///
+    /// No server's datagram may be under way then. It would begin a plain flow, and the next agent would let the client's
+    /// datagrams pass as its replies. The tunnel therefore closes first. The policy rules go next, while the nftables rules
+    /// still drop what they capture, so that no datagram takes plain routing with its old entry.
+    pub(super) async fn release_tunnel_flows(&mut self) -> Result<(), KernelError> {
         self.settings.forwarding.send_modify(|forwarding| Arc::make_mut(forwarding).ip_tunnel = false);
+        let unrouted = match self.settings.clear_on_stop {
+            true => self.kernel.set_policy(&PolicyRouting::default()).await.map(drop),
+            false => Ok(()),
+        };
+        self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
+        unrouted
     }
 
     /// Repairs the routing lock, and renews what it copies from the host's addresses. Returns whether that succeeded.
     pub(super) async fn hold_routing_lock(&mut self) -> bool {
-        let is_needed =
-            |ruleset: &&arctic_host::kernel::Ruleset| !ruleset.guards.is_empty() || ruleset.tunnel.is_some();
+        let is_needed = |ruleset: &&Ruleset| !ruleset.guards.is_empty() || ruleset.tunnel.is_some();
         let Some(ruleset) = self.firewall.applied().filter(is_needed).cloned() else { return true };
         let held = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
         if held == Ok(true) {

@@ -537,17 +537,16 @@ impl<S: Source> Reconcile<S> {
         let fails_closed =
             |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
         let may_have_guards = self.source.desired().map_or(true, fails_closed);
-        self.close_tunnel();
+        let released = self.release_tunnel_flows().await;
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped; the kernel state was kept");
-        } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await {
+        } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await.and(released) {
             self.reports.firewall.failure(&e.to_string());
         } else if is_guarded {
             self.reports.firewall.info("stopped; fail-closed services drop their traffic until the agent runs again");
         } else {
             self.reports.firewall.info("stopped; the kernel state was removed");
         }
-        self.delete_flows(bindings::bound_to_tunnel(self.settings.mask)).await;
         if self.settings.clear_on_stop
             && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off, TcpEntry::Input).await
         {
