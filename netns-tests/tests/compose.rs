@@ -401,16 +401,21 @@ mod slow {
         trio.apply(&before);
         let mut command =
             trio.operator.command(&["compose", "apply", &after, "--yes", "--confirm-within", "10s"]).unwrap();
-        let mut child = command.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.ends_with("add routes to service a")));
+        assert!(lines.any(|line| line.starts_with("[1/")));
         kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
-        let is_reverted = || trio.ok(&["diff", &before, "--prune"]).ends_with("No changes\n");
-        eventually("the revert removes the new service", 2 * DEADLINE, is_reverted);
+        eventually("the deadline passes", DEADLINE, || {
+            let shown: Value = trio.operator.json(&["api", "GET", "/v1/cluster/pending-confirm"]).unwrap();
+            shown["pending"].as_array().unwrap().is_empty()
+        });
         kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
-        let report: Vec<String> = lines.collect();
-        child.wait().unwrap();
-        assert!(is_reverted(), "{report:?}");
+        let mut report = lines.collect::<Vec<_>>().join("\n");
+        let ended = child.wait_with_output().unwrap();
+        report += &String::from_utf8_lossy(&ended.stdout);
+        assert!(!ended.status.success() && report.contains("the automatic revert is about to run"), "{report}");
+        assert!(!report.contains("will be reverted in"), "{report}");
+        assert!(trio.operator.ok(&["services", "list"]).unwrap().contains("tokyo"));
     }
 
     #[test]

@@ -132,8 +132,9 @@ pub struct Run<'a> {
     /// The scopes in which a step was not completed, each with the title of the first such step.
     incomplete: BTreeMap<Scope, String>,
     /// The last moment at which a step may remove a route under `--confirm-within`. The revert takes the new routes away
-    /// again, so a later removal would leave the traffic without any.
-    removes_until: Option<arctic_core::model::Mono>,
+    /// again, so a later removal would leave the traffic without any. This is wall-clock time, which goes on while the
+    /// workstation is suspended.
+    removes_until: Option<arctic_core::model::UnixTime>,
     clock: SystemClock,
     control_peer: Option<PeerId>,
     lease: Option<Lease>,
@@ -208,10 +209,11 @@ impl<'a> Run<'a> {
         let (on_peers, on_sites) = self.policy.arrange(on_peers);
         self.one_by_one(&on_peers).await;
         let mut revert = None;
+        let armed_at = self.clock.unix();
         if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
             // The remaining time lets the last request arrive before the revert.
             let usable = |within: Duration| within - (within / 4).min(REVERT_MARGIN_MAX);
-            self.removes_until = self.job.confirm_within.map(|within| self.clock.mono() + usable(within));
+            self.removes_until = self.job.confirm_within.map(|within| armed_at.plus(usable(within)));
             // Every peer must have stored its revert before any site or service changes.
             revert = self.arm(on_sites.iter().chain(&on_services)).await?;
         }
@@ -233,10 +235,11 @@ impl<'a> Run<'a> {
             self.save_config().await;
         }
         if let (Some(within), true, true) = (self.job.confirm_within, revert.is_some(), may_have_changed) {
-            let seconds = within.as_secs();
-            self.session
-                .log
-                .hint(&format!("The changes will be reverted in {seconds} s unless you run: arctic compose confirm"));
+            self.session.log.hint(&match armed_at.plus(within).saturating_since(self.clock.unix()).as_secs() {
+                0 => "The time to confirm has run out. To see what the revert has left, apply the file with --dry-run."
+                    .into(),
+                left => format!("The changes will be reverted in {left} s unless you run: arctic compose confirm"),
+            });
         }
         let (interrupted, not_applied) = (self.interrupted.get(), self.not_applied.take());
         Ok(RunSummary { interrupted, not_applied, ..std::mem::take(&mut self.outcome) })
@@ -257,7 +260,7 @@ impl<'a> Run<'a> {
         if let Some((_, title)) = self.incomplete.iter().find(|(scope, _)| step.releases_traffic && is_related(scope)) {
             return Err(format!("traffic could leave unencrypted, because `{title}` was not completed"));
         }
-        if step.releases_traffic && self.removes_until.is_some_and(|last| self.clock.mono() > last) {
+        if step.releases_traffic && self.removes_until.is_some_and(|last| self.clock.unix() > last) {
             return Err("the automatic revert is about to run; give --confirm-within more time".to_owned());
         }
         self.session.log.hint(&format!("[{position}/{}] {}", self.total, step.title));
