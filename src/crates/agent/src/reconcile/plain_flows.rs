@@ -98,7 +98,7 @@ impl PlainFlows {
     /// Takes note of new rules. It reclaims the open flows that they must apply to, and remembers the others.
     pub async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
         let coverage = Arc::new(coverage);
-        let before = self.coverage.take();
+        let before = self.coverage.clone();
         let (reclaimed, older): (Vec<_>, Vec<_>) = (bypassing(kernel, &coverage).await?.into_iter())
             .partition(|flow| flow.protocol != TCP || coverage.is_guarded(flow));
         reclaim(kernel, &coverage, &reclaimed).await?;

@@ -48,13 +48,14 @@ type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// Removes all of Arctic's kernel state. If one step fails, the remaining steps still run.
 pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
-    let tables = kernel.remove_tables().await;
+    // The tables go last, so that they drop a datagram that would take plain routing with its old conntrack entry.
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
     if let Err(e) = kernel.delete_flows(bound_to_tunnel(mask)).await {
         tracing::warn!(
             "cannot delete conntrack entries, so open UDP flows keep their old NAT binding until they go idle: {e}"
         );
     }
+    let tables = kernel.remove_tables().await;
     let interfaces = remove_interfaces(kernel).await;
     let settings = kernel.set_host_settings(&BTreeSet::new()).await;
     let forwarding = kernel.set_forwarding(false).await;

@@ -1,10 +1,13 @@
 //! What the reconciler loop does so that another program's change leaves no traffic unencrypted.
 
 use super::Reconcile;
-use crate::reconcile::{Source, bindings, firewall::LOCK_CHANGED, plain_flows::Coverage};
+use crate::reconcile::{
+    Desired, Source, bindings, firewall::LOCK_CHANGED, pace::Rewrite, plain_flows::Coverage, tproxy::EngineState,
+};
 use arctic_core::routing::{CompiledRoute, Forwarding};
 use arctic_host::kernel::{KernelError, PolicyRouting, Ruleset};
 use std::sync::{Arc, atomic::Ordering};
+use tokio::sync::watch;
 
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
@@ -27,8 +30,8 @@ impl<S: Source> Reconcile<S> {
     }
 
     /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.
-    pub(super) async fn follow_plain_flows(&mut self) {
-        let (Some(desired), Some(ruleset)) = (&self.settled, self.firewall.applied()) else { return };
+    pub(super) async fn follow_plain_flows(&mut self, desired: &Desired) {
+        let Some(ruleset) = self.firewall.applied() else { return };
         let adaptation = self.firewall.adaptation();
         if self.kernel.leak_control().is_none() || self.plain_flows.follows(ruleset, adaptation) {
             return;
@@ -44,6 +47,19 @@ impl<S: Source> Reconcile<S> {
                  nf_conntrack_netlink is available"
             ));
         }
+    }
+
+    /// Returns whether the store may have a fail-closed service at a stop. If so, it first applies a change that has just been
+    /// stored, because only the guards that are in the kernel outlast the agent.
+    pub(super) async fn apply_last_guards(&mut self, engines: &watch::Receiver<EngineState>) -> bool {
+        let fails_closed =
+            |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
+        let may_have_guards = self.source.desired().map_or(true, fails_closed);
+        let owns_rules = self.firewall.applied().is_some() && !self.settings.hands_over.is_cancelled();
+        if may_have_guards && owns_rules && !self.is_settled() {
+            self.repairing_pass(engines, Ok(None), Rewrite::Always).await;
+        }
+        may_have_guards
     }
 
     /// Deletes the conntrack entries of the IP tunnel's flows at a stop, so that plain routing can give them its own NAT.

@@ -345,7 +345,7 @@ impl<S: Source> Reconcile<S> {
                 }
             }
         }
-        self.stop().await;
+        self.stop(&engines).await;
     }
 
     async fn wake(
@@ -528,15 +528,13 @@ impl<S: Source> Reconcile<S> {
         fits.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).unwrap_or(true)
     }
 
-    async fn stop(&mut self) {
+    async fn stop(&mut self, engines: &watch::Receiver<EngineState>) {
+        let may_have_guards = self.apply_last_guards(engines).await;
         self.exceptions.send_replace(Exceptions::default());
         if self.settings.hands_over.is_cancelled() {
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
-        let is_guarded = self.firewall.applied().is_some_and(|ruleset| !ruleset.guards.is_empty());
-        let fails_closed =
-            |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
-        let may_have_guards = self.source.desired().map_or(true, fails_closed);
+        let is_guarded = self.firewall.applied().map_or(may_have_guards, |ruleset| !ruleset.guards.is_empty());
         let released = self.release_tunnel_flows().await;
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped; the kernel state was kept");

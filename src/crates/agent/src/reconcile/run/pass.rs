@@ -23,6 +23,14 @@ use arctic_host::{
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
 
+/// How far a reconciler pass got.
+struct Outcome {
+    /// The desired state, if the kernel now has its nftables rules and policy routing.
+    applied: Option<Desired>,
+    /// Whether the rest of the pass has succeeded too.
+    succeeded: bool,
+}
+
 impl<S: Source> Reconcile<S> {
     /// Runs one reconciler pass, which also repairs any drift, and returns the time at which the next pass is due.
     pub(super) async fn repairing_pass(
@@ -35,19 +43,22 @@ impl<S: Source> Reconcile<S> {
         if let Err(e) = &drift {
             self.reports.firewall.debug(&e.to_string());
         }
-        let succeeded = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
-        if let (true, Ok(Some(drift))) = (succeeded, drift) {
-            self.close_gap(drift).await;
+        let Outcome { applied, succeeded } = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
+        // The open flows follow the rules even if another part of the pass has failed, such as a service interface.
+        if let Some(desired) = &applied {
+            if let Ok(Some(drift)) = drift {
+                self.close_gap(drift).await;
+            }
+            self.follow_plain_flows(desired).await;
         }
-        self.follow_plain_flows().await;
+        self.settled = applied.filter(|_| succeeded);
         let pace = self.settings.pace;
         self.failures_in_a_row = if succeeded { 0 } else { self.failures_in_a_row.saturating_add(1) };
         Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
     }
 
-    /// Runs one reconciler pass and returns whether it succeeded. `intact` means that the kernel is not known to differ
-    /// from the last applied state.
-    async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> bool {
+    /// Runs one reconciler pass. `intact` means that the kernel is not known to differ from the last applied state.
+    async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> Outcome {
         let started = self.clock.mono();
         self.settled = None;
         let (mut desired, sites) = match self.read_source() {
@@ -55,7 +66,7 @@ impl<S: Source> Reconcile<S> {
             Err(e) => {
                 let reason = format!("cannot read the database: {e}");
                 self.finish([self.took_ms(started); 4], None, [Err(reason.as_str()); 4], intact);
-                return false;
+                return Outcome { applied: None, succeeded: false };
             }
         };
         let network = self.work_on_interfaces(&desired).await;
@@ -148,6 +159,7 @@ impl<S: Source> Reconcile<S> {
                 break;
             }
         }
+        let has_rules = outcome.is_ok();
         // The locks are independent, so this one is written even if the tables were not.
         let locked = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
         if locked == Ok(true) && intact {
@@ -187,8 +199,7 @@ impl<S: Source> Reconcile<S> {
         let outcomes = outcomes.each_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
         let firewall_ms = self.took_ms(started).saturating_sub(network_ms + tproxy_ms + iptun_ms);
         self.finish([network_ms, firewall_ms, tproxy_ms, iptun_ms], Some(&compiled), outcomes, intact);
-        self.settled = succeeded.then_some(desired);
-        succeeded
+        Outcome { applied: has_rules.then_some(desired), succeeded }
     }
 
     /// Returns whether other datagrams are captured than after the last pass.

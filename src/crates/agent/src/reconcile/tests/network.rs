@@ -282,6 +282,19 @@ async fn a_failed_interface_is_retried_and_does_not_block_the_firewall() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_repair_of_the_rules_is_completed_although_an_interface_fails_in_the_same_pass() {
+    let service = with_interface(10, Some("192.0.2.9/24"));
+    let first = at_revision(1, vec![service.clone()]);
+    let mut running = with_eth0(first.clone());
+    running.wait("the interface", |s| s.interfaces.contains_key(&service.id)).await;
+    running.in_sync(&first).await;
+    running.kernel.foreign_link_delete(&interfaces(&running.kernel)[0].name);
+    running.kernel.foreign_flush();
+    running.kernel.push_fault(Fault::Busy);
+    running.wait("the repair", |s| (s.network.failures, s.firewall.drift_repairs) == (1, 1)).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_shutdown_removes_or_keeps_interfaces_as_configured() {
     for clear in [true, false] {
         let service = with_interface(10, Some("192.0.2.9/24"));
