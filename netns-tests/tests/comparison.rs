@@ -67,6 +67,15 @@ fn nothing_leaves_in_clear_whatever_disturbs_the_gateway() {
 }
 
 #[test]
+fn the_seeds_that_once_showed_a_leak_show_none() {
+    require!(PRODUCT);
+    for seed in [310_042, 310_060, 310_064, 310_077, 904_171] {
+        let witness = Witness::run(seed, Offloading::Off);
+        assert!(witness.passed(), "{witness}");
+    }
+}
+
+#[test]
 fn the_guide_lists_exactly_the_known_differences() {
     let guide = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/guide/limits.md")).unwrap();
     let rows = guide.lines().skip_while(|line| !line.starts_with("| Difference |")).skip(2);

@@ -112,6 +112,28 @@ fn rules_that_overwrite_the_whole_mark_do_not_divert_routed_traffic() {
     assert_eq!(plaintext.packets(), 0);
 }
 
+/// The proxy enables the fast path for a destination after a few connections, with a SYN-ACK of its own.
+#[test]
+fn a_firewall_that_restores_marks_causes_no_reset_in_clear() {
+    require!(PRODUCT);
+    let world = carrying(
+        "restored",
+        "table inet marks {
+            chain save { type filter hook prerouting priority mangle; meta mark set 0x100; ct mark set meta mark; }
+            chain restore { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }
+        }",
+    );
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    for server in [SERVER, SERVER_V6] {
+        let _service = TcpService::echo(&world.sites.server, at(server, OWN_PORT)).unwrap();
+        for _ in 0..20 {
+            let session = connect(&world.sites.client, at(server, OWN_PORT));
+            pass(&session, &session).unwrap();
+        }
+    }
+    assert_eq!(plaintext.packets(), 0);
+}
+
 #[test]
 fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     require!(PRODUCT);

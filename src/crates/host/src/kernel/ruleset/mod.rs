@@ -259,6 +259,7 @@ impl Ruleset {
             of_marks.for_each(|set| set.elements = marks.clone());
         }
         self.keep_connection_marks(&mut tcp);
+        self.route_vouching_answers(&mut tunnel);
         self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);
         self.mark_exempt_from_lock(&mut tunnel, shape);

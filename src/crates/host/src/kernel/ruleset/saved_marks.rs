@@ -38,9 +38,9 @@ impl Ruleset {
         if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
             output.rules.insert(1, request);
             // The rules cannot read the mark of a socket that the proxy has not accepted yet. Its segment would be delivered to
-            // this host, and answered with a reset from the client's address that takes plain routing.
+            // this host. A reset that the kernel sends from the client's address is no reply, and must not get the agent's mark.
             let to_client = Rule::new(
-                [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::SourceNotLocal],
+                [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::Reply, Match::SourceNotLocal],
                 Action::SetMark { value: self.mask.own(), mask },
                 "route a segment of the proxy to its client, even if its fwmark was overwritten",
             );
@@ -69,12 +69,35 @@ impl Ruleset {
             ];
             [skip(Match::ConnectionMarkIsNot { value: 0, mask })].into_iter().chain(tunnelled).chain(of_tcp).collect()
         };
-        let [arriving, leaving] = [Match::EnteredBy, Match::LeavesBy].map(|by| restoring(by(LOOPBACK.to_owned())));
+        let [arriving, leaving]: [Vec<Rule>; 2] =
+            [Match::EnteredBy, Match::LeavesBy].map(|by| restoring(by(LOOPBACK.to_owned())));
+        // The chain `saved_marks` does this too, but it is in the other table. If only that table were deleted, a client on
+        // this host would get the agent's mark from its connection, and pass both locks.
+        let of_proxy = Rule::new(
+            [
+                Match::ConnectionMark { value: self.mask.own(), mask },
+                Match::LeavesBy(LOOPBACK.to_owned()),
+                Match::SourceNotLocal,
+            ],
+            Action::MarkConnection { value: self.mask.carried(), mask },
+            "replace the fwmark of the proxy that another program has saved in the connection",
+        );
+        let leaving = [vec![of_proxy], leaving].concat();
         table.chains.extend([
             Chain::base("captured_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CONNTRACK, noting),
             Chain::base("erased_input", ChainKind::Filter, Hook::Input, PRIORITY_LAST, arriving),
             Chain::base("erased_postrouting", ChainKind::Filter, Hook::Postrouting, PRIORITY_LAST, leaving),
         ]);
+    }
+
+    /// Adds the rule of [`Self::undo_restored_mark`] for a SYN-ACK that enables the fast path. The rule that handles such a
+    /// SYN-ACK ends its chain, so this one is in the table `arctic_iptun`.
+    pub(super) fn route_vouching_answers(&self, table: &mut Table) {
+        let output = table.chains.iter_mut().find(|chain| chain.name == "output");
+        if let Some(output) = output.filter(|_| self.engine_answers) {
+            let matches = vec![Match::Priority(VOUCHING_PRIORITY), Match::Protocol(TCP), Match::Answering];
+            output.rules.insert(0, Rule { matches, ..self.undo_restored_mark() });
+        }
     }
 
     /// Returns the chain that notes the connection mark in the packet, for [`Self::restore_erased_mark`].
