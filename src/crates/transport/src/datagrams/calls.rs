@@ -1,7 +1,7 @@
 //! Recognizes calls, which need no marking. A call is a steady exchange of datagrams at a moderate rate, so games and remote
 //! desktops count too. Both directions are judged together, because the acknowledgements of a download are steady as well.
 
-use super::headers::{hash_of, is_media, is_wireguard, may_be_tunnelled_speech};
+use super::features::{hash_of, is_media, is_wireguard, may_be_tunnelled_speech};
 use crate::multiplexer::uplink_load::{Direction, period_of};
 use arctic_core::model::Mono;
 

@@ -1,6 +1,6 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
-use super::{calls::Kind, headers::may_be_tunnelled_speech, live::Rate};
+use super::{calls::Kind, features::may_be_tunnelled_speech, live::Rate};
 use crate::{iptun::packet::Ecn, multiplexer::PathId};
 use arctic_core::model::{Mono, TrafficClass};
 use std::{

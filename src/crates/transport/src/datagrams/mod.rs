@@ -2,7 +2,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `calls`, `headers` | Recognize calls and downloads. |
+//! | `calls`, `features` | Recognize calls and downloads. |
 //! | `live` | Recognizes the flows that keep their rate. |
 //! | `sequences`, `resequencer` | Retransmit the packets of downloads, and restore their order. |
 //! | `flows` | Queues the packets of each flow. |
@@ -15,8 +15,8 @@
 
 mod calls;
 mod copies;
+mod features;
 mod flows;
-mod headers;
 mod inbox;
 mod live;
 mod load;
@@ -108,7 +108,7 @@ pub(crate) struct Datagrams {
 impl Datagrams {
     /// Returns the flow and the class in which a packet travels. Later fragments have no ports, so they follow the first.
     fn classify(&mut self, now: Mono, packet: &[u8], flow: u64, class: TrafficClass) -> (u64, TrafficClass, Seen) {
-        let fragment = headers::fragment_of(packet);
+        let fragment = features::fragment_of(packet);
         if let Some((_, first)) = self.fragmented.filter(|(id, _)| fragment == Some((*id, false))) {
             return first;
         }
@@ -291,7 +291,7 @@ impl Multiplexer {
             }
         }
         for packet in
-            inbox.after(known).filter(|packet| headers::fragment_of(packet).is_none_or(|(_, is_first)| is_first))
+            inbox.after(known).filter(|packet| features::fragment_of(packet).is_none_or(|(_, is_first)| is_first))
         {
             let (seen, dscp) = (self.datagrams.calls.count(now, Direction::In, packet), tos_of(packet) >> 2);
             space.presence.has_call |= seen.kind == Kind::Call

@@ -5,8 +5,8 @@ use crate::{
     datagrams::{
         Datagrams,
         calls::Kind,
+        features::is_media,
         flows::{CodelParams, Flows},
-        headers::is_media,
         repair::{self, Content},
         sequences::{Origin, Sequences, persistence},
     },
