@@ -3,7 +3,7 @@
 use super::HUB;
 use crate::{Call, cubic::Cubic, world::ns};
 use arctic_core::model::{Mono, TrafficClass};
-use arctic_transport::session::Peer;
+use arctic_transport::{iptun::packet::Header, session::Peer};
 use std::{collections::VecDeque, time::Duration};
 
 /// Where a packet has the index of its flow, which ends its destination address, and its own number.
@@ -107,6 +107,7 @@ impl DatagramFlow {
         packet[..NUMBER_AT].fill(0);
         (packet[0], packet[1], packet[9], packet[FLOW_AT]) =
             (0x45, 4 * self.dscp + 2 * u8::from(self.is_ecn_capable), 17, index);
+        packet[2..4].copy_from_slice(&(bytes as u16).to_be_bytes());
         packet[NUMBER_AT - 4..NUMBER_AT].copy_from_slice(&self.header);
         packet
     }
@@ -180,8 +181,8 @@ impl DatagramFlow {
 }
 
 pub(super) fn serve(flows: &mut [DatagramFlow], now: Mono, side: usize, peer: &mut Peer) {
-    peer.take_datagrams(|packet, is_repaired| {
-        flows[usize::from(packet[FLOW_AT])].on_packet(ns(now), packet, is_repaired)
+    peer.take_datagrams(|packet, received| {
+        flows[usize::from(packet[FLOW_AT])].on_packet(ns(now), packet, received.is_repaired)
     });
     for (index, flow) in (0..).zip(flows) {
         if flow.sender != side {
@@ -196,7 +197,8 @@ pub(super) fn serve(flows: &mut [DatagramFlow], now: Mono, side: usize, peer: &m
             let mut packet = flow.packet(index, flow.bytes);
             packet[NUMBER_AT..][..4].copy_from_slice(&(flow.sent.len() as u32).to_be_bytes());
             flow.sent.push((ns(now), None));
-            let sent = peer.send_classified(now, &packet, index.into(), flow.avoids_metered, flow.class);
+            let header = Header::parse(&packet).expect("the flow builds IP packets");
+            let sent = peer.send_classified(now, &packet, Some(&header), index.into(), flow.avoids_metered, flow.class);
             flow.outcome.refused += usize::from(sent.is_err());
         }
     }

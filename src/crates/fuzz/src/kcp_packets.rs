@@ -109,6 +109,7 @@ impl Host {
                 _ = self.session.send_datagram(
                     self.now,
                     &vec![0x45; amount(&mut body).into()],
+                    None,
                     flow,
                     flow >= 128,
                     arctic_core::model::TrafficClass::ALL[flow as usize % 3],

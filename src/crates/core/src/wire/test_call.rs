@@ -11,7 +11,7 @@ const MAGIC: &[u8] = b"\0ac\0call";
 /// A reply repeats this many arrivals, so that a lost reply is not mistaken for a lost request.
 pub const ARRIVALS_MAX: usize = 16;
 
-/// The random number that names one call. It lies where the session looks for the addresses and ports of a flow.
+/// The random number that names one call. The session tells calls apart by the bytes 12 to 19 of their packets.
 pub type Token = [u8; 16];
 
 #[derive(Debug, Clone, PartialEq, Eq)]

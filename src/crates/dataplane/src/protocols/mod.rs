@@ -13,7 +13,7 @@ use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, Traffic
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu, Upkeep};
 use arctic_transport::{
     datagrams::{DatagramCounts, DatagramError},
-    iptun::INNER_MTU,
+    iptun::{INNER_MTU, packet::Header},
     multiplexer::Multiplexer,
     packet::PacketCounts,
 };
@@ -200,6 +200,7 @@ impl Protocols {
         now: Mono,
         peer: PeerId,
         packet: &[u8],
+        header: &Header,
         Treatment { flow, avoids_metered, class }: Treatment,
     ) -> Result<(), TunnelRefusal> {
         let at = unflushed.0.iter().position(|driver| driver.id == peer).unwrap_or(unflushed.0.len());
@@ -207,12 +208,12 @@ impl Protocols {
             if_released!(self, peer, |released| return released.send_packet(peer, packet, avoids_metered));
             unflushed.0.push(self.sessions.driver(peer).ok_or(TunnelRefusal::Unreachable)?);
         }
-        unflushed.0[at].with_peer(|peer| peer.send_classified(now, packet, flow, avoids_metered, class)).map_err(|e| {
-            match e {
+        unflushed.0[at]
+            .with_peer(|peer| peer.send_classified(now, packet, Some(header), flow, avoids_metered, class))
+            .map_err(|e| match e {
                 DatagramError::Metered => TunnelRefusal::Metered,
                 DatagramError::QueueFull => TunnelRefusal::Unreachable,
-            }
-        })
+            })
     }
 
     /// Sends the queued packets. Those of several peers are left to their tasks, and so to other cores.

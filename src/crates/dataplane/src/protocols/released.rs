@@ -11,6 +11,7 @@ use crate::{
 use arctic_compat::{Bound, DataPlane, OpenError, Packet, Refused, Released, Setup, Stream};
 use arctic_core::model::{Endpoint, InterfaceId, LocalPort, PeerId, Way};
 use arctic_host::env::{BoxFuture, BoxStream, EngineSetup};
+use arctic_transport::{datagrams::Received, iptun::packet::Header};
 use std::{fmt, io, sync::Arc, time::Duration};
 
 /// A released peer is silent once a response has taken this long and three RTTs.
@@ -94,7 +95,9 @@ impl DataPlane for Sessions {
     fn deliver(&self, packets: Vec<Packet>) {
         for of_peer in packets.chunk_by(|a, b| a.peer == b.peer) {
             let mut batch = Batch::default();
-            of_peer.iter().for_each(|packet| batch.push(packet.is_repaired, &packet.bytes));
+            for Packet { bytes, is_repaired, .. } in of_peer {
+                batch.push(Received { header: Header::parse(bytes).ok(), is_repaired: *is_repaired }, bytes);
+            }
             self.callees.get().inspect(|callees| (callees.deliver)(of_peer[0].peer, &mut batch));
         }
     }

@@ -15,6 +15,7 @@ use crate::lifecycle::Phase;
 use arctic_core::model::{Mono, Path, PeerId, SessionReport, Usage, UsageByPeer, lock};
 use arctic_core::wire::test_call::TestPacket;
 use arctic_transport::{
+    datagrams::Received,
     multiplexer::{Multiplexer, StreamEvent},
     noise::StaticKey,
     packet::frame::StreamId,
@@ -47,7 +48,7 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 thread_local! {
     /// The buffers of a pass belong to its thread, so that an idle peer has none.
-    static BUFFERS: Cell<(Batch<Transmit>, Batch<bool>)> = Cell::default();
+    static BUFFERS: Cell<(Batch<Transmit>, Batch<Received>)> = Cell::default();
 }
 
 /// The path on which a datagram has arrived, and the two bits of its ECN field.
@@ -265,9 +266,9 @@ impl Driver {
             if may_pass {
                 let now = self.now();
                 state.peer.handle_timeout(now);
-                state.peer.take_datagrams(|packet, is_repaired| match TestPacket::is_one(packet) {
+                state.peer.take_datagrams(|packet, received| match TestPacket::is_one(packet) {
                     true => test_packets.push((), packet),
-                    false => packets.push(is_repaired, packet),
+                    false => packets.push(received, packet),
                 });
                 state.fill(now, &mut out);
             }
@@ -286,7 +287,12 @@ impl Driver {
     }
 
     /// Makes the system calls of a pass, during which the lock is free for the streams.
-    fn finish_pass(self: &Arc<Self>, sessions: &Arc<Sessions>, out: &mut Batch<Transmit>, packets: &mut Batch<bool>) {
+    fn finish_pass(
+        self: &Arc<Self>,
+        sessions: &Arc<Sessions>,
+        out: &mut Batch<Transmit>,
+        packets: &mut Batch<Received>,
+    ) {
         if let Some(callees) = sessions.callees.get().filter(|_| !packets.is_empty()) {
             (callees.deliver)(self.id, packets);
         }

@@ -47,6 +47,7 @@ use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter}
 use arctic_transport::{
     Instance,
     budget::Budget,
+    datagrams::Received,
     session::{Identity, Responder},
 };
 use std::{
@@ -56,7 +57,7 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 /// Takes the IP packets of a peer, each with whether it was rebuilt from parity.
-pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<bool>) + Send + Sync>;
+pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<Received>) + Send + Sync>;
 
 /// The parts of the engine that the sessions call. They own the sessions, so none of these may keep them alive.
 pub(crate) struct Callees {

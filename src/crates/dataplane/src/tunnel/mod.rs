@@ -25,10 +25,13 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::env::TunnelState;
-use arctic_transport::iptun::{
-    TunnelRefusal,
-    offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments},
-    packet::Header,
+use arctic_transport::{
+    datagrams::Received,
+    iptun::{
+        TunnelRefusal,
+        offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments},
+        packet::Header,
+    },
 };
 use packets::{Output, Packets, QueuedPacket};
 use std::{
@@ -106,11 +109,11 @@ impl Tunnel {
     }
 
     /// Writes the packets of a peer to the device, if the gate lets them pass.
-    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<bool>) {
+    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
         let Some(device) = lock(&self.device).clone() else { return };
         self.with_output(&device, |out| {
             let mut packets = lock(&self.packets);
-            batch.iter_mut().for_each(|(is_repaired, packet)| packets.take_from_peer(out, peer, packet, is_repaired));
+            batch.iter_mut().for_each(|(received, packet)| packets.take_from_peer(out, peer, packet, received));
             packets.count();
         });
     }
@@ -189,16 +192,11 @@ impl Tunnel {
         });
     }
 
-    /// Queues a client's TCP segment for the proxy. Returns false if the packet is something else.
-    fn queue_tcp(&self, packet: &[u8]) -> bool {
-        let Ok(Header { protocol: TCP, source, dest, len, .. }) = Header::parse(packet) else { return false };
-        if alias_network(Family::of(dest)).contains(&dest) {
-            return false;
-        }
+    /// Queues a client's TCP segment for the proxy.
+    fn queue_tcp(&self, packet: &[u8], Header { source, dest, len, .. }: Header) {
         if !self.syns.push(source, dest, &packet[..len]) {
             self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
         }
-        true
     }
 
     fn publish(&self, latest: TunnelState) {
@@ -271,8 +269,11 @@ impl Tunnel {
                 Ok(mut segments) => {
                     while let Some(len) = segments.next_into(packet) {
                         count += 1;
-                        if !self.queue_tcp(&packet[..len]) {
-                            packets.take_from_device(out, &mut packet[..len]);
+                        let packet = &mut packet[..len];
+                        match Header::parse(packet) {
+                            Ok(header) if is_for_proxy(&header) => self.queue_tcp(packet, header),
+                            Ok(header) => packets.take_from_device(out, packet, header),
+                            Err(reason) => packets.refuse(reason, None),
                         }
                     }
                 }
@@ -282,4 +283,8 @@ impl Tunnel {
         }
         Ok(true)
     }
+}
+
+fn is_for_proxy(header: &Header) -> bool {
+    header.protocol == TCP && !alias_network(Family::of(header.dest)).contains(&header.dest)
 }

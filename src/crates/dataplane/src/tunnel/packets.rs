@@ -16,10 +16,11 @@ use arctic_core::{
     wire::ip::{ICMP, ICMP_V6},
 };
 use arctic_linux::conntrack;
+use arctic_transport::datagrams::Received;
 use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
-    gate::{Gate, Passed, Stop, tables::Tables},
+    gate::{Filter, Gate, Passed, Stop, tables::Tables},
     offload::GroBatch,
     packet::{End, Header, fragment, too_big},
 };
@@ -70,6 +71,7 @@ pub(super) struct Output<'a> {
 /// A packet that was queued by a bandwidth limit (dataplane.md §9).
 pub(super) struct QueuedPacket {
     packet: Vec<u8>,
+    header: Header,
     passed: Passed,
 }
 
@@ -120,28 +122,31 @@ impl Packets {
         }
     }
 
-    pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8]) {
-        match self.gate.take_from_device(packet, out.now) {
+    pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
+        match self.gate.filter(None, &mut header, packet, out.now) {
             Ok(passed) if !self.gate.snapshot().ip_tunnel => self.drop_passed(TunnelRefusal::Unreachable, &passed),
-            Ok(passed) if self.must_wait(&passed, passed.to_target) => self.wait(packet, passed),
-            Ok(passed) => self.hand_to_peer(out, &mut packet[..passed.len], &passed),
+            Ok(passed) if self.must_wait(&passed, passed.to_target) => self.wait(packet, header, passed),
+            Ok(passed) => self.hand_to_peer(out, &mut packet[..passed.len], &header, &passed),
             Err(stop) => self.stop(stop),
         }
     }
 
-    pub fn take_from_peer(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
+    pub fn take_from_peer(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], received: Received) {
         if !self.gate.snapshot().ip_tunnel {
             return self.refuse(TunnelRefusal::UnknownService, None);
         }
-        self.filter(out, peer, packet, is_repaired);
+        self.filter(out, peer, packet, received);
         while let Some(mut fragment) = self.gate.poll_fragment() {
-            self.filter(out, peer, &mut fragment, false);
+            let received = Received { header: Header::parse(&fragment).ok(), is_repaired: false };
+            self.filter(out, peer, &mut fragment, received);
         }
     }
 
-    fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], is_repaired: bool) {
-        let (header, verdict) = (Header::parse(packet).ok(), self.gate.take_from_peer(peer, packet, out.now));
-        verdict.iter().for_each(|passed| self.account(header, passed));
+    fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], received: Received) {
+        let Some(as_sent) = received.header else { return self.refuse(TunnelRefusal::Malformed, None) };
+        let mut header = as_sent;
+        let verdict = self.gate.filter(Some(peer), &mut header, packet, out.now);
+        verdict.iter().for_each(|passed| self.account(&as_sent, passed));
         if let Some(denied) = self.gate.poll_denied() {
             let (ends, forwarding) = (ends_of(denied.flow, denied.service, self.local), self.gate.snapshot());
             let to = Destination { protocol: ends.protocol, ..Destination::tcp(ends.destination) };
@@ -149,80 +154,77 @@ impl Packets {
                 self.counters.deny(ends, forwarding, why);
             }
         }
-        if let (Ok(passed), true) = (verdict, is_repaired) {
+        if let (Ok(passed), true) = (verdict, received.is_repaired) {
             self.counters_of(passed.service).tunnel_repaired.fetch_add(1, Relaxed);
         }
         match verdict {
-            Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, passed),
-            Ok(passed) => self.hand_to_device(out, &packet[..passed.len], &passed),
+            Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, header, passed),
+            Ok(passed) => self.hand_to_device(out, &packet[..passed.len], &header, &passed),
             Err(stop) => self.stop(stop),
         }
     }
 
-    pub fn hand_on(&mut self, out: &mut Output<'_>, QueuedPacket { mut packet, passed }: QueuedPacket) {
+    pub fn hand_on(&mut self, out: &mut Output<'_>, QueuedPacket { mut packet, header, passed }: QueuedPacket) {
         match passed.to_target {
-            true => self.hand_to_peer(out, &mut packet, &passed),
-            false => self.hand_to_device(out, &packet, &passed),
+            true => self.hand_to_peer(out, &mut packet, &header, &passed),
+            false => self.hand_to_device(out, &packet, &header, &passed),
         }
     }
 
-    fn hand_to_peer(&mut self, out: &mut Output<'_>, packet: &mut [u8], passed: &Passed) {
-        let Some((header, mtu)) = self.exceeded_mtu(out, packet, passed) else {
-            return self.queue(out, packet, passed);
+    fn hand_to_peer(&mut self, out: &mut Output<'_>, packet: &mut [u8], header: &Header, passed: &Passed) {
+        let Some(mtu) = self.exceeded_mtu(out, header.protocol, passed) else {
+            return self.queue(out, packet, header, passed);
         };
         // The session splits an IPv4 packet with less overhead than fragments have.
-        if let Some(parts) = fragment(packet, &header, if header.may_be_fragmented { INNER_MTU } else { mtu }) {
-            return parts.iter().for_each(|part| self.queue(out, part, &Passed { len: part.len(), ..*passed }));
+        if let Some(parts) = fragment(packet, header, if header.may_be_fragmented { INNER_MTU } else { mtu }) {
+            return parts.iter().for_each(|part| match Header::parse(part) {
+                Ok(header) => self.queue(out, part, &header, &Passed { len: part.len(), ..*passed }),
+                Err(reason) => self.drop_passed(reason, passed),
+            });
         }
         if header.may_be_fragmented {
-            return self.queue(out, packet, passed);
+            return self.queue(out, packet, header, passed);
         }
         // Restore the destination from before translation, which is the address that the kernel knows.
         header.set_address(packet, End::Dest, passed.was_for);
-        if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..header }, mtu) {
+        if let Some(error) = too_big(packet, &Header { dest: passed.was_for, ..*header }, mtu) {
             // The kernel routes the ICMP error back to the sender, which will then send smaller packets.
             out.gro_batch.push(&error, out.joins);
         }
         self.drop_passed(TunnelRefusal::TooBig, passed);
     }
 
-    fn queue(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {
-        let treatment = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, packet);
-        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, treatment) {
+    fn queue(&mut self, out: &mut Output<'_>, packet: &[u8], header: &Header, passed: &Passed) {
+        let treatment = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, packet, header);
+        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, header, treatment) {
             Ok(()) => {
                 self.sent_last.insert(passed.peer, passed.service);
-                self.account(Header::parse(packet).ok(), passed);
+                self.account(header, passed);
                 self.note(passed);
             }
             Err(reason) => self.drop_passed(reason, passed),
         }
     }
 
-    /// Returns the header of a packet that is too large for its peer, and the MTU that it exceeds.
-    fn exceeded_mtu(
-        &self,
-        out: &mut Output<'_>,
-        packet: &[u8],
-        &Passed { peer, len, .. }: &Passed,
-    ) -> Option<(Header, u16)> {
+    /// Returns the MTU that a packet exceeds, if it is too large for its peer.
+    fn exceeded_mtu(&self, out: &mut Output<'_>, protocol: u8, &Passed { peer, len, .. }: &Passed) -> Option<u16> {
         if len <= ADVERTISED_MTU_MIN.into() {
             return None;
         }
-        let header = Header::parse(packet).ok()?;
-        let kind = (peer, header.protocol);
+        let kind = (peer, protocol);
         if out.fitting.is_some_and(|(known, bytes)| known == kind && len <= bytes) {
             return None;
         }
         // A ping finds the size up to which packets are not split.
-        let is_carried = ![ICMP, ICMP_V6].contains(&header.protocol) && self.protocols.takes_large_packets(peer);
+        let is_carried = ![ICMP, ICMP_V6].contains(&protocol) && self.protocols.takes_large_packets(peer);
         let mtu = if is_carried { DEVICE_MTU } else { self.protocols.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
         out.fitting = Some((kind, len.min(mtu.into())));
-        (len > mtu.into()).then_some((header, mtu.max(ADVERTISED_MTU_MIN)))
+        (len > mtu.into()).then_some(mtu.max(ADVERTISED_MTU_MIN))
     }
 
-    fn hand_to_device(&mut self, out: &mut Output<'_>, packet: &[u8], passed: &Passed) {
+    fn hand_to_device(&mut self, out: &mut Output<'_>, packet: &[u8], header: &Header, passed: &Passed) {
         if !self.occupied.is_empty() {
-            self.vacate_for(packet);
+            self.vacate_for(header);
         }
         out.gro_batch.push(packet, out.joins);
         self.note(passed);
@@ -230,9 +232,8 @@ impl Packets {
 
     /// Deletes the entry that would keep a client from its server forever. Without ports, NAT has room for one client of
     /// each server. If the entry were deleted any earlier, the server's next packet would take its place.
-    fn vacate_for(&mut self, packet: &[u8]) {
-        if let Ok(Header { source, dest, protocol, .. }) = Header::parse(packet)
-            && number_of(source).is_some()
+    fn vacate_for(&mut self, &Header { source, dest, protocol, .. }: &Header) {
+        if number_of(source).is_some()
             && let Some(entry) = self.occupied.remove(&(dest, protocol))
             && let Err(e) = conntrack::delete_entry(entry)
         {
@@ -245,19 +246,19 @@ impl Packets {
         is_at_source && self.gate.snapshot().services.get(&passed.service).is_some_and(|s| s.limit_mbps > 0)
     }
 
-    fn wait(&self, packet: &[u8], passed: Passed) {
-        let (queued, admit) = (QueuedPacket { packet: packet[..passed.len].to_vec(), passed }, self.admit.clone());
+    fn wait(&self, packet: &[u8], header: Header, passed: Passed) {
+        let (queued, admit) =
+            (QueuedPacket { packet: packet[..passed.len].to_vec(), header, passed }, self.admit.clone());
         let limiters = self.shaper.limiters(passed.service);
         let limiter = if passed.to_target { &limiters.to_target } else { &limiters.to_source };
-        let flow = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, &queued.packet).flow;
+        let flow = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, &queued.packet, &header).flow;
         if !limiter.pass(FlowId(flow), passed.len, move || _ = admit.send(queued)) {
             self.drop_passed(TunnelRefusal::OverLimit, &passed);
         }
     }
 
     /// The header is the one that the packet has between the peers, with the client's real address.
-    fn account(&mut self, header: Option<Header>, passed: &Passed) {
-        let Some(Header { source, dest, .. }) = header else { return };
+    fn account(&mut self, &Header { source, dest, .. }: &Header, passed: &Passed) {
         let account = if passed.to_target {
             Account::of(passed.peer, source, dest)
         } else {

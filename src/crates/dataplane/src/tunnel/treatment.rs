@@ -9,16 +9,19 @@ use arctic_transport::iptun::packet::{Header, Role, tos_of};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// The packet must have the client's real address. Non-first fragments have no ports, so they form a separate flow.
-pub(super) fn treatment_of(forwarding: &Forwarding, service: ServiceId, to_target: bool, packet: &[u8]) -> Treatment {
+pub(super) fn treatment_of(
+    forwarding: &Forwarding,
+    service: ServiceId,
+    to_target: bool,
+    packet: &[u8],
+    header: &Header,
+) -> Treatment {
     let avoids_metered = forwarding.avoids_metered(service);
-    let Ok(header) = Header::parse(packet) else {
-        return Treatment { flow: 0, avoids_metered, class: TrafficClass::Normal };
-    };
     let (from, to) = match header.role(packet) {
         Ok(Some(Role::Data { from, to })) => (Some(from), Some(to)),
         _ => (None, None),
     };
-    let Header { source, dest, protocol, .. } = header;
+    let Header { source, dest, protocol, .. } = *header;
     let mut hasher = DefaultHasher::new();
     (source, dest, protocol, from.zip(to).unwrap_or_default()).hash(&mut hasher);
     let (client, ip, port) = if to_target { (source, dest, to) } else { (dest, source, from) };
@@ -51,7 +54,9 @@ mod tests {
         let classes = ServiceOptions { routes: [(1, Background)].into(), ..Default::default() };
         let mut forwarding = Forwarding::default();
         forwarding.classes = ClassTable::new([&Service { id, version: 1, body }], [(id, classes)].into());
-        let class = |to_target, packet: Vec<u8>| treatment_of(&forwarding, id, to_target, &packet).class;
+        let class = |to_target, packet: Vec<u8>| {
+            treatment_of(&forwarding, id, to_target, &packet, &Header::parse(&packet).unwrap()).class
+        };
         assert_eq!(class(true, expedited((1, 200), (2, 69))), Background);
         assert_eq!(class(false, expedited((2, 69), (1, 200))), Background);
         assert_eq!(class(true, expedited((1, 69), (2, 200))), Realtime);

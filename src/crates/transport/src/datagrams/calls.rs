@@ -1,7 +1,7 @@
 //! Recognizes calls, which need no marking. A call is a steady exchange of datagrams at a moderate rate, so games and remote
 //! desktops count too. Both directions are judged together, because the acknowledgements of a download are steady as well.
 
-use super::features::{hash_of, is_media, is_wireguard, may_be_tunnelled_speech};
+use super::features::Features;
 use crate::multiplexer::uplink_load::{Direction, period_of};
 use arctic_core::model::Mono;
 
@@ -64,7 +64,7 @@ struct Exchange {
 }
 
 impl Exchange {
-    fn count(&mut self, period: u64, way: usize, packet: &[u8]) -> Seen {
+    fn count(&mut self, period: u64, way: usize, bytes: u32, looks_like_media: bool) -> Seen {
         if self.period != period {
             let goes_on = self.period + 1 == period && self.is_steady();
             self.steady_periods = if goes_on { self.steady_periods.saturating_add(1) } else { 0 };
@@ -78,13 +78,12 @@ impl Exchange {
             self.full_packets = [0; 2];
         }
         self.packets[way] += 1;
-        self.full_packets[way] += u32::from(packet.len() as u32 >= FULL_PACKET_BYTES);
-        self.bytes[way] = self.bytes[way].saturating_add(packet.len() as u32);
-        let looks_like_media = is_media(packet);
+        self.full_packets[way] += u32::from(bytes >= FULL_PACKET_BYTES);
+        self.bytes[way] = self.bytes[way].saturating_add(bytes);
         let before = if self.last_period[way].is_none() && looks_like_media { u16::MAX } else { self.media[way] };
         self.media[way] = (before << 1) | u16::from(looks_like_media);
         self.last_period[way] = Some(period);
-        if packet.len() as u32 >= FULL_PACKET_BYTES && !looks_like_media {
+        if bytes >= FULL_PACKET_BYTES && !looks_like_media {
             self.ordered_until[way] = period + ORDERED_PERIODS;
         }
         let kind = match self.steady_periods {
@@ -145,19 +144,19 @@ impl Calls {
         &mut set[at]
     }
 
-    pub fn count(&mut self, now: Mono, direction: Direction, packet: &[u8]) -> Seen {
-        let (hash, period, way) = (hash_of(packet), period_of(now), direction as usize);
+    pub fn count(&mut self, now: Mono, direction: Direction, bytes: usize, features: Features) -> Seen {
+        let (hash, period, way) = (features.hash, period_of(now), direction as usize);
         let mut is_tunnelled = false;
-        if may_be_tunnelled_speech(packet) {
+        if features.may_be_tunnelled_speech {
             let inside = self.find(!hash, period);
-            let seen = inside.count(period, way, packet);
+            let seen = inside.count(period, way, bytes as u32, features.is_media);
             is_tunnelled = seen.kind == Kind::Call && seen.is_interactive && inside.is_regular[way];
             // The replay windows of the other VPNs are too short for a call to overtake their download.
-            if is_tunnelled && is_wireguard(packet) {
+            if is_tunnelled && features.is_wireguard {
                 return Seen { is_tunnelled, overtakes: true, ..seen };
             }
         }
-        Seen { is_tunnelled, ..self.find(hash, period).count(period, way, packet) }
+        Seen { is_tunnelled, ..self.find(hash, period).count(period, way, bytes as u32, features.is_media) }
     }
 }
 
@@ -165,11 +164,10 @@ impl Calls {
 mod tests {
     use super::*;
 
-    fn udp(start: &[u8], bytes: usize) -> Vec<u8> {
-        let mut packet = vec![0; bytes];
-        (packet[0], packet[9]) = (0x45, 17);
-        packet[28..][..start.len()].copy_from_slice(start);
-        packet
+    fn udp(start: &[u8], bytes: usize) -> Features {
+        let payload = [start, &vec![0; bytes - 28 - start.len()]].concat();
+        let packet = arctic_testing::packets::udp("10.0.0.1", "10.0.0.2", 1, 2, &payload);
+        Features::of(&packet, crate::iptun::packet::Header::parse(&packet).ok().as_ref())
     }
 
     #[test]
@@ -182,9 +180,9 @@ mod tests {
             (Some(srt_control), quic, false),
         ] {
             let (mut calls, now) = (Calls::default(), Mono::default());
-            reply.inspect(|reply| _ = calls.count(now, Direction::In, &udp(reply, 80)));
+            reply.inspect(|reply| _ = calls.count(now, Direction::In, 80, udp(reply, 80)));
             assert_eq!(
-                calls.count(now, Direction::Out, &udp(data, 1280)).wants_order,
+                calls.count(now, Direction::Out, 1280, udp(data, 1280)).wants_order,
                 wants_order,
                 "{reply:?} {data:?}"
             );
@@ -196,7 +194,8 @@ mod tests {
         for (first, is_wireguard) in [(4, true), (0x48, false)] {
             let mut calls = Calls::default();
             for ms in (0..2000).step_by(20) {
-                let mut count = |direction, bytes| calls.count(Mono::from_ms(ms), direction, &udp(&[first], bytes));
+                let mut count =
+                    |direction, bytes| calls.count(Mono::from_ms(ms), direction, bytes, udp(&[first], bytes));
                 let [ack, _] = [124, 268].map(|bytes| count(Direction::In, bytes));
                 let speech = count(Direction::Out, 268);
                 let [.., full] = [1400; 10].map(|bytes| count(Direction::Out, bytes));

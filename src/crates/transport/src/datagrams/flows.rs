@@ -1,6 +1,6 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
-use super::{calls::Kind, features::may_be_tunnelled_speech, live::Rate};
+use super::{calls::Kind, features::Features, live::Rate};
 use crate::{iptun::packet::Ecn, multiplexer::PathId};
 use arctic_core::model::{Mono, TrafficClass};
 use std::{
@@ -46,6 +46,7 @@ impl Allowance {
 
 pub(super) struct Packet {
     pub bytes: Vec<u8>,
+    pub features: Features,
     pub queued_at: Mono,
     expires: Mono,
     /// The flow in whose sequence the packet travels, if it does, and the bytes of it that have left.
@@ -128,7 +129,7 @@ impl Flow {
             return true;
         }
         let waited = now - packet.queued_at;
-        if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && may_be_tunnelled_speech(&packet.bytes)) {
+        if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && packet.features.may_be_tunnelled_speech) {
             return false;
         }
         let codel =
@@ -152,10 +153,18 @@ impl Flow {
         Ecn::of(&packet.bytes) == Ecn::NotCapable
     }
 
-    pub fn push(&mut self, now: Mono, expires: Mono, packet: &[u8], ordered_in: Option<u64>, buffers: &mut Buffers) {
+    pub fn push(
+        &mut self,
+        now: Mono,
+        expires: Mono,
+        packet: &[u8],
+        features: Features,
+        ordered_in: Option<u64>,
+        buffers: &mut Buffers,
+    ) {
         let mut bytes = buffers.spare.pop().unwrap_or_default();
         packet.clone_into(&mut bytes);
-        let packet = Packet { bytes, queued_at: now, expires, ordered_in, sent_bytes: 0 };
+        let packet = Packet { bytes, features, queued_at: now, expires, ordered_in, sent_bytes: 0 };
         buffers.used_bytes += packet.memory();
         self.packets.push_back(packet);
     }

@@ -2,11 +2,11 @@
 
 use super::{resequencer::Resequencer, sequences::MEMORY_MAX_BYTES};
 use crate::{
-    iptun::packet::Ecn,
+    iptun::packet::{Ecn, Header},
     packet::frame::{Fragment, Frame},
 };
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 /// The limits on what waits for the caller, who normally takes everything after each batch of packets.
 const WAITING_MAX_BYTES: usize = 8 << 20;
@@ -30,6 +30,22 @@ impl Arrival {
     }
 }
 
+/// What is known about a received datagram.
+#[derive(Clone, Copy, PartialEq)]
+pub struct Received {
+    /// The header, if the datagram is a well-formed IP packet.
+    pub header: Option<Header>,
+    /// Whether parity has repaired the datagram.
+    pub is_repaired: bool,
+}
+
+struct Entry {
+    /// Where the datagram is in the inbox's bytes.
+    at: Range<usize>,
+    header: Option<Header>,
+    arrival: Arrival,
+}
+
 struct Part {
     /// The ID of the datagram, and its number of fragments.
     datagram: (u32, u8),
@@ -42,8 +58,7 @@ struct Part {
 #[derive(Default)]
 pub(super) struct Inbox {
     bytes: Vec<u8>,
-    /// Where each datagram ends in `bytes`.
-    ends: Vec<(usize, Arrival)>,
+    entries: Vec<Entry>,
     parts: VecDeque<Part>,
     pub resequencer: Resequencer,
     pub dropped: u64,
@@ -51,21 +66,21 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub fn push(&mut self, now: Mono, frame: &Frame<'_>, arrival: Arrival) {
-        let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.ends.len() >= WAITING_MAX;
+        let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.entries.len() >= WAITING_MAX;
         match *frame {
             Frame::Datagram(_) | Frame::Fragment(_) if is_full => self.dropped += 1,
-            Frame::Datagram(datagram) => append_to(&mut self.bytes, &mut self.ends)(datagram, arrival),
+            Frame::Datagram(datagram) => append_to(&mut self.bytes, &mut self.entries)(datagram, arrival),
             Frame::Fragment(fragment) => self.push_fragment(now, fragment, arrival),
             Frame::Piece(_) if self.bytes.len() >= WAITING_MAX_BYTES + MEMORY_MAX_BYTES => self.dropped += 1,
             Frame::Piece(piece) if !piece.data.is_empty() => {
-                self.resequencer.push(now, piece, arrival, append_to(&mut self.bytes, &mut self.ends))
+                self.resequencer.push(now, piece, arrival, append_to(&mut self.bytes, &mut self.entries))
             }
             _ => {}
         }
     }
 
     pub fn handle_timeout(&mut self, now: Mono) {
-        self.resequencer.handle_timeout(now, append_to(&mut self.bytes, &mut self.ends));
+        self.resequencer.handle_timeout(now, append_to(&mut self.bytes, &mut self.entries));
     }
 
     fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut arrival: Arrival) {
@@ -79,43 +94,49 @@ impl Inbox {
             }
             return self.parts.push_back(Part { datagram, index, data: data.to_vec(), arrived: now, arrival });
         }
+        let start = self.bytes.len();
         for part in (0..count).map(find) {
             self.bytes.extend_from_slice(part.map_or(data, |part| &part.data));
             arrival = part.map_or(arrival, |part| part.arrival.or(arrival));
         }
-        self.ends.push((self.bytes.len(), arrival));
+        self.entries.push(Entry::of(&self.bytes, start, arrival));
         self.parts.retain(|part| part.datagram != datagram);
     }
 
     pub fn len(&self) -> usize {
-        self.ends.len()
+        self.entries.len()
     }
 
-    /// Returns the waiting datagrams without the first `count`.
-    pub fn after(&self, count: usize) -> impl Iterator<Item = &[u8]> {
-        let start = |at: usize| at.checked_sub(1).map_or(0, |before| self.ends[before].0);
-        (count..self.len()).map(move |at| &self.bytes[start(at)..self.ends[at].0])
+    /// Returns the waiting datagrams and their headers, without the first `count`.
+    pub fn after(&self, count: usize) -> impl Iterator<Item = (&[u8], Option<&Header>)> {
+        self.entries[count..].iter().map(|entry| (&self.bytes[entry.at.clone()], entry.header.as_ref()))
     }
 
-    pub fn take(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
-        let mut start = 0;
-        for (end, arrival) in self.ends.drain(..) {
-            let packet = &mut self.bytes[start..end];
+    pub fn take(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
+        for Entry { at, header, arrival } in self.entries.drain(..) {
+            let packet = &mut self.bytes[at];
             if arrival.is_marked {
                 Ecn::CongestionExperienced.apply_to(packet);
             }
-            each(packet, arrival.is_repaired);
-            start = end;
+            each(packet, Received { header, is_repaired: arrival.is_repaired });
         }
         self.bytes.clear();
         // A gap that is filled can release many megabytes at once.
         self.bytes.shrink_to(KEPT_BYTES);
+        self.entries.shrink_to(KEPT_BYTES / size_of::<Entry>());
     }
 }
 
-fn append_to(bytes: &mut Vec<u8>, ends: &mut Vec<(usize, Arrival)>) -> impl FnMut(&[u8], Arrival) {
+impl Entry {
+    /// Parses the datagram that fills `bytes` from `start` on.
+    fn of(bytes: &[u8], start: usize, arrival: Arrival) -> Self {
+        Self { at: start..bytes.len(), header: Header::parse(&bytes[start..]).ok(), arrival }
+    }
+}
+
+fn append_to(bytes: &mut Vec<u8>, entries: &mut Vec<Entry>) -> impl FnMut(&[u8], Arrival) {
     move |datagram, arrival| {
         bytes.extend_from_slice(datagram);
-        ends.push((bytes.len(), arrival));
+        entries.push(Entry::of(bytes, bytes.len() - datagram.len(), arrival));
     }
 }

@@ -26,13 +26,14 @@ mod repair;
 mod resequencer;
 mod sequences;
 
+pub use inbox::Received;
 pub(crate) use queue::DatagramQueue;
 
 use crate::{
     budget::{Pool, Share},
     iptun::{
         INNER_MTU,
-        packet::{Ecn, tos_of},
+        packet::{DatagramId, Ecn, Header, Part, tos_of},
     },
     multiplexer::{Multiplexer, PathId, uplink_load::Direction},
     packet::{
@@ -42,6 +43,7 @@ use crate::{
 };
 use arctic_core::model::{Mono, TrafficClass};
 use calls::{Calls, Kind, Seen};
+use features::Features;
 use flows::Flows;
 use inbox::{Arrival, Inbox};
 use repair::Repairer;
@@ -89,7 +91,7 @@ pub struct DatagramCounts {
 pub(crate) struct Datagrams {
     calls: Calls,
     /// The latest first fragment, and how it was classified.
-    fragmented: Option<(u32, (u64, TrafficClass, Seen))>,
+    fragmented: Option<(DatagramId, (u64, TrafficClass, Seen))>,
     flows: Flows,
     /// The ID of the last datagram that was split.
     last_split: u32,
@@ -107,17 +109,25 @@ pub(crate) struct Datagrams {
 
 impl Datagrams {
     /// Returns the flow and the class in which a packet travels. Later fragments have no ports, so they follow the first.
-    fn classify(&mut self, now: Mono, packet: &[u8], flow: u64, class: TrafficClass) -> (u64, TrafficClass, Seen) {
-        let fragment = features::fragment_of(packet);
-        if let Some((_, first)) = self.fragmented.filter(|(id, _)| fragment == Some((*id, false))) {
+    fn classify(
+        &mut self,
+        now: Mono,
+        packet: &[u8],
+        header: Option<&Header>,
+        features: Features,
+        flow: u64,
+        class: TrafficClass,
+    ) -> (u64, TrafficClass, Seen) {
+        let fragment = header.and_then(|header| Some((header.datagram_id(packet)?, header.part)));
+        if let Some((_, first)) = self.fragmented.filter(|(id, _)| fragment == Some((*id, Part::Later))) {
             return first;
         }
-        let mut seen = self.calls.count(now, Direction::Out, packet);
+        let mut seen = self.calls.count(now, Direction::Out, packet.len(), features);
         if seen.overtakes && self.sequences.has(flow) && self.sequences.span() > OVERTAKEN_MAX {
             seen = Seen { kind: Kind::Download, wants_order: true, overtakes: false, ..seen };
         }
         let classified = (if seen.overtakes { !flow } else { flow }, class, seen);
-        if let Some((id, true)) = fragment {
+        if let Some((id, Part::First)) = fragment {
             self.fragmented = Some((id, classified));
         }
         classified
@@ -158,16 +168,18 @@ impl Multiplexer {
             memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > PIECES_MIN_BYTES;
     }
 
-    /// Queues an IP packet of at most 65,535 bytes. Packets with the same `flow` leave in order.
+    /// Queues a datagram of at most 65,535 bytes, with its header if it is an IP packet. Those of one `flow` leave in order.
     pub fn send_datagram(
         &mut self,
         now: Mono,
         packet: &[u8],
+        header: Option<&Header>,
         flow: u64,
         avoids_metered: bool,
         class: TrafficClass,
     ) -> Result<(), DatagramError> {
-        let (flow, class, seen) = self.datagrams.classify(now, packet, flow, class);
+        let features = Features::of(packet, header);
+        let (flow, class, seen) = self.datagrams.classify(now, packet, header, features, flow, class);
         let Datagrams { sequences, inbox, has_extensions, .. } = &self.datagrams;
         // A marked packet of IPsec would push the download that it overtakes out of their common replay window.
         let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(flow));
@@ -184,7 +196,7 @@ impl Multiplexer {
         }
         let flow = flows.all.entry(key).or_default();
         let wait = if spaces.all.iter().any(|space| space.is_measured) { WAIT_MAX } else { FIRST_WAIT_MAX };
-        flow.push(now, now + wait, packet, ordered_in, &mut flows.buffers);
+        flow.push(now, now + wait, packet, features, ordered_in, &mut flows.buffers);
         if seen.is_tunnelled && !seen.overtakes {
             flow.on_speech(now);
         }
@@ -226,8 +238,8 @@ impl Multiplexer {
         Ok(())
     }
 
-    /// Passes each received IP packet to `each`, with whether parity has repaired it.
-    pub fn take_datagrams(&mut self, each: impl FnMut(&mut [u8], bool)) {
+    /// Passes each received datagram to `each`.
+    pub fn take_datagrams(&mut self, each: impl FnMut(&mut [u8], Received)) {
         self.datagrams.inbox.take(each);
     }
 
@@ -290,10 +302,9 @@ impl Multiplexer {
                 _ => inbox.push(now, frame, arrival(is_rebuilt)),
             }
         }
-        for packet in
-            inbox.after(known).filter(|packet| features::fragment_of(packet).is_none_or(|(_, is_first)| is_first))
-        {
-            let (seen, dscp) = (self.datagrams.calls.count(now, Direction::In, packet), tos_of(packet) >> 2);
+        for (packet, header) in inbox.after(known).filter(|(_, header)| header.is_none_or(|h| h.part != Part::Later)) {
+            let seen = self.datagrams.calls.count(now, Direction::In, packet.len(), Features::of(packet, header));
+            let dscp = tos_of(packet) >> 2;
             space.presence.has_call |= seen.kind == Kind::Call
                 && (seen.is_interactive || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
             if dscp != 0 && self.datagrams.has_extensions {

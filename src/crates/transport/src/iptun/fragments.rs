@@ -3,17 +3,15 @@
 //! Two hosts may send requests to each other, and only the first fragment of a datagram has the ports that show which it
 //! is. The other fragments share its IP identification, and may overtake it.
 
+use super::packet::DatagramId;
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, net::IpAddr, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 /// How far apart the fragments of a datagram may arrive. It is short, because a host uses its identifications again.
 const LIFETIME: Duration = Duration::from_secs(2);
 /// The most datagrams that are remembered for one peer, and the most fragments that wait.
 const DATAGRAMS_MAX: usize = 1024;
 const HELD_MAX: usize = 256;
-
-/// The IP identification, source and destination of a datagram.
-pub(super) type DatagramId = (u32, IpAddr, IpAddr);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {

@@ -27,6 +27,9 @@ pub enum Part {
     Later,
 }
 
+/// The IP identification, source and destination of a datagram.
+pub(crate) type DatagramId = (u32, IpAddr, IpAddr);
+
 /// Returns the byte with the DSCP and the ECN field.
 pub fn tos_of(packet: &[u8]) -> u8 {
     match *packet {
@@ -186,7 +189,11 @@ impl Header {
         })
     }
 
-    /// Returns the number that the fragments of a datagram share, or `None` if the packet is whole.
+    /// Returns what the fragments of a datagram share, or `None` if the packet is whole.
+    pub(crate) fn datagram_id(&self, packet: &[u8]) -> Option<DatagramId> {
+        Some((self.identification(packet)?, self.source, self.dest))
+    }
+
     pub(super) fn identification(&self, packet: &[u8]) -> Option<u32> {
         if self.part == Part::Whole {
             return None;
@@ -250,6 +257,15 @@ impl Header {
             && let Some(checksum) = self.transport_checksum(packet)
         {
             adjust(packet, checksum, &old.0[..old.1], &new.0[..new.1]);
+        }
+    }
+
+    /// Replaces an address both in the packet and in this header.
+    pub(super) fn translate(&mut self, packet: &mut [u8], end: End, new: IpAddr) {
+        self.set_address(packet, end, new);
+        match end {
+            End::Source => self.source = new,
+            End::Dest => self.dest = new,
         }
     }
 

@@ -5,7 +5,6 @@ use crate::{
     datagrams::{
         Datagrams,
         calls::Kind,
-        features::is_media,
         flows::{CodelParams, Flows},
         repair::{self, Content},
         sequences::{Origin, Sequences, persistence},
@@ -130,7 +129,7 @@ impl DatagramQueue {
                     self.protector.pause(now);
                 }
                 flow.turn_bytes += bytes;
-                packing.has_message |= flow.kind == Kind::Other && rank == LIGHT && !is_media(&packet.bytes);
+                packing.has_message |= flow.kind == Kind::Other && rank == LIGHT && !packet.features.is_media;
                 self.load.has_download |= flow.kind == Kind::Download;
                 self.holds.has_call |= flow.kind == Kind::Call;
                 self.holds.avoids_metered |= key.1;

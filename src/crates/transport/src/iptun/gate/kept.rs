@@ -6,8 +6,7 @@
 use super::{Gate, Passed, Stop, TunnelRefusal, remember, reply_key, request_key};
 use crate::iptun::{
     flows::{Flow, FlowKey, Flows},
-    fragments::DatagramId,
-    packet::{End, Header, Part, Role},
+    packet::{DatagramId, End, Header, Part, Role},
 };
 use arctic_core::model::{Mono, PeerId};
 use std::collections::VecDeque;
@@ -36,7 +35,7 @@ impl Gate {
         &mut self,
         peer: PeerId,
         packet: &mut [u8],
-        header: &Header,
+        header: &mut Header,
         now: Mono,
     ) -> Result<Passed, Stop> {
         let role = header.role(packet)?;
@@ -56,14 +55,14 @@ impl Gate {
             return Err(Stop::Refused { reason: TunnelRefusal::NoFlow, service: Some((service, peer)) });
         } else if !self.forwarding.keeps_address(peer, header.source, header.dest) {
             // The error comes from a router whose address the peer does not offer.
-            header.set_address(packet, End::Source, key.client);
+            header.translate(packet, End::Source, key.client);
         }
         Ok(Passed { peer, service, flow: None, to_target: true, len: header.len, was_for: header.dest })
     }
 
     /// Checks a packet from the TUN device if it is a reply to a client that has kept its address.
     pub(super) fn kept_reply(&mut self, packet: &[u8], header: &Header, now: Mono) -> Option<Result<Passed, Stop>> {
-        let id = header.identification(packet).map(|id| (id, header.source, header.dest));
+        let id = header.datagram_id(packet);
         let key = if header.part == Part::Later {
             self.kept.fragmented.iter().find(|(of, _)| Some(*of) == id)?.1
         } else {

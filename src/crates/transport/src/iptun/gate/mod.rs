@@ -182,12 +182,12 @@ impl Gate {
 
     /// Checks and translates a packet that was read from the TUN device.
     pub fn take_from_device(&mut self, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        self.take(None, packet, now)
+        self.filter(None, &mut Header::parse(packet)?, packet, now)
     }
 
     /// Checks and translates a packet that was received from a peer.
     pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        self.take(Some(peer), packet, now)
+        self.filter(Some(peer), &mut Header::parse(packet)?, packet, now)
     }
 
     /// Returns the flow of the last packet from a peer, if the policy has refused that flow for the first time.
@@ -200,19 +200,40 @@ impl Gate {
     pub fn poll_fragment(&mut self) -> Option<Vec<u8>> {
         self.freed.pop()
     }
+}
 
-    fn take(&mut self, from: Option<PeerId>, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        let header = Header::parse(packet)?;
+/// Lets a caller that has already parsed a packet use the gate. It is a trait because `Gate` is exported.
+pub trait Filter {
+    /// Checks and translates a packet from a peer, or from the TUN device if `from` is `None`. `header` must be that of
+    /// the packet, and is translated with it.
+    fn filter(
+        &mut self,
+        from: Option<PeerId>,
+        header: &mut Header,
+        packet: &mut [u8],
+        now: Mono,
+    ) -> Result<Passed, Stop>;
+}
+
+impl Filter for Gate {
+    fn filter(
+        &mut self,
+        from: Option<PeerId>,
+        header: &mut Header,
+        packet: &mut [u8],
+        now: Mono,
+    ) -> Result<Passed, Stop> {
+        let before = *header;
         let role = header
             .role(packet)
             .ok()
             .flatten()
             .filter(|role| matches!(role, Role::Data { .. }) && header.part == Part::Whole);
-        let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..header }, from, now });
+        let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..before }, from, now });
         if let Some(CachedVerdict { passed, changed, .. }) =
             self.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
         {
-            changed.iter().for_each(|(end, address)| header.set_address(packet, *end, *address));
+            changed.iter().for_each(|(end, address)| header.translate(packet, *end, *address));
             return Ok(Passed { len: header.len, ..*passed });
         }
         self.last = None;
@@ -220,14 +241,15 @@ impl Gate {
             None => self.check_from_device(packet, header, now),
             Some(peer) => self.check_from_peer(peer, packet, header, now),
         }?;
-        let after = Header::parse(packet)?;
-        let ends = [(End::Source, header.source, after.source), (End::Dest, header.dest, after.dest)];
+        let ends = [(End::Source, before.source, header.source), (End::Dest, before.dest, header.dest)];
         let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
         self.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
         Ok(passed)
     }
+}
 
-    fn check_from_device(&mut self, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
+impl Gate {
+    fn check_from_device(&mut self, packet: &mut [u8], header: &mut Header, now: Mono) -> Result<Passed, Stop> {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
         }
@@ -235,9 +257,9 @@ impl Gate {
             return Err(TunnelRefusal::Tcp.into());
         }
         if is_alias(header.dest) {
-            return self.server_reply(packet, &header, now);
+            return self.server_reply(packet, header, now);
         }
-        self.kept_reply(packet, &header, now).unwrap_or_else(|| self.request(packet, &header, now))
+        self.kept_reply(packet, header, now).unwrap_or_else(|| self.request(packet, header, now))
     }
 
     /// Checks, on the source peer, a local client's packet that is to enter the IP tunnel, and selects its service.
@@ -267,7 +289,7 @@ impl Gate {
 
     /// Checks and translates, on the target peer, a server's reply that is to enter the IP tunnel. The kernel has
     /// already restored the client's alias address as the destination.
-    fn server_reply(&mut self, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
+    fn server_reply(&mut self, packet: &mut [u8], header: &mut Header, now: Mono) -> Result<Passed, Stop> {
         let alias = header.dest;
         // Even a reply that is refused keeps its conntrack entry alive.
         self.aliases.touch(alias, now);
@@ -279,11 +301,11 @@ impl Gate {
         if let Some((at, quoted)) = quote {
             quoted.set_address(&mut packet[at..], End::Source, client);
         }
-        header.set_address(packet, End::Dest, client);
+        header.translate(packet, End::Dest, client);
         if quote.is_some() {
-            Header { dest: client, ..*header }.seal_icmp(packet);
+            header.seal_icmp(packet);
         }
-        Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: header.dest })
+        Ok(Passed { peer, service: flow.service, flow: None, to_target: false, len: header.len, was_for: alias })
     }
 
     /// Checks, on the target peer, that the services and the policy still allow a flow on which the server replies.
@@ -304,24 +326,30 @@ impl Gate {
         Ok(())
     }
 
-    fn check_from_peer(&mut self, peer: PeerId, packet: &mut [u8], header: Header, now: Mono) -> Result<Passed, Stop> {
+    fn check_from_peer(
+        &mut self,
+        peer: PeerId,
+        packet: &mut [u8],
+        header: &mut Header,
+        now: Mono,
+    ) -> Result<Passed, Stop> {
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }
         if !is_host(header.source) || is_alias(header.source) {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
-        let replied = reply_key(packet, &header).ok().and_then(|(key, quote)| {
+        let replied = reply_key(packet, header).ok().and_then(|(key, quote)| {
             let flow = self.local_flows.get_for_reply(&key, now).filter(|flow| flow.peer == peer)?;
             let known = self.forwarding.services.get(&flow.service)?;
             let is_valid = known.source == self.local && known.targets().any(|target| target == peer);
             let is_routed = flow.snapshot == self.snapshots || leads_to(&self.forwarding, key, peer);
             (is_valid && is_routed).then_some((flow.service, quote.is_none().then_some(key)))
         });
-        let mut kind = self.kind_of(peer, packet, &header, replied.is_some(), now);
-        if let Some(id) = header.identification(packet).map(|id| (id, header.source, header.dest)) {
+        let mut kind = self.kind_of(peer, packet, header, replied.is_some(), now);
+        if let Some(id) = header.datagram_id(packet) {
             let fragments = self.fragments.entry(peer).or_default();
-            let to = destination(&header, None);
+            let to = destination(header, None);
             if header.part == Part::First {
                 self.freed = fragments.on_first(now, id, kind);
             } else if kind != Kind::Translated
@@ -338,8 +366,8 @@ impl Gate {
                 let (service, flow) = replied.ok_or(TunnelRefusal::NoFlow)?;
                 Ok(Passed { peer, service, flow, to_target: false, len: header.len, was_for: header.dest })
             }
-            Kind::Translated => self.peer_request(peer, packet, &header, now),
-            Kind::Kept => self.kept_request(peer, packet, &header, now),
+            Kind::Translated => self.peer_request(peer, packet, header, now),
+            Kind::Kept => self.kept_request(peer, packet, header, now),
         }
     }
 
@@ -364,7 +392,13 @@ impl Gate {
 
     /// Checks, on the target peer, a remote client's packet from the IP tunnel, and translates its source to the
     /// client's alias address.
-    fn peer_request(&mut self, peer: PeerId, packet: &mut [u8], header: &Header, now: Mono) -> Result<Passed, Stop> {
+    fn peer_request(
+        &mut self,
+        peer: PeerId,
+        packet: &mut [u8],
+        header: &mut Header,
+        now: Mono,
+    ) -> Result<Passed, Stop> {
         let forwarding = self.forwarding.clone();
         let role = header.role(packet)?;
         let client = header.source;
@@ -391,9 +425,9 @@ impl Gate {
         if let Some((at, quoted, for_client)) = quote {
             quoted.set_address(&mut packet[at..], End::Dest, for_client);
         }
-        header.set_address(packet, End::Source, alias);
+        header.translate(packet, End::Source, alias);
         if quote.is_some() {
-            Header { source: alias, ..*header }.seal_icmp(packet);
+            header.seal_icmp(packet);
         }
         if let Some(key) = key_of(header, alias, role, false) {
             let flow = Flow { peer, service, client, snapshot: self.snapshots };

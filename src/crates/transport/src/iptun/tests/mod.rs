@@ -3,6 +3,7 @@
 mod aliases;
 mod costs;
 mod kept;
+mod parser;
 mod policy;
 
 use super::{

@@ -55,7 +55,7 @@ impl Pair {
     }
 
     fn send(&mut self, packet: &[u8], flow: u64) -> Result<(), DatagramError> {
-        self.ends[0].send_datagram(self.now, packet, flow, false, Normal)
+        self.ends[0].send_datagram(self.now, packet, None, flow, false, Normal)
     }
 
     fn arrivals(&mut self) -> Vec<Vec<u8>> {
@@ -102,11 +102,11 @@ fn a_flood_fills_only_its_own_queue_and_is_counted_when_it_is_stale() {
 fn a_flow_that_avoids_metered_paths_takes_one_for_streams_or_is_refused() {
     let mut pair = Pair::new();
     pair.open(PATH, Duty { is_metered: true, ..DUTY });
-    assert_eq!(pair.ends[0].send_datagram(pair.now, b"first", 1, true, Normal), Err(DatagramError::Metered));
+    assert_eq!(pair.ends[0].send_datagram(pair.now, b"first", None, 1, true, Normal), Err(DatagramError::Metered));
     pair.open(PathId(4), Duty { rank: 8, takes_datagrams: false, ..DUTY });
-    pair.ends[0].send_datagram(pair.now, b"second", 1, true, Normal).unwrap();
+    pair.ends[0].send_datagram(pair.now, b"second", None, 1, true, Normal).unwrap();
     assert_eq!(pair.arrivals(), [b"second"]);
-    pair.ends[0].send_datagram(pair.now, b"third", 1, true, Normal).unwrap();
+    pair.ends[0].send_datagram(pair.now, b"third", None, 1, true, Normal).unwrap();
     pair.ends[0].close_path(pair.now, PathId(4));
     assert!(pair.arrivals().is_empty());
 }

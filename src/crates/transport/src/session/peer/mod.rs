@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     Instance,
-    datagrams::DatagramError,
+    datagrams::{DatagramError, Received},
+    iptun::packet::Header,
     multiplexer::Multiplexer,
     noise::StaticKey,
     packet::{BASE_MTU_BYTES, MTU_BYTES},
@@ -184,7 +185,7 @@ impl Peer {
         Some(self.sessions.iter().find(|session| session.handle == handle)?.peer_tag()?.instance)
     }
 
-    /// Queues an IP packet. It waits for the next session if there is none, or if the peer's process only drains.
+    /// Parses and queues a datagram. It waits for the next session if there is none, or if the peer's process only drains.
     pub fn send_datagram(
         &mut self,
         now: Mono,
@@ -192,14 +193,22 @@ impl Peer {
         flow: u64,
         avoids_metered: bool,
     ) -> Result<(), DatagramError> {
-        self.send_classified(now, packet, flow, avoids_metered, TrafficClass::Normal)
+        self.send_classified(
+            now,
+            packet,
+            Header::parse(packet).ok().as_ref(),
+            flow,
+            avoids_metered,
+            TrafficClass::Normal,
+        )
     }
 
-    /// Does [`Self::send_datagram`] for a packet of any class.
+    /// Does [`Self::send_datagram`] for a packet of any class that has been parsed already.
     pub fn send_classified(
         &mut self,
         now: Mono,
         packet: &[u8],
+        header: Option<&Header>,
         flow: u64,
         avoids_metered: bool,
         class: TrafficClass,
@@ -210,14 +219,14 @@ impl Peer {
                 // The search may have been abandoned.
                 self.facts.watched_until = now + WATCHED_FOR;
             }
-            return session.multiplexer.send_datagram(now, packet, flow, avoids_metered, class);
+            return session.multiplexer.send_datagram(now, packet, header, flow, avoids_metered, class);
         }
         self.watch(now);
-        self.next.multiplexer.send_datagram(now, packet, flow, avoids_metered, class)
+        self.next.multiplexer.send_datagram(now, packet, header, flow, avoids_metered, class)
     }
 
-    /// Passes each IP packet that has arrived to `each`, with whether it was rebuilt from parity.
-    pub fn take_datagrams(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
+    /// Passes each datagram that has arrived to `each`.
+    pub fn take_datagrams(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
         self.sessions.iter_mut().for_each(|session| session.multiplexer.take_datagrams(&mut each));
     }
 
