@@ -2,7 +2,7 @@
 //! argument.
 
 use arctic_cluster::handshake::SourcePrefix;
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TokenBucket};
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 /// The maximum number of token buckets in the rate limiter. At the limit, buckets that have refilled completely are
@@ -37,11 +37,9 @@ impl RateClass {
     }
 }
 
-/// The token bucket of one source address, stored as the time at which it will be full again (`drained_until`). Each
-/// request moves that time ahead by the time that one token takes to refill.
 #[derive(Debug, Clone, Copy)]
 struct Bucket {
-    drained_until: Mono,
+    tokens: TokenBucket,
     touched: Mono,
 }
 
@@ -62,8 +60,8 @@ impl RateTable {
         if !self.buckets.contains_key(&key) && self.buckets.len() >= SOURCES_MAX {
             self.evict(now);
         }
-        let bucket = self.buckets.entry(key).or_insert(Bucket { drained_until: now, touched: now });
-        bucket.drained_until = bucket.drained_until.max(now) + class.budget().0;
+        let bucket = self.buckets.entry(key).or_insert(Bucket { tokens: TokenBucket::default(), touched: now });
+        bucket.tokens.take(now, class.budget().0);
         bucket.touched = now;
         Ok(())
     }
@@ -73,12 +71,11 @@ impl RateTable {
     pub(super) fn wait(&self, class: RateClass, source: IpAddr, now: Mono) -> Duration {
         let (interval, burst) = class.budget();
         let Some(bucket) = self.buckets.get(&(class, SourcePrefix::from(source))) else { return Duration::ZERO };
-        let debt = bucket.drained_until.saturating_since(now) + interval;
-        debt.saturating_sub(interval * burst)
+        bucket.tokens.wait(now, interval, interval * burst)
     }
 
     fn evict(&mut self, now: Mono) {
-        self.buckets.retain(|_, b| b.drained_until > now);
+        self.buckets.retain(|_, b| b.tokens.full_at() > now);
         if self.buckets.len() >= SOURCES_MAX
             && let Some(oldest) = self.buckets.iter().min_by_key(|(_, b)| b.touched).map(|(k, _)| *k)
         {

@@ -5,8 +5,8 @@
 //! comparison fetches it again.
 
 use super::{Gossip, Reject};
-use arctic_core::model::{Mono, PeerId};
-use std::collections::BTreeMap;
+use arctic_core::model::{Mono, PeerId, TokenBucket};
+use std::{collections::BTreeMap, time::Duration};
 
 /// The parameters of a token bucket: its burst size and refill rate.
 #[derive(Debug, Clone, Copy)]
@@ -14,7 +14,13 @@ struct Limit {
     /// The position of this rate limit's token bucket in each peer's array of buckets.
     meter: usize,
     burst: u64,
-    per_second: u64,
+    per_second: u32,
+}
+
+impl Limit {
+    fn refill_time(self, tokens: u64) -> Duration {
+        Duration::from_secs(tokens) / self.per_second
+    }
 }
 
 /// The rate limit on the number of new records that gossip accepts for each owning peer. The burst is large because
@@ -34,37 +40,10 @@ const LIMITS: [Limit; 5] = [OWNER_RECORDS, OWNER_BYTES, FORGERIES, UNTRUSTED_REC
 /// whose token buckets have fully refilled.
 const METERS_KEPT: usize = 256;
 
-/// The state of one token bucket: how much had been consumed at time `at`.
-#[derive(Debug, Clone, Copy, Default)]
-struct Meter {
-    used: u64,
-    at: Mono,
-}
-
-impl Meter {
-    fn used(self, limit: Limit, now: Mono) -> u64 {
-        let since = u64::try_from((now - self.at).as_millis()).unwrap_or(u64::MAX);
-        self.used.saturating_sub(since.saturating_mul(limit.per_second) / 1000)
-    }
-
-    fn has_capacity(self, cost: u64, limit: Limit, now: Mono) -> bool {
-        self.used(limit, now).saturating_add(cost) <= limit.burst
-    }
-
-    fn charge(&mut self, cost: u64, limit: Limit, now: Mono) {
-        let used = self.used(limit, now);
-        // The timestamp stays unchanged until a whole unit has refilled, so that fractions are not lost.
-        if used < self.used || self.used == 0 {
-            self.at = now;
-        }
-        self.used = used.saturating_add(cost);
-    }
-}
-
 /// The token buckets of every peer that has recently used part of a gossip rate limit.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Quotas {
-    members: BTreeMap<PeerId, [Meter; LIMITS.len()]>,
+    members: BTreeMap<PeerId, [TokenBucket; LIMITS.len()]>,
     /// The number of peers in `members` at which the rate limiter next drops those whose token buckets have fully
     /// refilled.
     prune_at: usize,
@@ -72,14 +51,14 @@ pub(super) struct Quotas {
 
 impl Quotas {
     fn allows(&self, member: PeerId, cost: u64, limit: Limit, now: Mono) -> bool {
-        let meter = self.members.get(&member).map_or_else(Meter::default, |meters| meters[limit.meter]);
-        meter.has_capacity(cost, limit, now)
+        let bucket = self.members.get(&member).map_or_else(TokenBucket::default, |buckets| buckets[limit.meter]);
+        bucket.wait(now, limit.refill_time(cost), limit.refill_time(limit.burst)).is_zero()
     }
 
     fn use_up(&mut self, member: PeerId, cost: u64, limit: Limit, now: Mono) {
-        self.members.entry(member).or_default()[limit.meter].charge(cost, limit, now);
+        self.members.entry(member).or_default()[limit.meter].take(now, limit.refill_time(cost));
         if self.members.len() >= self.prune_at.max(METERS_KEPT) {
-            self.members.retain(|_, meters| LIMITS.iter().any(|limit| meters[limit.meter].used(*limit, now) > 0));
+            self.members.retain(|_, buckets| buckets.iter().any(|bucket| bucket.full_at() > now));
             self.prune_at = self.members.len() * 2;
         }
     }
@@ -131,20 +110,16 @@ impl Gossip {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
 
     #[test]
     fn a_meter_refills_at_its_configured_rate() {
         let limit = Limit { meter: 0, burst: 10, per_second: 2 };
-        let mut meter = Meter::default();
+        let (mut quotas, member) = (Quotas::default(), PeerId::from_bytes([1; 16]));
         let start = Mono::from_ms(5_000);
         let mut taken = 0;
         for ms in (0..10_000).step_by(7) {
             let now = start + Duration::from_millis(ms);
-            if meter.has_capacity(1, limit, now) {
-                meter.charge(1, limit, now);
-                taken += 1;
-            }
+            taken += u32::from(quotas.take(member, 1, limit, now));
         }
         assert!((28..=30).contains(&taken), "{taken}");
     }

@@ -125,9 +125,9 @@ impl Sessions {
     }
 
     fn may_log(&self) -> bool {
-        let (mut logged_until, now) = (lock(&self.logged_until), self.now());
-        let has_credit = *logged_until <= now + LOG_BURST * LOG_INTERVAL;
-        *logged_until = now.max(*logged_until) + LOG_INTERVAL * u32::from(has_credit);
+        let (mut bucket, now) = (lock(&self.log_bucket), self.now());
+        let has_credit = bucket.debt(now) <= LOG_BURST * LOG_INTERVAL;
+        bucket.take(now, LOG_INTERVAL * u32::from(has_credit));
         has_credit
     }
 

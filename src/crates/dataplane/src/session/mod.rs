@@ -42,7 +42,7 @@ use crate::{
     stats::Counters,
     tcp::Pools,
 };
-use arctic_core::model::{Mono, PeerId, Rng, SessionReport, UsageByPeer, Way};
+use arctic_core::model::{Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
 use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter};
 use arctic_transport::{
     Instance,
@@ -116,7 +116,7 @@ pub(crate) struct Sessions {
     /// Signals that a session has begun or ended, or that another process of this host has come or gone.
     changed: Notify,
     /// The time up to which changes of paths have used up their share of the log.
-    logged_until: Mutex<Mono>,
+    log_bucket: Mutex<TokenBucket>,
 }
 
 impl Sessions {
@@ -166,7 +166,7 @@ impl Sessions {
             saved: remembered::Saved::load(config.known_paths.as_deref(), platform.unix()),
             platform,
             changed: Notify::new(),
-            logged_until: Mutex::default(),
+            log_bucket: Mutex::default(),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use super::{calls::Kind, features::Features, live::Rate};
 use crate::{iptun::packet::Ecn, multiplexer::PathId};
-use arctic_core::model::{Mono, TrafficClass};
+use arctic_core::model::{Mono, TokenBucket, TrafficClass};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -29,18 +29,18 @@ pub(super) fn key(flow: u64, avoids_metered: bool) -> FlowKey {
     ((flow.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - QUEUE_BITS)) as u16, avoids_metered)
 }
 
-/// A token bucket that tells light traffic from heavy, stored as the time at which it will be full again.
+/// Tells light traffic from heavy.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Allowance(Mono);
+pub(super) struct Allowance(TokenBucket);
 
 impl Allowance {
     pub fn spend(&mut self, now: Mono, bytes: usize) {
-        let time = Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE));
-        self.0 = (self.0.max(now) + time).min(now + HEAVY_MEMORY);
+        self.0.take(now, Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE)));
+        self.0.cap_debt(now, HEAVY_MEMORY);
     }
 
     pub fn is_left(self, now: Mono) -> bool {
-        self.0 <= now + LIGHT_BURST
+        self.0.debt(now) <= LIGHT_BURST
     }
 }
 
@@ -215,7 +215,7 @@ impl Flows {
                 self.buffers.dropped += 1;
                 flow.pop(&mut self.buffers);
             }
-            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0 < HEAVY_MEMORY
+            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0.full_at() < HEAVY_MEMORY
         });
         if self.all.is_empty() {
             self.buffers.spare = vec![];

@@ -5,7 +5,7 @@
 //! each address gets only a small part of it.
 
 use crate::recent::Recent;
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, TokenBucket};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -21,27 +21,13 @@ const BURST: Duration = Duration::from_secs(2);
 /// The capacity of the set of addresses at which peers have completed handshakes.
 const PROVEN_MAX: usize = 8192;
 
-/// A token bucket, stored as the time at which it will be full again.
-#[derive(Clone, Copy, Default)]
-struct Bucket(Mono);
-
-impl Bucket {
-    fn used(self, now: Mono) -> Duration {
-        self.0 - now
-    }
-
-    fn take(&mut self, now: Mono, interval: Duration) {
-        self.0 = self.0.max(now) + interval;
-    }
-}
-
 pub struct HandshakeLimits {
     announced: BTreeSet<IpAddr>,
     proven: Recent<IpAddr>,
-    shared: Bucket,
-    reserve: Bucket,
+    shared: TokenBucket,
+    reserve: TokenBucket,
     /// The buckets that are not full. Only an admitted initiation adds one, so the total rates bound their number.
-    by_address: BTreeMap<IpAddr, Bucket>,
+    by_address: BTreeMap<IpAddr, TokenBucket>,
     pruned_at: Mono,
 }
 
@@ -56,8 +42,8 @@ impl HandshakeLimits {
         Self {
             announced: BTreeSet::new(),
             proven: Recent::new(PROVEN_MAX),
-            shared: Bucket::default(),
-            reserve: Bucket::default(),
+            shared: TokenBucket::default(),
+            reserve: TokenBucket::default(),
             by_address: BTreeMap::new(),
             pruned_at: Mono::default(),
         }
@@ -75,17 +61,17 @@ impl HandshakeLimits {
     /// Returns whether an initiation from this address may be decrypted, and counts it if so.
     pub fn admit(&mut self, now: Mono, from: IpAddr) -> bool {
         if now - self.pruned_at >= BURST {
-            self.by_address.retain(|_, bucket| !bucket.used(now).is_zero());
+            self.by_address.retain(|_, bucket| !bucket.debt(now).is_zero());
             self.pruned_at = now;
         }
         let address = prefix(from);
         let is_peer = self.announced.contains(&address) || self.proven.contains(&address);
-        let is_modest = self.by_address.get(&address).is_none_or(|bucket| bucket.used(now) < BURST);
+        let is_modest = self.by_address.get(&address).is_none_or(|bucket| bucket.debt(now) < BURST);
         // Many peers can share one address behind a NAT, so a peer's address is never held to its own rate.
         let shared_max = if is_modest || is_peer { BURST } else { BURST / 2 };
-        if is_peer && is_modest && self.reserve.used(now) < BURST {
+        if is_peer && is_modest && self.reserve.debt(now) < BURST {
             self.reserve.take(now, TOTAL_INTERVAL);
-        } else if self.shared.used(now) < shared_max {
+        } else if self.shared.debt(now) < shared_max {
             self.shared.take(now, TOTAL_INTERVAL);
         } else {
             return false;

@@ -1,5 +1,6 @@
 //! The host's budget for automatic handshakes, and for dialling peers that have not responded before.
 
+use arctic_core::model::{Mono, TokenBucket};
 use std::time::Duration;
 use tokio::{
     sync::Mutex,
@@ -9,19 +10,21 @@ use tokio::{
 const INTERVAL: Duration = Duration::from_millis(100);
 const BURST: u32 = 40;
 
-/// The time at which the whole budget is available again.
+/// The bucket, and the instant from which its times count.
 #[derive(Default)]
-pub struct DialBudget(Mutex<Option<Instant>>);
+pub struct DialBudget(Mutex<Option<(TokenBucket, Instant)>>);
 
 impl DialBudget {
     /// Waits for the caller's turn. One that gives up has spent nothing.
     pub async fn spend(&self) {
-        let (mut refilled_at, now) = (self.0.lock().await, Instant::now());
-        let next = refilled_at.map_or(now, |at| at.max(now)) + INTERVAL;
-        if next - now > BURST * INTERVAL {
-            sleep_until(next - BURST * INTERVAL).await;
+        let (mut state, instant) = (self.0.lock().await, Instant::now());
+        let (bucket, start) = state.get_or_insert((TokenBucket::default(), instant));
+        let now = Mono::from_duration(instant - *start);
+        let wait = bucket.wait(now, INTERVAL, BURST * INTERVAL);
+        if !wait.is_zero() {
+            sleep_until(instant + wait).await;
         }
-        *refilled_at = Some(next);
+        bucket.take(now, INTERVAL);
     }
 }
 

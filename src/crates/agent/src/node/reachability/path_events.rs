@@ -2,7 +2,7 @@
 
 use super::Reachability;
 use crate::node::{events::log::NewEvent, state::peers};
-use arctic_core::model::{Mono, Path, PathChange};
+use arctic_core::model::{Mono, Path, PathChange, TokenBucket};
 use serde_json::json;
 use std::{collections::VecDeque, time::Duration};
 
@@ -15,8 +15,7 @@ const INTERVAL: Duration = Duration::from_secs(300);
 pub struct PathEvents {
     /// Each change with the time at which it is due, and the number of changes that it has replaced.
     waiting: VecDeque<(Mono, PathChange, u32)>,
-    /// When a whole burst is allowed again.
-    refilled_at: Mono,
+    bucket: TokenBucket,
 }
 
 impl PathEvents {
@@ -25,8 +24,8 @@ impl PathEvents {
             (*held, *skipped) = (change, *skipped + 1);
             return;
         }
-        self.refilled_at = self.refilled_at.max(now) + INTERVAL;
-        self.waiting.push_back((now + (self.refilled_at - now).saturating_sub(BURST * INTERVAL), change, 0));
+        self.waiting.push_back((now + self.bucket.wait(now, INTERVAL, BURST * INTERVAL), change, 0));
+        self.bucket.take(now, INTERVAL);
     }
 
     pub fn take_due(&mut self, now: Mono) -> Vec<(PathChange, u32)> {

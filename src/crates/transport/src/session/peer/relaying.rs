@@ -10,7 +10,7 @@ use crate::{
         paths::Paths,
     },
 };
-use arctic_core::model::{Mono, Path, PeerId};
+use arctic_core::model::{Mono, Path, PeerId, TokenBucket};
 use std::time::Duration;
 
 /// The most datagrams that wait for one peer. Further ones are dropped, as a router would drop them.
@@ -26,7 +26,7 @@ const UNASKED_BURST: Duration = Duration::from_secs(8);
 #[derive(Default)]
 pub(super) struct Consent {
     until: Mono,
-    spent_until: Mono,
+    unasked: TokenBucket,
 }
 
 impl Consent {
@@ -35,9 +35,9 @@ impl Consent {
     }
 
     fn admits(&mut self, now: Mono, bytes: usize) -> bool {
-        let has_credit = self.spent_until <= now + UNASKED_BURST;
+        let has_credit = self.unasked.debt(now) <= UNASKED_BURST;
         if now >= self.until && has_credit {
-            self.spent_until = self.spent_until.max(now) + UNASKED_BYTE * (bytes + RELAYING_BYTES) as u32;
+            self.unasked.take(now, UNASKED_BYTE * (bytes + RELAYING_BYTES) as u32);
         }
         now < self.until || has_credit
     }
