@@ -1,7 +1,10 @@
 //! Behaviour that exists only because a peer may run one of the older Arctic releases 963e031 and 867fc11.
 
 use crate::store::PeerRow;
-use arctic_core::model::{Code, Endpoint, Refused};
+use arctic_core::{
+    model::{Code, Endpoint, Refused},
+    routing::is_site_private,
+};
 use arctic_host::env::Net;
 use std::{net::IpAddr, time::Duration};
 use tokio::time::timeout;
@@ -16,10 +19,7 @@ pub const LICENSE_REVEALED: &str = "the peer appears to run an older release, so
 /// Returns whether every address of the endpoint is private or loopback. Only then may the license be sent to an agent
 /// of release 963e031 or 867fc11 whose key is not confirmed.
 pub async fn is_on_private_network(net: &dyn Net, endpoint: &Endpoint, resolve_timeout: Duration) -> bool {
-    let is_private = |ip: &IpAddr| match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_loopback(),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_loopback(),
-    };
+    let is_private = |ip: &IpAddr| is_site_private(*ip) || ip.to_canonical().is_loopback();
     if let Some(ip) = endpoint.ip() {
         return is_private(&ip);
     }

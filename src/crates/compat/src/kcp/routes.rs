@@ -9,7 +9,7 @@ use super::{
     bond::Bond,
     connection::{CHALLENGES_PER_PACKET, NetworkPath},
 };
-use arctic_core::model::Mono;
+use arctic_core::{model::Mono, routing::is_private_or_link_local};
 use arctic_transport::{Role, multiplexer::PathId, packet::KEEPALIVE};
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -172,9 +172,10 @@ impl Routes {
             self.by_path.iter().filter(move |(other, _)| is_meant(other)).filter_map(|(_, r)| Some(r.current?.remote))
         };
         // A private address of a peer that is reached at a public one would lead to some other host.
-        let is_near = known.clone().next().is_some_and(|base| is_private(base.ip()));
+        let is_near = known.clone().next().is_some_and(|base| is_private_or_link_local(base.ip()));
         let announced = peer.uplink(peer_slot).into_iter().flat_map(|uplink| &uplink.addresses);
-        let announced = announced.filter(|ip| is_near || !is_private(**ip)).map(|ip| SocketAddr::new(*ip, peer.port));
+        let announced =
+            announced.filter(|ip| is_near || !is_private_or_link_local(**ip)).map(|ip| SocketAddr::new(*ip, peer.port));
         let guessed = known.filter(|remote| !seen(false).any(|other| other == *remote));
         let mut round = vec![];
         for remote in
@@ -188,13 +189,5 @@ impl Routes {
             }
         }
         round
-    }
-}
-
-/// Returns whether an address is private (RFC 1918, RFC 4193) or belongs to a carrier's NAT (RFC 6598).
-fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..]),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
     }
 }

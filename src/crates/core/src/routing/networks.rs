@@ -23,6 +23,23 @@ pub fn is_private(ip: IpAddr) -> bool {
     private_ranges().any(|range| range.contains(&ip))
 }
 
+/// Returns whether an address is private or link-local, so that only nearby hosts can reach it.
+pub fn is_private_or_link_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(v4) => v4.is_link_local() || is_private(ip),
+        IpAddr::V6(v6) => v6.is_unicast_link_local() || is_private(ip),
+    }
+}
+
+/// Returns whether an address is in the ranges of RFC 1918 or RFC 4193, also if it is IPv4-mapped. Unlike [`is_private`],
+/// this excludes the range of carrier-grade NAT, which a provider's other customers use too.
+pub fn is_site_private(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => ip.is_private(),
+        IpAddr::V6(ip) => ip.is_unique_local(),
+    }
+}
+
 /// Returns the global unicast networks, which exclude the private, the link-local and the loopback ranges.
 pub fn internet() -> &'static [IpNet] {
     static NETWORKS: LazyLock<Vec<IpNet>> = LazyLock::new(|| {

@@ -18,6 +18,7 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{Endpoint, PeerId, PublicKey, Transport, lock},
+    routing::is_site_private,
     wire::channel::{Frame, Hello},
 };
 use arctic_host::env::{BoxStream, Detours};
@@ -336,7 +337,7 @@ impl Reachability {
         };
         self.links
             .is_dialled_from_outside
-            .fetch_or(path == ChannelPath::Reverse && !is_private(source), Ordering::Relaxed);
+            .fetch_or(path == ChannelPath::Reverse && !is_site_private(source), Ordering::Relaxed);
         self.links.note_proof(row.peer_id, (path == ChannelPath::Reverse).then_some(source));
         self.meter.count(row.peer_id, &mut secured.get_mut().0.stream);
         let link = self.link_of(&row);
@@ -363,7 +364,7 @@ impl Reachability {
     /// this host talks to the relay, if that is a private one.
     async fn private_endpoint(&self, relay: PeerId) -> Option<Endpoint> {
         let towards = self.view(relay).endpoint.or(self.row(relay)?.all_endpoints().into_iter().next())?;
-        let ip = self.net.own_address_towards(&towards).await.filter(|ip| is_private(*ip))?;
+        let ip = self.net.own_address_towards(&towards).await.filter(|ip| is_site_private(*ip))?;
         Endpoint::new(&ip.to_string(), self.config.api_bind.port()).ok()
     }
 }
@@ -373,13 +374,6 @@ impl Reachability {
 fn few_of_each_role(members: &[PeerId]) -> Vec<PeerId> {
     let of_role = |is_restricted| members.iter().copied().filter(move |id| id.is_restricted() == is_restricted);
     of_role(false).take(RELAYS_MAX).chain(of_role(true).take(RELAYS_MAX)).collect()
-}
-
-fn is_private(ip: IpAddr) -> bool {
-    match ip.to_canonical() {
-        IpAddr::V4(ip) => ip.is_private(),
-        IpAddr::V6(ip) => ip.is_unique_local(),
-    }
 }
 
 /// Runs one link until it ends. It holds the agent only weakly, because a reload must be able to close the database.
@@ -523,7 +517,7 @@ impl Running {
             (Frame::CallBack(ticket), ChannelPath::Endpoint(endpoint), Some(this)) => {
                 this.call_back(&self.link, endpoint.clone(), *ticket);
             }
-            (Frame::Address(endpoint), _, Some(this)) if endpoint.ip().is_some_and(is_private) => {
+            (Frame::Address(endpoint), _, Some(this)) if endpoint.ip().is_some_and(is_site_private) => {
                 self.link.update(|state, _| state.offered = Some(endpoint.clone()));
                 this.link(self.link.peer);
             }

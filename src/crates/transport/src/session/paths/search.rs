@@ -11,6 +11,7 @@ use crate::{
     session::{Event, Note, message::UNNAMED},
 };
 use arctic_core::model::{Degradation, LocalPort, Mono, Path, PeerId, UplinkRole};
+use arctic_core::routing::is_private_or_link_local;
 use std::{
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -280,9 +281,9 @@ impl Paths {
         let remembered = cx.facts.remembered.iter().map(|known| known.remote).filter(|_| self.needs(cx.now, RELAYED));
         let mut remotes: Vec<_> = validated.chain(cx.facts.addresses.iter().copied()).chain(remembered).collect();
         // A private address of a peer that is reached at a public one would lead to some other host.
-        let is_near = remotes.first().is_some_and(|first| is_private(first.ip()));
+        let is_near = remotes.first().is_some_and(|first| is_private_or_link_local(first.ip()));
         let announced = self.peer.uplinks.iter().flat_map(|uplink| &uplink.addresses);
-        let announced = announced.filter(|ip| is_other_host(**ip) && (is_near || !is_private(**ip)));
+        let announced = announced.filter(|ip| is_other_host(**ip) && (is_near || !is_private_or_link_local(**ip)));
         remotes.extend(announced.map(|ip| SocketAddr::new(*ip, self.peer.port)));
         distinct(remotes)
     }
@@ -329,12 +330,4 @@ fn distinct<T: PartialEq>(items: Vec<T>) -> Vec<T> {
 /// A peer must not be able to direct challenges at this host itself, or at many hosts at once.
 pub(super) fn is_other_host(ip: IpAddr) -> bool {
     !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast()
-}
-
-/// Returns whether an address is private (RFC 1918, RFC 4193) or belongs to a carrier's NAT (RFC 6598).
-pub(super) fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..]),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
-    }
 }

@@ -1,13 +1,12 @@
 //! Opens a direct path between two hosts behind NAT. Each learns the public address of a spare port from the relay and
 //! announces it, and both then challenge each other's at the same time.
 
-use super::{
-    Alarm, Context, Paths, RELAYED, RETRY, SLOTS,
-    search::{is_other_host, is_private},
-    validation::Purpose,
-};
+use super::{Alarm, Context, Paths, RELAYED, RETRY, SLOTS, search::is_other_host, validation::Purpose};
 use crate::session::{Event, Note, Transmit};
-use arctic_core::model::{LocalPort, Mono, Path};
+use arctic_core::{
+    model::{LocalPort, Mono, Path},
+    routing::is_private_or_link_local,
+};
 use std::{
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -137,7 +136,8 @@ impl Paths {
         // The peer must not be able to direct challenges into this host's private network.
         let fits = |ip: IpAddr| {
             let own = observed[usize::from(ip.is_ipv6())];
-            is_other_host(ip) && own.is_some_and(|own| is_private(own.ip()) || !is_private(ip))
+            is_other_host(ip)
+                && own.is_some_and(|own| is_private_or_link_local(own.ip()) || !is_private_or_link_local(ip))
         };
         let remotes = self.peer.observed.iter().filter(|remote| fits(remote.ip()) && self.lacks(cx.now, slot));
         remotes.filter_map(|remote| cx.facts.path(slot, LocalPort::Spare(number), *remote)).collect()

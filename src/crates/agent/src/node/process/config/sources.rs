@@ -1,5 +1,6 @@
 //! Parses the settings that list client addresses: `BOOTSTRAP_FROM`, `METRICS_FROM` and `PLAIN_HTTP_FROM`.
 
+use arctic_core::routing::{is_private_or_link_local, is_site_private};
 use ipnet::IpNet;
 use std::{net::IpAddr, str::FromStr};
 
@@ -20,28 +21,14 @@ impl Sources {
     pub fn contains(&self, address: IpAddr) -> bool {
         // A dual-stack listener reports IPv4 clients as IPv4-mapped IPv6 addresses.
         let address = address.to_canonical();
-        self.any || self.private && is_private(address) || self.networks.iter().any(|net| net.contains(&address))
-    }
-}
-
-/// Returns whether the address is loopback, RFC 1918 or RFC 4193. Link-local addresses and the carrier-grade NAT range
-/// do not count, because a provider's other customers use them too.
-fn is_private(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => v4.is_loopback() || v4.is_private(),
-        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local(),
+        let is_private = address.is_loopback() || is_site_private(address);
+        self.any || self.private && is_private || self.networks.iter().any(|net| net.contains(&address))
     }
 }
 
 /// Returns whether hosts on the Internet could reach the address.
 pub fn is_public_address(address: IpAddr) -> bool {
-    match address {
-        IpAddr::V4(v4) => {
-            let is_carrier_grade_nat = matches!(v4.octets(), [100, 64..128, ..]);
-            !(v4.is_loopback() || v4.is_private() || v4.is_link_local() || is_carrier_grade_nat)
-        }
-        IpAddr::V6(v6) => !(v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local()),
-    }
+    !address.is_loopback() && !is_private_or_link_local(address)
 }
 
 impl FromStr for Sources {
