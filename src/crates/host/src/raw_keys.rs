@@ -10,7 +10,7 @@ use rustls::{
         AlwaysResolvesClientRawPublicKeys, Resumption,
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
     },
-    crypto::CryptoProvider,
+    crypto::{CryptoProvider, WebPkiSupportedAlgorithms, verify_tls13_signature},
     pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime},
     server::{
         AlwaysResolvesServerRawPublicKeys, NoServerSessionStorage,
@@ -50,7 +50,7 @@ impl RawKey {
     pub fn server(&self, accepts: impl Fn(&PublicKey) -> bool + Send + Sync + 'static) -> Result<ServerConfig, Error> {
         let mut server = ServerConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
-            .with_client_cert_verifier(Arc::new(Verifier(Box::new(accepts))))
+            .with_client_cert_verifier(Arc::new(Verifier::RawKey(Box::new(accepts))))
             .with_cert_resolver(Arc::new(AlwaysResolvesServerRawPublicKeys::new(self.own.clone())));
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
@@ -62,12 +62,18 @@ impl RawKey {
         let mut client = ClientConfig::builder_with_provider(self.provider.clone())
             .with_protocol_versions(&[&rustls::version::TLS13])?
             .dangerous()
-            .with_custom_certificate_verifier(Arc::new(Verifier(Box::new(move |key| *key == pinned))))
+            .with_custom_certificate_verifier(Arc::new(Verifier::RawKey(Box::new(move |key| *key == pinned))))
             .with_client_cert_resolver(Arc::new(AlwaysResolvesClientRawPublicKeys::new(self.own.clone())));
         client.resumption = Resumption::disabled();
         client.enable_sni = false;
         Ok(client)
     }
+}
+
+/// Returns a verifier that checks only that the server owns the key in its X.509 certificate. The caller must decide
+/// after the handshake whether it trusts that key.
+pub fn proof_of_possession(provider: &CryptoProvider) -> Arc<dyn ServerCertVerifier> {
+    Arc::new(Verifier::AnyCertificate(provider.signature_verification_algorithms))
 }
 
 /// Verifies a handshake signature with the same strict Ed25519 check that the rest of the agent uses.
@@ -84,7 +90,7 @@ fn verify(
 }
 
 /// The methods that the TLS client's and the TLS server's verifiers of peer keys have in common.
-macro_rules! raw_ed25519_keys {
+macro_rules! common_methods {
     () => {
         fn verify_tls12_signature(
             &self,
@@ -100,23 +106,33 @@ macro_rules! raw_ed25519_keys {
             certificate: &CertificateDer<'_>,
             proof: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            verify(message, certificate, proof)
+            match self {
+                Self::RawKey(_) => verify(message, certificate, proof),
+                Self::AnyCertificate(algorithms) => verify_tls13_signature(message, certificate, proof, algorithms),
+            }
         }
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-            vec![SignatureScheme::ED25519]
+            match self {
+                Self::RawKey(_) => vec![SignatureScheme::ED25519],
+                Self::AnyCertificate(algorithms) => algorithms.supported_schemes(),
+            }
         }
         fn requires_raw_public_keys(&self) -> bool {
-            true
+            matches!(self, Self::RawKey(_))
         }
     };
 }
 
-/// Accepts the keys for which its function returns true.
-struct Verifier(Box<dyn Fn(&PublicKey) -> bool + Send + Sync>);
+enum Verifier {
+    /// Accepts the keys for which its function returns true.
+    RawKey(Box<dyn Fn(&PublicKey) -> bool + Send + Sync>),
+    AnyCertificate(WebPkiSupportedAlgorithms),
+}
 
 impl Verifier {
     fn check(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
-        let accepted = presented_key(certificate).filter(&self.0).map(drop);
+        let Self::RawKey(accepts) = self else { return Ok(()) };
+        let accepted = presented_key(certificate).filter(accepts).map(drop);
         accepted.ok_or(Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure))
     }
 }
@@ -139,7 +155,7 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<ClientCertVerified, Error> {
         self.check(end_entity).map(|()| ClientCertVerified::assertion())
     }
-    raw_ed25519_keys!();
+    common_methods!();
 }
 
 impl ServerCertVerifier for Verifier {
@@ -153,7 +169,7 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         self.check(end_entity).map(|()| ServerCertVerified::assertion())
     }
-    raw_ed25519_keys!();
+    common_methods!();
 }
 
 #[cfg(test)]

@@ -2,15 +2,8 @@
 
 use arctic_agent::api::tls::{CLI_PROTOCOL, identity_key_in};
 use arctic_core::model::PublicKey;
-use rustls::{
-    ClientConfig, DigitallySignedStruct, Error, SignatureScheme,
-    client::{
-        Resumption,
-        danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
-    },
-    crypto::{WebPkiSupportedAlgorithms, aws_lc_rs::default_provider, verify_tls13_signature},
-    pki_types::{CertificateDer, ServerName, UnixTime},
-};
+use arctic_host::raw_keys::proof_of_possession;
+use rustls::{ClientConfig, client::Resumption, crypto::aws_lc_rs::default_provider, pki_types::ServerName};
 use std::{io, net::Ipv4Addr, sync::Arc};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -19,12 +12,12 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 /// if the agent is not bootstrapped. The caller must decide whether it trusts the key before it writes to the stream.
 pub async fn handshake(tcp: TcpStream) -> io::Result<(TlsStream<TcpStream>, Option<PublicKey>)> {
     let provider = default_provider();
-    let verifier = ProofOfPossession(provider.signature_verification_algorithms);
+    let verifier = proof_of_possession(&provider);
     let mut config = ClientConfig::builder_with_provider(Arc::new(provider))
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(verifier))
+        .with_custom_certificate_verifier(verifier)
         .with_no_client_auth();
     config.alpn_protocols = vec![CLI_PROTOCOL.to_vec()];
     config.resumption = Resumption::disabled();
@@ -39,40 +32,4 @@ pub async fn handshake(tcp: TcpStream) -> io::Result<(TlsStream<TcpStream>, Opti
     }
     let key = tls.peer_certificates().and_then(<[_]>::first).and_then(identity_key_in);
     Ok((stream, key))
-}
-
-/// Verifies only that the server owns the key in its certificate.
-#[derive(Debug)]
-struct ProofOfPossession(WebPkiSupportedAlgorithms);
-
-impl ServerCertVerifier for ProofOfPossession {
-    fn verify_server_cert(
-        &self,
-        _end_entity: &CertificateDer<'_>,
-        _intermediates: &[CertificateDer<'_>],
-        _server_name: &ServerName<'_>,
-        _ocsp_response: &[u8],
-        _now: UnixTime,
-    ) -> Result<ServerCertVerified, Error> {
-        Ok(ServerCertVerified::assertion())
-    }
-    fn verify_tls12_signature(
-        &self,
-        _message: &[u8],
-        _certificate: &CertificateDer<'_>,
-        _proof: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        Err(Error::General("TLS 1.2 is not supported".into()))
-    }
-    fn verify_tls13_signature(
-        &self,
-        message: &[u8],
-        certificate: &CertificateDer<'_>,
-        proof: &DigitallySignedStruct,
-    ) -> Result<HandshakeSignatureValid, Error> {
-        verify_tls13_signature(message, certificate, proof, &self.0)
-    }
-    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.0.supported_schemes()
-    }
 }
