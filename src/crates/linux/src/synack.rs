@@ -293,7 +293,7 @@ fn packet(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> io::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use proptest::prelude::*;
+    use proptest::{prelude::*, sample::Index, test_runner::RngSeed};
 
     #[test]
     fn parses_both_ends_of_the_connection_from_a_syn_ack() {
@@ -306,10 +306,32 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
-        fn parsing_never_panics(packet in proptest::collection::vec(any::<u8>(), 0..100)) {
-            if let Some(answer) = SynAck::parse(&packet, 0) {
-                prop_assert_eq!(answer.acknowledged().len(), 4);
+        fn parsing_never_panics(
+            (dest, client) in prop_oneof![
+                any::<([u8; 4], [u8; 4])>().prop_map(|(a, b)| (IpAddr::from(a), IpAddr::from(b))),
+                any::<([u8; 16], [u8; 16])>().prop_map(|(a, b)| (IpAddr::from(a), IpAddr::from(b))),
+            ],
+            (sequence, acknowledged) in any::<([u8; 4], [u8; 4])>(),
+            damage in proptest::collection::vec(any::<(Index, u8)>(), 0..4),
+        ) {
+            let (dest, client) = (SocketAddr::new(dest, 80), SocketAddr::new(client, 4000));
+            let segment = segment(dest, client, sequence, acknowledged, TCP_SYN | TCP_ACK);
+            let mut bytes = packet(dest.ip(), client.ip(), TCP, segment).unwrap();
+            let read = |bytes: &[u8]| {
+                SynAck::parse(bytes, 0).map(|it| (it.dest, it.client, it.sequence_number(), it.acknowledged()))
+            };
+            prop_assert_eq!(read(&bytes), Some((dest, client, sequence, acknowledged)));
+            prop_assert!((0..bytes.len()).all(|len| read(&bytes[..len]).is_none()));
+            for (at, byte) in damage {
+                *at.get_mut(&mut bytes) = byte;
+            }
+            // The first byte holds the version and the header's length, on which all offsets depend.
+            for first in 0..=u8::MAX {
+                bytes[0] = first;
+                prop_assert!(read(&bytes).is_none() || [4, 6].contains(&(first >> 4)));
             }
         }
     }
