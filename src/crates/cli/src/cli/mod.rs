@@ -10,7 +10,6 @@
 //! | `errors` | Defines the exit codes and the format of errors. |
 //! | `config`, `files` | Read the config file, and write private files atomically. |
 //! | `names` | Resolves an argument to an object, such as a peer or a service. |
-//! | `sorting` | Sorts lists with one compiled algorithm. |
 //!
 //! Commands read responses as the types of `api::responses`. Each of those keeps its original JSON, which is what `--json`
 //! and the other structured formats print, so fields that this version does not know are shown too.
@@ -25,7 +24,6 @@ mod files;
 mod names;
 mod output;
 mod session;
-mod sorting;
 mod values;
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use super::{
     config::PeerEntry,
     errors::{CliError, Exit},
     output::{or_empty, visible},
-    sorting,
 };
 use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
 use arctic_core::model::{NameError, same_name};
@@ -114,7 +113,7 @@ pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Resul
 
 /// Sorts objects by name and then by id, which is the stable order of all lists (cli.md §2).
 pub fn sort_by_name(objects: &mut [impl Named]) {
-    sorting::sort_by(objects, |a, b| (a.name(), a.id()).cmp(&(b.name(), b.id())));
+    objects.sort_by(|a, b| (a.name(), a.id()).cmp(&(b.name(), b.id())));
 }
 
 /// Describes a service in one line for a confirmation prompt.

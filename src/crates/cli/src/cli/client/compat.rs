@@ -3,7 +3,7 @@
 //!
 //! A field that a release does not send needs no code here, because it is parsed as its default value.
 
-use super::{ApiRequest, together::together};
+use super::ApiRequest;
 use crate::cli::{
     commands::agent::systemd::property,
     errors::{CliError, Exit},
@@ -12,6 +12,7 @@ use crate::cli::{
 };
 use arctic_agent::api::responses::{Admission, Identity, Service, ServiceTraffic};
 use arctic_core::model::Finding;
+use futures_util::{StreamExt, stream};
 use serde_json::json;
 use std::time::Duration;
 
@@ -33,7 +34,8 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
         Some(_) => Ok(Some(service)),
         None => session.find(format!("/v1/services/{}", service.id)).await,
     });
-    together(whole, REQUESTS_AT_ONCE).await.into_iter().filter_map(Result::transpose).collect()
+    let found: Vec<_> = stream::iter(whole).buffered(REQUESTS_AT_ONCE).collect().await;
+    found.into_iter().filter_map(Result::transpose).collect()
 }
 
 /// Creates a service whose target peer is `target`. Uses the transport `auto`, or `tcp` if the agent rejects `auto`.

@@ -4,7 +4,6 @@ pub mod compat;
 pub mod exchange;
 pub mod subscription;
 pub mod this_host;
-pub mod together;
 pub mod tokens;
 pub mod trust;
 

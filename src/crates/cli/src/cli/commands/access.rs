@@ -15,7 +15,6 @@ use crate::cli::{
         prompt::{confirm, must_ask},
     },
     session::{CliSession, given, secret_in},
-    sorting,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{PeerId, Secret};
@@ -119,7 +118,7 @@ pub async fn keep_login(
         peers => peers?,
     };
     // List the connected agent first, because it is known to be reachable from this machine.
-    sorting::sort_by_key(&mut peers, |p| !p.is_local);
+    peers.sort_by_key(|p| !p.is_local);
     if issuer.is_some() {
         let name = peers.first().map(|own| own.name.clone()).unwrap_or_default();
         peers = vec![Peer { id: peer_id.clone(), name, is_local: true, ..Peer::default() }];
@@ -310,7 +309,7 @@ impl IssuerCredentials {
             let mut listed = session.entry().into_iter().flat_map(ClusterEntry::peers_in_order);
             (!p.is_local, !healthy(p), listed.position(|entry| p.id == entry.peer_id).unwrap_or(usize::MAX))
         };
-        sorting::sort_by_key(&mut staying, place);
+        staying.sort_by_key(place);
         let mut outcome = match staying.is_empty() {
             true => Ok(()),
             false => Err(CliError::new(Exit::General, "CONFLICT", "only restricted members would remain")),

@@ -12,7 +12,6 @@ use crate::cli::{
         prompt::{confirm, must_ask},
     },
     session::CliSession,
-    sorting,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
 use arctic_core::model::ClientId;
@@ -49,7 +48,7 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
 
 async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
     let CredentialList { credentials: mut list, .. } = session.send(ApiRequest::get("/v1/credentials")).await?;
-    sorting::sort_by(&mut list, |a, b| a.client_id.cmp(&b.client_id));
+    list.sort_by(|a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
 

@@ -11,7 +11,6 @@ use crate::cli::{
     errors::{CliError, Exit},
     output::{self, Column, Noun, cell_plain, or_else, or_empty},
     session::{CliSession, print},
-    sorting,
 };
 use arctic_agent::api::responses::{Check, CheckList, CheckView, FromJson, Host, HostView, Identity, Problem, key};
 use arctic_agent::node::is_advisory;
@@ -87,7 +86,7 @@ pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
 
 /// Replaces the connected agent's report by its fresh checks, except for those that are listed under another host.
 fn add_own_checks(hosts: &mut [Host], mut checks: Vec<Check>) {
-    sorting::sort_by_key(&mut checks, |check| check.status != "fail" && is_advisory(&check.id));
+    checks.sort_by_key(|check| check.status != "fail" && is_advisory(&check.id));
     let others = || hosts.iter().filter(|host| !host.is_local).flat_map(|host| &host.problems);
     let is_listed = |check: &Check| {
         matches!(&*check.id, "path.api" | "clock.skew")
@@ -157,7 +156,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
             );
             let mut checks = one("agent.answers", &e.text, &advice);
             checks.extend(check::host_checks(&globals.trust_roots).await.into_iter().map(Check::from));
-            sorting::sort_by_key(&mut checks, |check| check.status != "fail");
+            checks.sort_by_key(|check| check.status != "fail");
             return Ok((checks, false));
         }
         Err(e) => return Err(e),

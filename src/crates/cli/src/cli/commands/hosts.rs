@@ -5,7 +5,6 @@ use crate::cli::{
     errors::CliError,
     output::{age_text, visible},
     session::CliSession,
-    sorting,
 };
 use arctic_agent::api::responses::{Host, HostList, HostUplink, Problem};
 
@@ -37,7 +36,7 @@ pub fn alerts(hosts: &[Host]) -> Vec<(&Host, &Problem)> {
     let mut all: Vec<_> = others
         .flat_map(|host| host.problems.iter().enumerate().map(move |(place, problem)| (place, host, problem)))
         .collect();
-    sorting::sort_by_key(&mut all, |(place, _, problem)| (*place, problem.severity != "fail"));
+    all.sort_by_key(|(place, _, problem)| (*place, problem.severity != "fail"));
     all.into_iter()
         .map(|(_, host, problem)| (host, problem))
         .filter(|(_, problem)| problem.severity != "advice")

@@ -12,7 +12,6 @@ use crate::cli::{
         visible,
     },
     session::CliSession,
-    sorting,
 };
 use arctic_agent::api::responses::{Flow, FlowList, ServiceTraffic, TrafficList};
 use std::{cmp::Reverse, io, time::Duration};
@@ -168,8 +167,8 @@ fn lines(seen: &Snapshot, order: Order, is_paused: bool, color: bool, width: usi
         state.to_owned(),
     ];
     let (mut services, mut flows) = (Vec::from_iter(&seen.services), Vec::from_iter(&seen.flows));
-    sorting::sort_by_key(&mut services, |&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
-    sorting::sort_by_key(&mut flows, |&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
+    services.sort_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
+    flows.sort_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
     // Each list gets half of the screen, plus any rows that the other list does not need.
     let space = height.saturating_sub(6);
     let for_services = services.len().min(space - flows.len().min(space / 2));

@@ -10,7 +10,6 @@ pub mod screen;
 use super::{
     args::Format,
     errors::{CliError, Exit},
-    sorting,
 };
 use arctic_agent::api::responses::Response;
 use arctic_core::model::same_name;
@@ -95,7 +94,7 @@ pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) 
     }
     if let Some(key) = &view.sort_by {
         let column = find_column(noun, key)?;
-        sorting::sort_by(&mut items, |a, b| compare(&a.json()[column.key], &b.json()[column.key]));
+        items.sort_by(|a, b| compare(&a.json()[column.key], &b.json()[column.key]));
     }
     let objects = |items: Vec<T>| Value::Array(items.into_iter().map(|mut item| item.json_mut().take()).collect());
     match view.format {
@@ -228,7 +227,7 @@ fn record(keys: &[&str], item: &Value) -> String {
                 columns.push(name);
             }
         }
-        sorting::sort_by_key(&mut columns, |c| NESTED_FIRST.iter().position(|first| first == c).unwrap_or(usize::MAX));
+        columns.sort_by_key(|c| NESTED_FIRST.iter().position(|first| first == c).unwrap_or(usize::MAX));
         let headings: Vec<String> = columns.iter().map(|c| c.to_uppercase().replace('_', "-")).collect();
         let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
         let rows: Vec<Vec<String>> = list.iter().map(|o| columns.iter().map(|c| words(&o[*c])).collect()).collect();

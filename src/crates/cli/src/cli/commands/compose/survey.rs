@@ -6,7 +6,6 @@ use crate::{
         args::{Globals, ReachArgs},
         client::{
             ApiRequest, Auth, Client,
-            together::together,
             tokens::TokenCache,
             trust::{AGENT_RESTRICTED, is_member},
         },
@@ -25,6 +24,7 @@ use arctic_agent::api::responses::{
     Class, Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key,
 };
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, TrafficClass, same_name};
+use futures_util::future::join_all;
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
@@ -140,7 +140,7 @@ impl Survey {
     async fn reach_through_agent(&mut self, file: &ClusterFile) {
         let hidden = hidden_members(file, &self.contacts, &self.live);
         let asked = hidden.iter().map(|(_, id)| self.session.send::<Identity>(ApiRequest::identity().at(*id)));
-        let responses = together(asked, hidden.len()).await;
+        let responses = join_all(asked).await;
         for ((place, id), response) in hidden.into_iter().zip(responses) {
             let name = &file.peers[place].name;
             match response {
@@ -373,7 +373,7 @@ type Identified = (Contact, String);
 /// Requests the identity of all peers in the compose file concurrently.
 async fn identify_all(session: &CliSession, peers: &[Peer]) -> Vec<Result<Identified, CliError>> {
     let clients: Vec<Client> = peers.iter().map(|peer| public_client(session, peer.endpoints.clone(), false)).collect();
-    let mut identities = together(clients.iter().map(identify), clients.len()).await;
+    let mut identities = join_all(clients.iter().map(identify)).await;
     // A peer's secondary endpoint may now belong to another listed peer, which then responds in its place.
     let found = clients.iter().zip(peers).zip(&identities).map(|((client, peer), response)| match response {
         Ok((Contact::Bootstrapped(id), _)) => {

@@ -13,7 +13,6 @@ use crate::cli::{
         prompt::{confirm, must_ask},
     },
     session::CliSession,
-    sorting,
     values::{cleared_or, network, parsed},
 };
 use arctic_agent::api::responses::{
@@ -110,7 +109,7 @@ fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<R
     sort_routes(&mut order);
     let places: BTreeMap<_, usize> = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect();
     let place = |rank: &Option<CompiledRoute>| rank.as_ref().map_or(usize::MAX, |r| places[&(r.service, r.route)]);
-    sorting::sort_by_key(&mut routes, |(rank, _)| place(rank));
+    routes.sort_by_key(|(rank, _)| place(rank));
     routes.into_iter().map(|(_, route)| route).collect()
 }
 

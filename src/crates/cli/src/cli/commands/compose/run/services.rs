@@ -3,7 +3,7 @@
 use super::{NotDone, POLL_INTERVAL, Run};
 use crate::{
     cli::{
-        client::{ApiRequest, compat, together::together},
+        client::{ApiRequest, compat},
         commands::{
             compose::{id_of, survey::API_ACCESS_INTERNAL},
             sites,
@@ -15,8 +15,12 @@ use crate::{
 use arctic_agent::api::responses::{Response, Service};
 use arctic_core::model::{RouteId, ServiceId};
 use arctic_host::env::{Clock, SystemClock};
+use futures_util::{FutureExt, StreamExt, stream};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 /// The longest time that compose waits for one of its API writes to reach the other peers.
 const PROPAGATED_WITHIN: Duration = Duration::from_secs(20);
@@ -31,9 +35,11 @@ impl Run<'_> {
             self.spread_offers(&steps).await;
         }
         for stage in stages(steps) {
-            let ended =
-                together(stage.iter().map(|of_service| self.change_service(of_service)), SERVICES_AT_ONCE).await;
-            ended.into_iter().flatten().for_each(|(step, result)| self.note(step, result));
+            // `buffered` would keep the order too, but would let one slow service hold up those behind it.
+            let changes =
+                stage.iter().enumerate().map(|(at, steps)| self.change_service(steps).map(move |it| (at, it)));
+            let ended: BTreeMap<_, _> = stream::iter(changes).buffer_unordered(SERVICES_AT_ONCE).collect().await;
+            ended.into_values().flatten().for_each(|(step, result)| self.note(step, result));
         }
     }
 
