@@ -115,7 +115,7 @@ pub(crate) struct Sessions {
     test_calls: Mutex<test_calls::TestCalls>,
     /// Signals that a session has begun or ended, or that another process of this host has come or gone.
     changed: Notify,
-    /// The time up to which changes of paths have used up their share of the log.
+    /// Limits the log lines about changes of paths.
     log_bucket: Mutex<TokenBucket>,
 }
 

@@ -16,7 +16,7 @@ use super::{
 use crate::{
     Instance,
     datagrams::{DatagramError, Received},
-    iptun::packet::Header,
+    iptun::packet::Header as IpHeader,
     multiplexer::Multiplexer,
     noise::StaticKey,
     packet::{BASE_MTU_BYTES, MTU_BYTES},
@@ -196,7 +196,7 @@ impl Peer {
         self.send_classified(
             now,
             packet,
-            Header::parse(packet).ok().as_ref(),
+            IpHeader::parse(packet).ok().as_ref(),
             flow,
             avoids_metered,
             TrafficClass::Normal,
@@ -208,7 +208,7 @@ impl Peer {
         &mut self,
         now: Mono,
         packet: &[u8],
-        header: Option<&Header>,
+        header: Option<&IpHeader>,
         flow: u64,
         avoids_metered: bool,
         class: TrafficClass,
