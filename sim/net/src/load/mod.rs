@@ -92,7 +92,7 @@ impl Stream {
         }
         let (Some(id), answered) = (self.id, self.read[side] / REQUEST_BYTES) else { return };
         if self.kind == Kind::Closed {
-            return session.detach(id);
+            return session.streams.detach(id);
         }
         loop {
             let expected = &CONTENT[self.read[side] % CONTENT.len()..];
@@ -159,7 +159,7 @@ impl Application for Vec<Load> {
             && let (Some(id), mtu @ 1..) = (load.streams.last().and_then(|last| last.id), session.datagram_max())
         {
             load.mtu_reductions += u32::from(mtu < std::mem::replace(&mut load.mtu, mtu));
-            load.buffered_max = load.buffered_max.max(session.undelivered_bytes(id));
+            load.buffered_max = load.buffered_max.max(session.streams.undelivered_bytes(id));
         }
     }
 

@@ -116,9 +116,9 @@ impl Traffic {
     }
 
     fn on_readable(&mut self, now: Mono, peer: &mut Peer, handle: Handle, id: StreamId) {
-        let Some(streams) = peer.multiplexer(handle) else { return };
+        let Some(multiplexer) = peer.multiplexer(handle) else { return };
         let mut bytes = vec![];
-        let last = std::iter::repeat_with(|| streams.read(now, id, 1 << 16, &mut bytes))
+        let last = std::iter::repeat_with(|| multiplexer.read(now, id, 1 << 16, &mut bytes))
             .find(|p| !matches!(p, Progress::Moved(_)));
         let mut is_over = last != Some(Progress::Blocked);
         if let Some(stream) = self.opened.get_mut(&(handle, id)) {
@@ -130,11 +130,11 @@ impl Traffic {
             }
             self.resets += u32::from(is_over && !stream.is_call);
         } else if !bytes.is_empty() {
-            streams.write(id, &bytes);
+            multiplexer.write(id, &bytes);
         }
         if is_over {
-            streams.end(id, End::Finished);
-            streams.detach(id);
+            multiplexer.streams.end(id, End::Finished);
+            multiplexer.streams.detach(id);
             self.opened.remove(&(handle, id));
         }
     }

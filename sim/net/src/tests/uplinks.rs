@@ -124,7 +124,7 @@ fn an_overflow_link_joins_only_after_the_primary_has_been_full_for_a_second() {
 fn a_stream_that_avoids_metered_links_waits_while_other_streams_use_them() {
     let mut bond = with_second(Overflow);
     let download = bond.download().id.unwrap();
-    bond.world.session(HUB, SITE).avoid_metered(download);
+    bond.world.session(HUB, SITE).streams.avoid_metered(download);
     assert!(bond.run(seconds(4)).bytes[1] < 10_000);
     bond.set_cut(0, true);
     bond.run(seconds(1));

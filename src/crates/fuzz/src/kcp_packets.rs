@@ -119,8 +119,8 @@ impl Host {
             PATH => self.change_path(steps::take(&mut body)),
             WRITE => _ = self.session.write(stream(&mut body), &vec![7; amount(&mut body).into()]),
             READ => _ = self.session.read(self.now, stream(&mut body), 1 << 16, &mut Vec::new()),
-            FINISH => _ = self.session.end(stream(&mut body), End::Finished),
-            DETACH => self.session.detach(stream(&mut body)),
+            FINISH => _ = self.session.streams.end(stream(&mut body), End::Finished),
+            DETACH => self.session.streams.detach(stream(&mut body)),
             _ => unreachable!(),
         }
         if self.session.poll_timeout().is_some_and(|due| due <= self.now) {
@@ -143,7 +143,7 @@ impl Host {
             return;
         }
         let state =
-            |session: &Multiplexer| (session.poll_timeout(), session.stream_count(), session.largest_received(path));
+            |session: &Multiplexer| (session.poll_timeout(), session.streams.count(), session.largest_received(path));
         self.session.mark_next(number.is_multiple_of(3));
         let before = state(&self.session);
         if self.session.receive(self.now, path, number, payload).is_ok() {

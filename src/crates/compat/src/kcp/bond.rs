@@ -86,7 +86,7 @@ impl Pair {
             return Some(figures.last_heard + KEEPALIVE + stagger);
         }
         let idle =
-            if multiplexer.stream_count() == 0 { KEEPALIVE } else { figures.last_acked - multiplexer.last_data()? };
+            if multiplexer.streams.count() == 0 { KEEPALIVE } else { figures.last_acked - multiplexer.last_data()? };
         Some(figures.last_acked + (2 * idle).clamp(KEEPALIVE_MIN, KEEPALIVE))
     }
 }
@@ -262,7 +262,7 @@ impl Bond {
     pub(super) fn down_paths(&self) -> impl Iterator<Item = (PathId, bool)> {
         self.paths.iter().filter(|path| path.is_down() && path.role.is_some()).map(|path| {
             let is_free = !path.is_metered && path.role != Some(UplinkRole::Backup);
-            (path.id, self.stream_count() > 0 && (is_free || self.active().all(|active| path.role < active.role)))
+            (path.id, self.streams.count() > 0 && (is_free || self.active().all(|active| path.role < active.role)))
         })
     }
 

@@ -98,7 +98,7 @@ impl Secured {
     /// retransmitted only to the same process.
     pub(super) fn can_start_over_with(&self, instance: Option<Instance>) -> bool {
         let is_same_process = instance.is_some() && instance == self.instance;
-        self.session.largest_received(PathId::BASE).is_none() && (is_same_process || self.session.stream_count() == 0)
+        self.session.largest_received(PathId::BASE).is_none() && (is_same_process || self.session.streams.count() == 0)
     }
 
     /// Returns the session's rate for later sessions, with the peer's IP address to which it applies.
@@ -244,7 +244,7 @@ impl Connection {
     }
 
     pub fn has_streams(&self) -> bool {
-        self.secured().is_some_and(|secured| secured.session.stream_count() > 0)
+        self.secured().is_some_and(|secured| secured.session.streams.count() > 0)
     }
 
     pub(super) fn unanswered_since(&self) -> Option<Mono> {
@@ -297,7 +297,7 @@ impl Connection {
         keys.take_if(|keys| keys.are_expired(now));
         if keys.is_some() {
             session.handle_timeout(now);
-        } else if is_closing || session.stream_count() == 0 || now - session.last_heard >= OUTAGE_MAX {
+        } else if is_closing || session.streams.count() == 0 || now - session.last_heard >= OUTAGE_MAX {
             return false;
         }
         self.keep_alive(now);

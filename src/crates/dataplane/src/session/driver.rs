@@ -146,8 +146,8 @@ impl Driver {
             let result = work(state);
             // A session that drains or has ended is dropped after its last stream.
             let is_old = state.peer.current() != Some(session);
-            let Some(streams) = state.peer.multiplexer(session) else { return (result, false) };
-            let (is_over, due) = (is_old && streams.stream_count() == 0, streams.poll_timeout());
+            let Some(multiplexer) = state.peer.multiplexer(session) else { return (result, false) };
+            let (is_over, due) = (is_old && multiplexer.streams.count() == 0, multiplexer.poll_timeout());
             (result, is_over || state.would_miss(due))
         });
         if is_due {

@@ -117,7 +117,7 @@ impl View {
     }
 
     fn poll_end(&self, cx: &mut Context<'_>, end: End) -> Poll<io::Result<()>> {
-        self.with(cx, Interest::Write, |session, _| session.end(self.stream, end)).map_ok(drop)
+        self.with(cx, Interest::Write, |session, _| session.streams.end(self.stream, end)).map_ok(drop)
     }
 }
 
@@ -158,15 +158,15 @@ impl KcpStream {
     /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session
     /// has ended.
     pub fn is_acknowledged(&self) -> bool {
-        self.view.with_session(|session| session.is_untouched(self.view.stream)) == Some(false)
+        self.view.with_session(|session| session.streams.is_untouched(self.view.stream)) == Some(false)
     }
 
     pub fn keep_off_metered_paths(&self) {
-        self.view.with_session(|session| session.avoid_metered(self.view.stream));
+        self.view.with_session(|session| session.streams.avoid_metered(self.view.stream));
     }
 
     pub fn schedule_as(&self, class: TrafficClass) {
-        self.view.with_session(|session| session.set_class(self.view.stream, class));
+        self.view.with_session(|session| session.streams.set_class(self.view.stream, class));
     }
 
     /// Returns the session's smoothed RTT, or zero if the session has ended.
@@ -201,19 +201,19 @@ impl Carrier for KcpStream {
     }
 
     fn is_delivered(&self) -> bool {
-        self.view.with_session(|session| session.is_delivered(self.view.stream)).unwrap_or(true)
+        self.view.with_session(|session| session.streams.is_delivered(self.view.stream)).unwrap_or(true)
     }
 
     fn undelivered_bytes(&self) -> usize {
-        self.view.with_session(|session| session.undelivered_bytes(self.view.stream)).unwrap_or(0)
+        self.view.with_session(|session| session.streams.undelivered_bytes(self.view.stream)).unwrap_or(0)
     }
 
     fn set_unsent_max(&mut self, bytes: usize) {
-        self.view.with_session(|session| session.set_unsent_max(self.view.stream, bytes));
+        self.view.with_session(|session| session.streams.set_unsent_max(self.view.stream, bytes));
     }
 
     fn release_window(&mut self) {
-        self.view.with_session(|session| session.release_window(self.view.stream));
+        self.view.with_session(|session| session.streams.release_window(self.view.stream));
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
@@ -226,7 +226,7 @@ impl Carrier for KcpStream {
     fn failed(&self) -> impl Future<Output = ()> + Send + 'static {
         let view = self.view.clone();
         poll_fn(move |cx| {
-            let check = |session: &mut Multiplexer, _| match session.is_reset(view.stream) {
+            let check = |session: &mut Multiplexer, _| match session.streams.is_reset(view.stream) {
                 true => Progress::Reset { untouched: false },
                 false => Progress::Blocked,
             };
@@ -249,7 +249,7 @@ impl Drop for KcpStream {
         match &self.view.owner {
             Owner::Session(driver, session) => driver.with_streams(*session, |state| {
                 state.wakers.remove(&(*session, self.view.stream));
-                state.peer.multiplexer(*session).into_iter().for_each(|streams| streams.detach(self.view.stream));
+                state.peer.multiplexer(*session).into_iter().for_each(|it| it.streams.detach(self.view.stream));
             }),
             #[cfg(feature = "compat")]
             Owner::Released(_) => {}

@@ -205,7 +205,8 @@ impl Sessions {
         let now = self.now();
         let round_trips = self.drivers().into_iter().filter_map(|driver| {
             driver.with_session(|session| {
-                let is_used = session.stream_count() > 0 || session.last_data().is_some_and(|at| now < at + IN_USE_FOR);
+                let is_used =
+                    session.streams.count() > 0 || session.last_data().is_some_and(|at| now < at + IN_USE_FOR);
                 is_used.then(|| session.shortest_round_trip())
             })?
         });

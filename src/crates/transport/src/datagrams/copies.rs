@@ -2,7 +2,10 @@
 //! number, so the receiver delivers only the one that arrives first.
 
 use crate::{
-    multiplexer::{Multiplexer, PathId, space::Space},
+    multiplexer::{
+        Multiplexer, PathId,
+        space::{Space, Spaces},
+    },
     packet::{
         frame::{self, Frame},
         loss::SentFrames,
@@ -68,10 +71,10 @@ impl Space {
     }
 }
 
-impl Multiplexer {
+impl Spaces {
     /// Hands the recent packets of each doubtful path to the best other one.
     pub(crate) fn review_copies(&mut self, now: Mono) {
-        let all = &mut self.spaces.all;
+        let all = &mut self.all;
         for index in 0..all.len() {
             let (is_troubled, Space { datagram_queue: queue, sent_packets, .. }) =
                 (all[index].is_troubled(), &mut all[index]);
@@ -95,7 +98,9 @@ impl Multiplexer {
             }
         }
     }
+}
 
+impl Multiplexer {
     pub(crate) fn poll_call_copy(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         let space = &mut self.spaces[path];
         let original =

@@ -30,7 +30,7 @@ pub use inbox::Received;
 pub(crate) use queue::DatagramQueue;
 
 use crate::{
-    budget::{Pool, Share},
+    budget::{Budget, Pool, Share},
     iptun::{
         INNER_MTU,
         packet::{DatagramId, Ecn, Header, Part, tos_of},
@@ -48,7 +48,7 @@ use flows::Flows;
 use inbox::{Arrival, Inbox};
 use repair::Repairer;
 use sequences::{Sequences, persistence};
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 /// A datagram is dropped as stale after this wait.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -133,6 +133,17 @@ impl Datagrams {
         classified
     }
 
+    pub fn handle_timeout(&mut self, now: Mono, budget: &Arc<Budget>) {
+        let Self { flows, sequences, inbox, memory, .. } = self;
+        flows.sweep(now);
+        sequences.expire(now);
+        inbox.handle_timeout(now);
+        let bytes = sequences.bytes + inbox.resequencer.bytes;
+        *memory = (bytes > 0).then(|| memory.take().unwrap_or_else(|| budget.share(Pool::Streams)));
+        inbox.resequencer.is_short =
+            memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > PIECES_MIN_BYTES;
+    }
+
     pub fn poll_timeout(&self) -> Option<Mono> {
         self.inbox.resequencer.due
     }
@@ -155,17 +166,6 @@ impl Multiplexer {
 
     pub fn has_extensions(&self) -> bool {
         self.datagrams.has_extensions
-    }
-
-    pub(crate) fn expire_datagrams(&mut self, now: Mono) {
-        let Datagrams { flows, sequences, inbox, memory, .. } = &mut self.datagrams;
-        flows.sweep(now);
-        sequences.expire(now);
-        inbox.handle_timeout(now);
-        let bytes = sequences.bytes + inbox.resequencer.bytes;
-        *memory = (bytes > 0).then(|| memory.take().unwrap_or_else(|| self.budget.share(Pool::Streams)));
-        inbox.resequencer.is_short =
-            memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > PIECES_MIN_BYTES;
     }
 
     /// Queues a datagram of at most 65,535 bytes, with its header if it is an IP packet. Those of one `flow` leave in order.

@@ -1,10 +1,8 @@
 //! Chooses the path of each datagram flow. Only a flow whose order the receiver restores takes several at a time.
 
+use super::Datagrams;
 use super::flows::{Flow, FlowKey};
-use crate::multiplexer::{
-    Multiplexer,
-    space::{Space, Spaces},
-};
+use crate::multiplexer::space::{Space, Spaces};
 use arctic_core::model::Mono;
 use smallvec::SmallVec;
 use std::time::Duration;
@@ -97,32 +95,32 @@ impl Space {
     }
 }
 
-impl Multiplexer {
+impl Datagrams {
     /// Hands each lost piece to the quickest path that may carry it.
-    pub(crate) fn place_lost_pieces(&mut self) {
-        let sequences = &mut self.datagrams.sequences;
+    pub(crate) fn place_lost_pieces(&mut self, spaces: &mut Spaces) {
+        let sequences = &mut self.sequences;
         for index in std::mem::take(&mut sequences.lost) {
             let Some(piece) = sequences.get(index) else { continue };
-            match self.spaces.first_choice(piece.origin.avoids_metered).map(|space| space.id) {
-                Some(path) => self.spaces[path].datagram_queue.lost.push_back(index),
+            match spaces.first_choice(piece.origin.avoids_metered).map(|space| space.id) {
+                Some(path) => spaces[path].datagram_queue.lost.push_back(index),
                 None => sequences.lost.push(index),
             }
         }
     }
 
     /// Finds another path for each flow whose path no longer takes it.
-    pub(crate) fn place_flows(&mut self) {
-        for space in &mut self.spaces.all {
+    pub(crate) fn place_flows(&mut self, spaces: &mut Spaces) {
+        for space in &mut spaces.all {
             space.datagram_queue.retain(|_| false);
-            self.datagrams.sequences.lost.extend(space.datagram_queue.lost.drain(..));
+            self.sequences.lost.extend(space.datagram_queue.lost.drain(..));
         }
-        for (key, flow) in &mut self.datagrams.flows.all {
-            if !self.spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
-                flow.path = self.spaces.first_choice(key.1).map(|space| space.id);
+        for (key, flow) in &mut self.flows.all {
+            if !spaces.for_datagrams(key.1).any(|space| Some(space.id) == flow.path) {
+                flow.path = spaces.first_choice(key.1).map(|space| space.id);
             }
             flow.listed_on = 0;
             if let Some(path) = flow.path {
-                self.spaces[path].datagram_queue.list(path, *key, flow);
+                spaces[path].datagram_queue.list(path, *key, flow);
             }
         }
     }

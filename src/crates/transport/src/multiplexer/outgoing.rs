@@ -1,13 +1,12 @@
 //! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{
-    CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, Stream, StreamEvent, space::Space, uplink_load::Direction,
-};
+use super::{CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, StreamEvent, space::Space, uplink_load::Direction};
 use crate::packet::{
     fec::Parity,
     frame::{Frame, STREAM_OVERHEAD_BYTES},
     loss::{SentFrame, SentFrames},
 };
+use crate::streams::stream::Stream;
 use arctic_core::model::{Mono, TrafficClass};
 use std::time::Duration;
 
@@ -85,13 +84,9 @@ impl Multiplexer {
     pub(crate) fn has_work(&self, space: &Space) -> bool {
         space.ping_due
             || !space.parity.is_empty()
-            || self.next_for(space, &self.sendable_first).is_some()
-            || self.next_for(space, &self.sendable).is_some()
-            || (space.takes_control()
-                && (self.uplinks.is_due
-                    || !self.resets_due.is_empty()
-                    || !self.max_data_due.is_empty()
-                    || !self.received_due.is_empty()))
+            || self.streams.next_for(space, &self.streams.sendable_first).is_some()
+            || self.streams.next_for(space, &self.streams.sendable).is_some()
+            || (space.takes_control() && (self.uplinks.is_due || self.streams.has_control()))
     }
 
     /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
@@ -185,7 +180,7 @@ impl Multiplexer {
 
     pub(crate) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
-        let cross_traffic = self.ids.is_two_way().then_some(space.presence.inbound);
+        let cross_traffic = self.streams.ids.is_two_way().then_some(space.presence.inbound);
         if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, cross_traffic) {
             Frame::Ack(ack).encode(out);
             latest.into_iter().for_each(|number| Frame::Latest(number).encode(out));
@@ -204,32 +199,22 @@ impl Multiplexer {
             Frame::Uplinks(&self.uplinks.own).encode(out);
             frames.push(SentFrame::Uplinks);
         }
-        while out.len() + CONTROL_MAX_BYTES <= self.spaces[path].mtu.source_max() {
-            if let Some(stream) = self.resets_due.pop_front() {
-                Frame::ResetStream { stream }.encode(out);
-                frames.push(SentFrame::ResetStream(stream));
-            } else if let Some(id) = self.max_data_due.pop_front() {
-                let Some(stream) = self.streams.get_mut(&id) else { continue };
-                stream.max_data_due = false;
-                Frame::MaxStreamData { stream: id, max_data: stream.receiving.max_data }.encode(out);
-                frames.push(SentFrame::MaxStreamData(id));
-            } else if let Some(stream) = self.received_due.pop_first() {
-                let Some(known) = self.streams.get(&stream) else { continue };
-                Frame::Received { stream, offset: known.receiving.received() }.encode(out);
-            } else {
-                return;
-            }
+        while out.len() + CONTROL_MAX_BYTES <= self.spaces[path].mtu.source_max()
+            && let Some((frame, sent)) = self.streams.poll_control()
+        {
+            frame.encode(out);
+            frames.extend(sent);
         }
     }
 
     fn put_streams(&mut self, now: Mono, path: PathId, frames: &mut SentFrames, out: &mut Vec<u8>) -> Urgency {
-        let unsent_max = self.unsent_max();
+        let unsent_max = self.streams.unsent_max(&self.spaces);
         // The streams that paused have resumed, so nothing in the open group needs parity.
         if self.spaces[path].encoder.is_open() && self.spaces[path].group_urgency == Urgency::Low && !self.has_end(path)
         {
             self.close_group(now, path);
         }
-        let sending = (self.sendable_first.len() + self.sendable.len()).max(1) as u64;
+        let sending = (self.streams.sendable_first.len() + self.streams.sendable.len()).max(1) as u64;
         let expected = self.spaces[path].congestion.expected_within(FIRST_TIME);
         let first_bytes = if expected < FIRST_MIN_BYTES { 0 } else { expected / sending };
         let held_from = if now < self.spaces[path].retransmit_at { first_bytes } else { u64::MAX };
@@ -241,8 +226,8 @@ impl Multiplexer {
         };
         let is_ungrouped =
             !self.spaces[path].encoder.is_open() && self.spaces[path].paused.is_empty() && frames.is_empty();
-        let next = self.sendable_first.front().or(self.sendable.front());
-        let is_alone = is_ungrouped && next.and_then(|id| self.streams.get(id)).is_some_and(is_middle);
+        let next = self.streams.sendable_first.front().or(self.streams.sendable.front());
+        let is_alone = is_ungrouped && next.and_then(|id| self.streams.all.get(id)).is_some_and(is_middle);
         let is_crowded = is_ungrouped && self.is_slow_and_full(path);
         let may_get_parity = !is_crowded && self.spaces[path].encoder.wants(&self.spaces[path].loss, true);
         let room = if is_alone || !may_get_parity {
@@ -252,17 +237,20 @@ impl Multiplexer {
         };
         let mut urgency = Urgency::Low;
         while room - out.len() > STREAM_OVERHEAD_BYTES {
-            let first =
-                self.next_for(&self.spaces[path], &self.sendable_first).and_then(|at| self.sendable_first.remove(at));
+            let first = self
+                .streams
+                .next_for(&self.spaces[path], &self.streams.sendable_first)
+                .and_then(|at| self.streams.sendable_first.remove(at));
             // Parity is as long as the longest packet of its group, so bulk data would multiply a message's parity.
             if first.is_none() && urgency == Urgency::Message && is_ungrouped && may_get_parity {
                 break;
             }
-            let Some(id) = first.or_else(|| self.sendable.remove(self.next_for(&self.spaces[path], &self.sendable)?))
-            else {
+            let Some(id) = first.or_else(|| {
+                self.streams.sendable.remove(self.streams.next_for(&self.spaces[path], &self.streams.sendable)?)
+            }) else {
                 break;
             };
-            let Some(stream) = self.streams.get_mut(&id) else { continue };
+            let Some(stream) = self.streams.all.get_mut(&id) else { continue };
             stream.is_queued = false;
             if stream.is_reset() {
                 continue;
@@ -273,7 +261,7 @@ impl Multiplexer {
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
                 self.spaces[path].presence.has_call |= stream.class == TrafficClass::Realtime;
-                if self.ids.is_two_way() && range.offset >= sent {
+                if self.streams.ids.is_two_way() && range.offset >= sent {
                     self.last_data = Some(now);
                 }
                 let is_last = !stream.sending.is_sendable();
@@ -291,11 +279,11 @@ impl Multiplexer {
             }
             if stream.writer_blocked && stream.sending.unsent() < unsent_max.min(stream.unsent_max) / 2 {
                 stream.writer_blocked = false;
-                self.events.push_back(StreamEvent::Writable(id));
+                self.streams.events.push_back(StreamEvent::Writable(id));
             }
             if stream.sending.is_sendable() {
                 stream.is_queued = true;
-                self.sendable.push_back(id, stream.class);
+                self.streams.sendable.push_back(id, stream.class);
             }
         }
         if is_crowded { Urgency::Low } else { urgency }
@@ -304,9 +292,9 @@ impl Multiplexer {
     /// Returns whether the path is slow, and a stream has more than the next packet to send.
     fn is_slow_and_full(&self, path: PathId) -> bool {
         let has_backlog =
-            |id| self.streams.get(id).is_some_and(|s| s.sending.unsent() > self.spaces[path].mtu.payload_max());
+            |id| self.streams.all.get(id).is_some_and(|s| s.sending.unsent() > self.spaces[path].mtu.payload_max());
         self.spaces[path].congestion.saved_rate().is_some_and(|rate| rate.bytes_per_second < SLOW_RATE)
-            && self.sendable.front().is_some_and(has_backlog)
+            && self.streams.sendable.front().is_some_and(has_backlog)
     }
 
     /// Returns whether retransmissions are batched and get parity.
@@ -335,7 +323,7 @@ impl Multiplexer {
         // A message's group closes at once, so that its parity can be repeated without delay and bulk data stays out.
         let is_message = urgency == Urgency::Message
             && (self.spaces[path].loss.comes_in_bursts()
-                || (!self.spaces[path].encoder.is_open() && !self.sendable.is_empty()));
+                || (!self.spaces[path].encoder.is_open() && !self.streams.sendable.is_empty()));
         let ends = grouped && (self.spaces[path].encoder.add(now, number, payload) || is_last || is_message);
         self.sent(now, path, frames, grouped, payload);
         if ends {
@@ -384,7 +372,7 @@ impl Multiplexer {
     /// a stream ran out of data during the group and has had nothing to send since.
     fn has_end(&self, path: PathId) -> bool {
         self.spaces[path].paused.iter().any(|(id, offset)| {
-            self.streams.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
+            self.streams.all.get(id).is_some_and(|s| !s.sending.is_sendable() && s.sending.sent() == *offset)
         })
     }
 

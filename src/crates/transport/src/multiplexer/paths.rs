@@ -70,8 +70,8 @@ impl Multiplexer {
     /// Gives a path a space unless it has one.
     pub(super) fn add_space(&mut self, now: Mono, path: PathId) {
         if self.spaces.get(path).is_none() {
-            let mut space = Space::new(now, path, INITIAL_RTT, !self.ids.is_two_way());
-            space.encoder.set_long(self.ids.is_two_way());
+            let mut space = Space::new(now, path, INITIAL_RTT, !self.streams.ids.is_two_way());
+            space.encoder.set_long(self.streams.ids.is_two_way());
             space.encoder.is_enabled = self.sends_parity;
             self.spaces.add(space);
         }
@@ -98,9 +98,9 @@ impl Multiplexer {
         self.last_heard = now;
         space.last_heard = now;
         space.last_acked = now;
-        self.learned_window = self.learned_window.max(assumed_window(round_trip));
-        self.update_leads();
-        self.place_flows();
+        self.streams.learned_window = self.streams.learned_window.max(assumed_window(round_trip));
+        self.spaces.update_leads();
+        self.datagrams.place_flows(&mut self.spaces);
     }
 
     /// Stops sending on a path, and leaves its stream data in flight to the others. The path keeps its duty.
@@ -112,16 +112,16 @@ impl Multiplexer {
         space.probes = 0;
         space.stall_ping_at = None;
         self.abandon_flight(path);
-        self.update_leads();
-        self.place_flows();
+        self.spaces.update_leads();
+        self.datagrams.place_flows(&mut self.spaces);
     }
 
     /// Sets the duty of a path that has been opened.
     pub fn set_duty(&mut self, path: PathId, duty: Duty) {
         if let Some(space) = self.spaces.get_mut(path).filter(|space| space.duty != duty) {
             space.duty = duty;
-            self.update_leads();
-            self.place_flows();
+            self.spaces.update_leads();
+            self.datagrams.place_flows(&mut self.spaces);
         }
     }
 
@@ -148,7 +148,8 @@ impl Multiplexer {
             random_loss: space.loss.random,
             delivered_bytes: space.sent_packets.acked_bytes,
             is_full: space.is_open
-                && (self.next_for(space, &self.sendable).is_some() || space.datagram_queue.has_backlog()),
+                && (self.streams.next_for(space, &self.streams.sendable).is_some()
+                    || space.datagram_queue.has_backlog()),
             mtu: space.mtu.udp_payload(),
             saved_rate: space.congestion.saved_rate(),
         })

@@ -3,7 +3,10 @@
 //! A path takes a stream's data only if the quicker paths could not deliver the stream's whole backlog sooner. That is
 //! the rule of the ECF scheduler (Lim and others, 2017). Where the estimate was wrong, a quicker path sends a copy.
 
-use super::{Multiplexer, PathId, fair_queue::FairQueue, space::Space};
+use super::{
+    Multiplexer, PathId,
+    space::{Space, Spaces},
+};
 use crate::{
     packet::{
         frame::StreamId,
@@ -11,7 +14,7 @@ use crate::{
     },
     streams::stream::Stream,
 };
-use arctic_core::model::{Mono, TrafficClass};
+use arctic_core::model::Mono;
 use std::time::Duration;
 
 /// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
@@ -41,8 +44,28 @@ impl Scheduler {
 }
 
 impl Space {
-    pub(super) fn lead_for(&self, stream: &Stream) -> u64 {
+    pub(crate) fn lead_for(&self, stream: &Stream) -> u64 {
         if stream.avoids_metered { self.unmetered_lead } else { self.lead }
+    }
+}
+
+impl Spaces {
+    /// Works out how far each active path is behind the others. A path never waits for one that costs more.
+    pub(super) fn update_leads(&mut self) {
+        for index in 0..self.all.len() {
+            let space = &self.all[index];
+            let rivals = || self.active().filter(|other| other.id != space.id && other.cost() <= space.cost());
+            let lead_of = |other: &Space| {
+                let (rtt, behind) = (other.round_trip(), space.round_trip().saturating_sub(other.round_trip()) / 2);
+                let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
+                let least = if other.duty.rank < space.duty.rank { OVERFLOW_MIN_BYTES } else { 0 };
+                other.congestion.expected_within(behind).max(assumed).max(least)
+            };
+            let leads =
+                (rivals().map(lead_of).sum(), rivals().filter(|other| !other.duty.is_metered).map(lead_of).sum());
+            let space = &mut self.all[index];
+            (space.lead, space.unmetered_lead) = leads;
+        }
     }
 }
 
@@ -52,10 +75,10 @@ impl Multiplexer {
         if !self.spaces.is_single() {
             self.watch_backlog(now);
             self.queue_copy(now);
-            self.review_copies(now);
-            self.watch_bottlenecks(now);
+            self.spaces.review_copies(now);
+            self.sharing.watch_bottlenecks(now, &mut self.spaces);
         }
-        self.place_lost_pieces();
+        self.datagrams.place_lost_pieces(&mut self.spaces);
         self.datagrams.sent_tos = 0;
         let (count, turn) = (self.spaces.all.len(), self.scheduler.turn);
         (turn..turn + count).map(|index| index % count).find_map(|index| {
@@ -66,58 +89,10 @@ impl Multiplexer {
         })
     }
 
-    /// Keeps a stream's data off the paths over metered uplinks. It waits while no other path is active.
-    pub fn avoid_metered(&mut self, id: StreamId) {
-        if let Some(stream) = self.streams.get_mut(&id) {
-            stream.avoids_metered = true;
-        }
-    }
-
-    /// Sets the class of what this end sends on a stream.
-    pub fn set_class(&mut self, id: StreamId, class: TrafficClass) {
-        if let Some(stream) = self.streams.get_mut(&id) {
-            stream.class = class;
-        }
-    }
-
-    /// Returns the position in `queue` of the first stream that the path may serve.
-    pub(crate) fn next_for(&self, space: &Space, queue: &FairQueue<StreamId>) -> Option<usize> {
-        if queue.is_empty() || !space.duty.takes_streams || space.holds_back() {
-            return None;
-        }
-        if space.lead == 0 && !space.duty.is_metered {
-            return Some(0);
-        }
-        // The streams of a queue take turns on the quicker paths.
-        let lead = |stream: &Stream| space.lead_for(stream) / queue.len() as u64;
-        let suits = |stream: &Stream| {
-            !(space.duty.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead(stream))
-        };
-        queue.iter().position(|id| self.streams.get(id).is_none_or(suits))
-    }
-
-    /// Works out how far each active path is behind the others. A path never waits for one that costs more.
-    pub(super) fn update_leads(&mut self) {
-        for index in 0..self.spaces.all.len() {
-            let space = &self.spaces.all[index];
-            let rivals = || self.spaces.active().filter(|other| other.id != space.id && other.cost() <= space.cost());
-            let lead_of = |other: &Space| {
-                let (rtt, behind) = (other.round_trip(), space.round_trip().saturating_sub(other.round_trip()) / 2);
-                let assumed = UNMEASURED_BYTES * behind.as_micros() as u64 / rtt.as_micros().max(1) as u64;
-                let least = if other.duty.rank < space.duty.rank { OVERFLOW_MIN_BYTES } else { 0 };
-                other.congestion.expected_within(behind).max(assumed).max(least)
-            };
-            let leads =
-                (rivals().map(lead_of).sum(), rivals().filter(|other| !other.duty.is_metered).map(lead_of).sum());
-            let space = &mut self.spaces.all[index];
-            (space.lead, space.unmetered_lead) = leads;
-        }
-    }
-
     /// Lets the overflow paths join once data has been waiting for a while.
     fn watch_backlog(&mut self, now: Mono) {
         let is_full = |space: &Space| space.datagram_queue.has_backlog() || space.datagram_queue.is_overloaded(now);
-        if self.sendable.is_empty() && self.sendable_first.is_empty() && !self.spaces.all.iter().any(is_full) {
+        if !self.streams.has_sendable() && !self.spaces.all.iter().any(is_full) {
             self.scheduler.full_since = None;
             return;
         }
@@ -137,7 +112,7 @@ impl Multiplexer {
     /// that they stop as soon as a path that only paused responds again.
     fn queue_copy(&mut self, now: Mono) {
         let is_waiting = |session: &Self| {
-            let stream = session.scheduler.copied.and_then(|id| session.streams.get(&id));
+            let stream = session.scheduler.copied.and_then(|id| session.streams.all.get(&id));
             stream.is_some_and(|stream| stream.sending.has_lost_data() && !stream.is_reset() && !stream.avoids_metered)
         };
         while !is_waiting(self)
@@ -160,7 +135,7 @@ impl Multiplexer {
             let (number, sent_at, frames) = space.sent_packets.first_from(space.rescued_to)?;
             let blocks = |frame: &SentFrame| {
                 matches!(frame, SentFrame::Stream(range)
-                    if self.streams.get(&range.stream).is_some_and(|s| s.sending.is_held_up_by(range.offset)))
+                    if self.streams.all.get(&range.stream).is_some_and(|s| s.sending.is_held_up_by(range.offset)))
             };
             let is_stranded = !space.duty.takes_streams && space.duty.is_suspect;
             let is_behind = now - sent_at > 2 * rtt && frames.iter().any(blocks);
@@ -173,7 +148,7 @@ impl Multiplexer {
     /// Returns the frames of the next packet that a copy would overtake, if no stream has anything else to send.
     fn next_to_overtake(&mut self, now: Mono) -> Option<SentFrames> {
         let quickest = self.spaces.quickest()?;
-        if !self.sendable.is_empty() || !self.sendable_first.is_empty() || quickest.duty.is_metered {
+        if self.streams.has_sendable() || quickest.duty.is_metered {
             return None;
         }
         let (quickest, copy_arrives) = (quickest.id, now + quickest.round_trip() / 2 + COPY_GAIN_MIN);

@@ -4,7 +4,10 @@
 //! with the lower rate then sends only while that queue is empty. A wrong guess costs little, because a path with its
 //! own bottleneck drains its queue as soon as it holds back.
 
-use super::{Multiplexer, PathId, space::Space};
+use super::{
+    PathId,
+    space::{Space, Spaces},
+};
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -72,30 +75,21 @@ impl Sharing {
         self.pairs.retain(|(first, second), _| *first != id && *second != id);
         self.floors.remove(&id);
     }
-}
 
-impl Space {
-    /// Returns whether the path leaves its share of a bottleneck to another path of the session.
-    pub(crate) fn holds_back(&self) -> bool {
-        self.yields && self.congestion.in_flight() >= TRICKLE_BYTES
-    }
-}
-
-impl Multiplexer {
-    pub(super) fn watch_bottlenecks(&mut self, now: Mono) {
-        let Sharing { next_sample, pairs, floors } = &mut self.sharing;
+    pub(super) fn watch_bottlenecks(&mut self, now: Mono, spaces: &mut Spaces) {
+        let Self { next_sample, pairs, floors } = self;
         if now < *next_sample {
             return;
         }
         *next_sample = now + SAMPLE_INTERVAL;
         let rank = |space: &Space| (space.congestion.delivered_within(Duration::from_secs(1)), space.id);
         let mut followers = vec![];
-        for space in self.spaces.active() {
+        for space in spaces.active() {
             let floor = floors.entry(space.id).or_insert(Duration::MAX);
             *floor = space.congestion.rtt.min().min(*floor);
         }
-        for (n, first) in self.spaces.active().enumerate() {
-            for second in self.spaces.active().skip(n + 1) {
+        for (n, first) in spaces.active().enumerate() {
+            for second in spaces.active().skip(n + 1) {
                 let pair = pairs.entry((first.id, second.id)).or_default();
                 if [first, second].iter().all(|space| now - space.last_acked <= space.round_trip()) {
                     let latest = |space: &Space| space.congestion.rtt.latest().as_secs_f64();
@@ -108,7 +102,7 @@ impl Multiplexer {
                 followers.extend(pair.is_shared.then(|| rank(first).min(rank(second)).1));
             }
         }
-        for space in &mut self.spaces.all {
+        for space in &mut spaces.all {
             let Some(floor) = floors.get(&space.id) else { continue };
             let delay = space.congestion.rtt.latest().saturating_sub(*floor + QUEUE_MIN);
             if space.congestion.delivered_within(delay) > 2 * TRICKLE_BYTES {
@@ -120,5 +114,12 @@ impl Multiplexer {
             let stays = space.yields && now - space.queued_at < DRAINED_FOR;
             space.yields = followers.contains(&space.id) && (is_standing || stays);
         }
+    }
+}
+
+impl Space {
+    /// Returns whether the path leaves its share of a bottleneck to another path of the session.
+    pub(crate) fn holds_back(&self) -> bool {
+        self.yields && self.congestion.in_flight() >= TRICKLE_BYTES
     }
 }

@@ -49,7 +49,7 @@ impl Multiplexer {
     /// therefore short just after stream data, and grows while the streams stay idle.
     pub fn keepalive_due(&self) -> Option<Mono> {
         let space = &self.spaces[PathId::BASE];
-        let idle = if self.streams.is_empty() { KEEPALIVE } else { space.last_acked - self.last_data? };
+        let idle = if self.streams.all.is_empty() { KEEPALIVE } else { space.last_acked - self.last_data? };
         space.unanswered_since.is_none().then(|| space.last_acked + (2 * idle).clamp(KEEPALIVE_MIN, KEEPALIVE))
     }
 
@@ -167,6 +167,6 @@ impl Multiplexer {
     /// Asks the source peer to open new streams in another session, like GOAWAY (RFC 9113 §6.8). The signal is a reset
     /// of the highest possible stream ID, which older releases ignore.
     pub fn leave(&mut self) {
-        self.resets_due.push_back(frame::NUMBER_MAX);
+        self.streams.resets_due.push_back(frame::NUMBER_MAX);
     }
 }

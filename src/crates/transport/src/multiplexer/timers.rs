@@ -6,6 +6,7 @@ use crate::packet::{
     fec::Parity,
     loss::{AckReport, SentFrame},
 };
+use crate::streams::Streams;
 use arctic_core::model::Mono;
 use std::time::Duration;
 
@@ -43,12 +44,18 @@ impl Space {
     }
 }
 
+impl Streams {
+    pub(crate) fn has_waiting_transfer(&self) -> bool {
+        self.all.keys().any(|id| self.undelivered_bytes(*id) >= STALLED_BYTES)
+    }
+}
+
 impl Multiplexer {
     pub fn handle_timeout(&mut self, now: Mono) {
-        self.expire_datagrams(now);
-        self.publish_load(now);
+        self.datagrams.handle_timeout(now, &self.streams.budget);
+        self.spaces.publish_load(now);
         if !self.spaces.is_single() {
-            self.update_leads();
+            self.spaces.update_leads();
         }
         for index in 0..self.spaces.all.len() {
             if let Space { id, is_open: true, .. } = self.spaces.all[index] {
@@ -86,10 +93,6 @@ impl Multiplexer {
         }
     }
 
-    pub(crate) fn has_waiting_transfer(&self) -> bool {
-        self.streams.keys().any(|id| self.undelivered_bytes(*id) >= STALLED_BYTES)
-    }
-
     /// Returns whether a transfer waits for this path, and has no other.
     fn has_stalled(&self, now: Mono, path: PathId) -> bool {
         let space = &self.spaces[path];
@@ -98,7 +101,7 @@ impl Multiplexer {
             && space.unanswered_since.is_some_and(|since| now - since < STALL_MAX)
             && self.spaces.active().map(|space| space.id).eq([path])
             && (space.sent_packets.oldest().is_some_and(|frames| frames.iter().any(is_update))
-                || self.has_waiting_transfer())
+                || self.streams.has_waiting_transfer())
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {

@@ -1,7 +1,7 @@
 //! Lets the sessions of a host see each other's traffic on an uplink, without a lock. Time is divided into periods. Each path
 //! adds what it has carried in the last one, and reads the sums that are complete.
 
-use super::{Multiplexer, PathId};
+use super::{Multiplexer, PathId, space::Spaces};
 use crate::packet::frame::CrossTraffic;
 use arctic_core::model::Mono;
 use std::{
@@ -138,24 +138,9 @@ impl Presence {
     }
 }
 
-impl Multiplexer {
-    /// Names the uplink of a path that has been opened. All sessions that share it must use the same clock.
-    pub fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
-        if let Some(space) = self.spaces.get_mut(path) {
-            space.presence.uplink = uplink;
-        }
-    }
-
-    /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
-    pub fn keeps_queue_short(&self) -> bool {
-        let mut directions =
-            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.cross_traffic()]);
-        directions
-            .any(|cross_traffic| cross_traffic.has_call || cross_traffic.is_crowded || cross_traffic.is_return_crowded)
-    }
-
+impl Spaces {
     pub(super) fn publish_load(&mut self, now: Mono) {
-        let (period, all) = (period_of(now), &mut self.spaces.all);
+        let (period, all) = (period_of(now), &mut self.all);
         all.iter_mut().for_each(|space| space.presence.enter(period));
         for index in 0..all.len() {
             for direction in DIRECTIONS {
@@ -171,5 +156,22 @@ impl Multiplexer {
             }
             all[index].presence.exchange();
         }
+    }
+}
+
+impl Multiplexer {
+    /// Names the uplink of a path that has been opened. All sessions that share it must use the same clock.
+    pub fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
+        if let Some(space) = self.spaces.get_mut(path) {
+            space.presence.uplink = uplink;
+        }
+    }
+
+    /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
+    pub fn keeps_queue_short(&self) -> bool {
+        let mut directions =
+            self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.cross_traffic()]);
+        directions
+            .any(|cross_traffic| cross_traffic.has_call || cross_traffic.is_crowded || cross_traffic.is_return_crowded)
     }
 }

@@ -184,7 +184,7 @@ impl Session {
         self.multiplexer.handle_timeout(now);
         if self.peer.is_some() && self.keys.current(now).is_none() {
             // A session outlives its keys only for the sake of its streams.
-            self.is_over |= self.multiplexer.stream_count() == 0 || now - self.last_heard >= OUTAGE_MAX;
+            self.is_over |= self.multiplexer.streams.count() == 0 || now - self.last_heard >= OUTAGE_MAX;
             self.rekey_at = None;
             self.with_paths(now, facts, |paths, cx| paths.close_where(cx, "the session's keys have expired", |_| true));
         } else if self.rekey_at.is_some_and(|at| at <= now) {

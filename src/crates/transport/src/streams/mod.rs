@@ -2,13 +2,17 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `set` | Holds the streams of a session, and the frames that they have yet to send. |
 //! | `stream` | Retransmits and reassembles the data of one stream. |
 //! | `ids` | Knows which end opens which stream IDs, and which of them have been used. |
 //! | `windows` | Sizes the receive windows and the send buffers of a session's streams. |
 
 pub(crate) mod ids;
+mod set;
 pub(crate) mod stream;
 mod windows;
+
+pub use set::{Progress, StreamEvent, Streams};
 
 use std::time::Duration;
 

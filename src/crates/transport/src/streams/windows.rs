@@ -1,11 +1,12 @@
 //! The buffer limits of a stream: its receive window, which comes from the memory budget, and its unsent bytes.
 
 use super::{
-    UNSENT_ALL_BYTES, UNSENT_MAX_BYTES, UNSENT_MIN_BYTES, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES, stream::Stream,
+    Streams, UNSENT_ALL_BYTES, UNSENT_MAX_BYTES, UNSENT_MIN_BYTES, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
+    stream::Stream,
 };
 use crate::{
     budget::Pool,
-    multiplexer::{Multiplexer, space::Space},
+    multiplexer::space::{Space, Spaces},
     packet::frame::StreamId,
 };
 use arctic_core::model::Mono;
@@ -14,8 +15,20 @@ use std::time::Duration;
 /// A stream buffers this much time's worth of unsent data, which a reply in a busy connection has to wait for.
 const UNSENT_TIME: Duration = Duration::from_millis(50);
 
-impl Multiplexer {
-    pub(crate) fn add_stream(&mut self, now: Mono, id: StreamId) {
+impl Spaces {
+    /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
+    pub(crate) fn window_round_trip(&self, now: Mono) -> Duration {
+        // The peer decides by itself when an overflow path joins. Other packets do not count, because a path that
+        // opened during an outage has an RTT of seconds, and a window grows only once in each.
+        let brings_data = |space: &Space| space.last_stream_data.is_some_and(|at| now - at < space.round_trip());
+        let used = self.all.iter().filter(|space| space.takes_streams() || brings_data(space));
+        // A receiver has few samples, so one that has measured an outage stays in the mean for long.
+        used.map(|space| space.round_trip().min(2 * space.congestion.rtt.latest())).max().unwrap_or_default()
+    }
+}
+
+impl Streams {
+    pub(super) fn add(&mut self, now: Mono, id: StreamId) {
         let mut stream = Stream::new(now, self.budget.share(Pool::Streams));
         // A new stream gets the window that earlier streams of this session needed, as an advance.
         if self.learned_window > WINDOW_INITIAL_BYTES {
@@ -26,34 +39,24 @@ impl Multiplexer {
             stream.max_data_due = true;
             self.max_data_due.push_back(id);
         }
-        self.streams.insert(id, stream);
-    }
-
-    /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
-    pub(crate) fn window_round_trip(&self, now: Mono) -> Duration {
-        // The peer decides by itself when an overflow path joins. Other packets do not count, because a path that
-        // opened during an outage has an RTT of seconds, and a window grows only once in each.
-        let brings_data = |space: &Space| space.last_stream_data.is_some_and(|at| now - at < space.round_trip());
-        let used = self.spaces.all.iter().filter(|space| space.takes_streams() || brings_data(space));
-        // A receiver has few samples, so one that has measured an outage stays in the mean for long.
-        used.map(|space| space.round_trip().min(2 * space.congestion.rtt.latest())).max().unwrap_or_default()
+        self.all.insert(id, stream);
     }
 
     /// Returns the number of unsent bytes that each stream of the session may buffer.
-    pub(crate) fn unsent_max(&self) -> usize {
+    pub(crate) fn unsent_max(&self, spaces: &Spaces) -> usize {
         // A path's lead is what the quicker paths deliver before its own packet would arrive. The path gets data only
         // while a stream's backlog exceeds that lead. The writer refills the backlog only once it has fallen to half of
         // the limit, so the limit must hold twice the lead.
         let needed = |space: &Space| space.congestion.expected_within(UNSENT_TIME) + 2 * space.lead;
-        let needed = 2 * UNSENT_MIN_BYTES + self.spaces.active().map(needed).sum::<u64>() as usize;
-        let is_measured = self.spaces.active().any(|space| space.congestion.saved_rate().is_some());
+        let needed = 2 * UNSENT_MIN_BYTES + spaces.active().map(needed).sum::<u64>() as usize;
+        let is_measured = spaces.active().any(|space| space.congestion.saved_rate().is_some());
         let most = if is_measured { needed.min(UNSENT_MAX_BYTES) } else { UNSENT_MAX_BYTES };
-        (UNSENT_ALL_BYTES / self.streams.len().max(1)).clamp(UNSENT_MIN_BYTES, most)
+        (UNSENT_ALL_BYTES / self.all.len().max(1)).clamp(UNSENT_MIN_BYTES, most)
     }
 
     /// Lowers one stream's limit on unsent bytes below the session's limit.
     pub fn set_unsent_max(&mut self, id: StreamId, bytes: usize) {
-        if let Some(stream) = self.streams.get_mut(&id) {
+        if let Some(stream) = self.all.get_mut(&id) {
             stream.unsent_max = bytes;
         }
     }
@@ -61,7 +64,7 @@ impl Multiplexer {
     /// Frees the budget memory that an idle stream gained when its receive window grew. The peer keeps the flow control
     /// credit that it already has.
     pub fn release_window(&mut self, id: StreamId) {
-        if let Some(stream) = self.streams.get_mut(&id) {
+        if let Some(stream) = self.all.get_mut(&id) {
             stream.receiving.share.release_earned();
         }
     }
@@ -69,7 +72,7 @@ impl Multiplexer {
     /// Returns the number of written bytes that the peer has not acknowledged. An unacknowledged end of stream counts
     /// as one byte.
     pub fn undelivered_bytes(&self, id: StreamId) -> usize {
-        self.streams.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unacknowledged())
+        self.all.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unacknowledged())
     }
 }
 
@@ -78,7 +81,7 @@ mod tests {
     use super::*;
     use crate::{
         budget::Budget,
-        multiplexer::{Duty, PathId},
+        multiplexer::{Duty, Multiplexer, PathId},
         packet::frame::Frame,
     };
 
@@ -91,8 +94,8 @@ mod tests {
             session.open_path(now, path, rtt, true, None);
             session.set_duty(path, Duty { takes_streams: path != standby, ..Duty::default() });
         }
-        assert_eq!(session.window_round_trip(now), short);
+        assert_eq!(session.spaces.window_round_trip(now), short);
         session.apply(now, standby, &Frame::Stream { stream: 1, offset: 0, end: None, data: &[0] }, None);
-        assert_eq!(session.window_round_trip(now), long);
+        assert_eq!(session.spaces.window_round_trip(now), long);
     }
 }

@@ -92,7 +92,7 @@ impl Drop for Stream {
         shared.run_for(*session, |state| {
             state.wakers.remove(&(*session, *stream));
             if let Some(session) = state.endpoint.session(*session) {
-                session.detach(*stream);
+                session.streams.detach(*stream);
             }
         });
     }

@@ -311,7 +311,7 @@ impl Endpoint {
     /// Returns the lowest minimum RTT among the sessions that have streams.
     pub fn shortest_round_trip(&self) -> Option<Duration> {
         let sessions = self.connections.values().filter_map(Connection::secured).map(|secured| &secured.session);
-        sessions.filter(|session| session.stream_count() > 0).map(|session| session.shortest_round_trip()).min()
+        sessions.filter(|session| session.streams.count() > 0).map(|session| session.shortest_round_trip()).min()
     }
 
     pub fn poll_event(&mut self) -> Option<Event> {
@@ -352,7 +352,7 @@ impl Endpoint {
         secured.session.abort();
         Self::collect(handle, &mut secured.session, &mut self.events);
         self.events.push_back(Event::Lost(handle));
-        self.lost.retain(|_, session| session.stream_count() > 0);
+        self.lost.retain(|_, session| session.streams.count() > 0);
         self.lost.insert(handle, secured.session);
     }
 
@@ -471,7 +471,7 @@ impl Endpoint {
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.expire_pending(now);
-        self.lost.retain(|_, session| session.stream_count() > 0);
+        self.lost.retain(|_, session| session.streams.count() > 0);
         let (mut expired, mut is_any_searching) = (vec![], false);
         let is_searching = |connection: &Connection| connection.dialler.purpose() == Some(Purpose::Search);
         for (handle, connection) in &mut self.connections {

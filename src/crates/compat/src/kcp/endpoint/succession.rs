@@ -42,7 +42,7 @@ impl Endpoint {
     /// Returns the number of kcp streams that would not survive a reload, because [`Self::retire`] would end them.
     pub fn ending(&self, ways: &BTreeSet<SocketAddr>) -> usize {
         let ended = self.connections.values().filter(|connection| !connection.outlives(ways));
-        ended.filter_map(Connection::secured).map(|secured| secured.session.stream_count()).sum()
+        ended.filter_map(Connection::secured).map(|secured| secured.session.streams.count()).sum()
     }
 
     /// Tells source peers during a reload to open new kcp streams with this host's new process, which is now ready. It

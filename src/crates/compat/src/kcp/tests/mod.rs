@@ -386,7 +386,7 @@ impl World {
                 }
             }
             if work.sent == work.send.len() && !work.ended && !work.open {
-                session.end(*stream, End::Finished);
+                session.streams.end(*stream, End::Finished);
                 work.ended = true;
             }
             while work.end.is_none() && work.got.len() < work.read_max {
@@ -401,7 +401,7 @@ impl World {
                 }
             }
             if work.is_done() {
-                session.detach(*stream);
+                session.streams.detach(*stream);
             }
         }
     }

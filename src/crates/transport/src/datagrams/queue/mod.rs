@@ -166,7 +166,7 @@ impl Multiplexer {
     pub(crate) fn has_free_datagrams(&self, now: Mono, space: &Space) -> bool {
         space.datagram_queue.has_work(now)
             && !space.datagram_queue.load.is_limited(now)
-            && self.next_for(space, &self.sendable).is_none()
+            && self.streams.next_for(space, &self.streams.sendable).is_none()
     }
 
     /// Writes a payload of datagrams or their parity to `out` if it is their turn, and returns its packet number.
@@ -189,7 +189,7 @@ impl Multiplexer {
                 return None;
             }
             let live = queue.lists[LIVE].front_class();
-            let [own, rival] = [live.or(queue.lists[HEAVY].front_class()), self.sendable.front_class()]
+            let [own, rival] = [live.or(queue.lists[HEAVY].front_class()), self.streams.sendable.front_class()]
                 .map(|class| cost(class.unwrap_or_default()));
             let rival = if live.is_some() { LIVE_WEIGHT * rival } else { rival };
             queue.was_spared = is_spared;

@@ -48,7 +48,7 @@ proptest! {
         world.run_for(Duration::from_secs(20));
         for side in 0..2 {
             let handle = world.established[side][0];
-            prop_assert_eq!(world.ends[side].multiplexer(handle).unwrap().stream_count(), 0);
+            prop_assert_eq!(world.ends[side].multiplexer(handle).unwrap().streams.count(), 0);
         }
     }
 }
@@ -303,10 +303,10 @@ fn a_reset_reaches_the_other_side_and_ends_the_flow() {
     let stream = world.open(handle, pattern(5_000_000, 1), vec![]);
     world.run_for(Duration::from_millis(400));
     world.work[0].clear();
-    world.ends[0].multiplexer(handle).unwrap().detach(stream);
+    world.ends[0].multiplexer(handle).unwrap().streams.detach(stream);
     world.run_until(LIMIT, |w| w.work[1].values().all(|work| matches!(work.end, Some(Progress::Reset { .. }))));
     world.run_for(Duration::from_secs(30));
-    assert_eq!(world.ends[0].multiplexer(handle).unwrap().stream_count(), 0);
+    assert_eq!(world.ends[0].multiplexer(handle).unwrap().streams.count(), 0);
 }
 
 impl World {

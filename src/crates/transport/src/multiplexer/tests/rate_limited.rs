@@ -70,9 +70,9 @@ fn data_that_arrived_before_a_reset_is_still_readable() {
     (work.open, work.read_max) = (true, 0);
     world.run_for(Duration::from_secs(1));
     let exit = world.established[1][0];
-    assert!(world.ends[1].multiplexer(exit).unwrap().is_delivered(stream));
+    assert!(world.ends[1].multiplexer(exit).unwrap().streams.is_delivered(stream));
     world.work[1].clear();
-    world.ends[1].multiplexer(exit).unwrap().detach(stream);
+    world.ends[1].multiplexer(exit).unwrap().streams.detach(stream);
     world.run_for(Duration::from_secs(1));
     world.work[0].get_mut(&(handle, stream)).unwrap().read_max = usize::MAX;
     world.run_for(Duration::from_secs(1));

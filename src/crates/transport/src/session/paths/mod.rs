@@ -56,7 +56,8 @@ impl Context<'_> {
     /// A draining process needs its session only for its streams.
     fn needs_session(&self) -> bool {
         let is_used = || self.multiplexer.last_data().is_some_and(|at| self.now - at < KEPT_FOR);
-        self.multiplexer.stream_count() > 0 || (!self.facts.is_leaving && (self.facts.is_needed(self.now) || is_used()))
+        self.multiplexer.streams.count() > 0
+            || (!self.facts.is_leaving && (self.facts.is_needed(self.now) || is_used()))
     }
 }
 

@@ -140,7 +140,7 @@ impl Paths {
 
     /// Returns whether the search has been given up. The session keeps its keys, because the peer may still have a stream in it.
     pub fn is_abandoned(&self, cx: &Context<'_>) -> bool {
-        let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.stream_count() > 0;
+        let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.streams.count() > 0;
         !cx.facts.is_wanted && !is_awaited && self.silence(cx.now) >= Some(ABANDONED_AFTER)
     }
 
@@ -173,7 +173,7 @@ impl Paths {
         candidates.extend(self.relay_candidates(cx, alarm));
         // A peer that is only overloaded would fall further behind with each handshake.
         let is_idle =
-            self.established.is_some() && !self.is_busy && cx.multiplexer.stream_count() == 0 && !self.all.is_empty();
+            self.established.is_some() && !self.is_busy && cx.multiplexer.streams.count() == 0 && !self.all.is_empty();
         let is_patient = is_idle
             && self.silence(now).is_some_and(|silence| !alarm.is_due(now + PATIENT_PAUSE.saturating_sub(silence)));
         candidates.extend(self.tcp_candidate(cx, alarm).filter(|_| !is_patient));
@@ -192,7 +192,7 @@ impl Paths {
 
     /// A mobile link often returns after a few seconds, and would then stay unused until the next round.
     fn try_to_resume(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
-        if self.working(cx.now).next().is_some() || !cx.multiplexer.has_waiting_transfer() {
+        if self.working(cx.now).next().is_some() || !cx.multiplexer.streams.has_waiting_transfer() {
             return;
         }
         let down = self.all.iter().filter(|known| !known.is_open && known.slots.is_some());
@@ -211,7 +211,7 @@ impl Paths {
     fn longest_pause(&self, cx: &Context<'_>, since: Option<Mono>, would_gain: bool) -> Duration {
         let is_hopeless = since.is_some_and(|since| cx.now - since >= HOPELESS_AFTER);
         let is_cut_off = self.working(cx.now).next().is_none();
-        if is_cut_off && (self.is_busy || cx.multiplexer.stream_count() > 0) {
+        if is_cut_off && (self.is_busy || cx.multiplexer.streams.count() > 0) {
             return URGENT_PAUSE;
         }
         let (hopeful, hopeless) = match (is_cut_off, self.is_loaded(cx) && would_gain) {

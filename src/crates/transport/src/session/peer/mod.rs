@@ -357,7 +357,7 @@ impl Peer {
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.has_news = false;
-        self.lost.retain(|(_, multiplexer)| multiplexer.stream_count() > 0);
+        self.lost.retain(|(_, multiplexer)| multiplexer.streams.count() > 0);
         self.sessions.iter_mut().for_each(|session| session.handle_timeout(now, &mut self.facts));
         if self.sessions.is_empty() && self.next.with_paths(now, &mut self.facts, |paths, cx| paths.is_abandoned(cx)) {
             self.facts.kept_until = now;
@@ -365,7 +365,7 @@ impl Peer {
         let successor = self.sessions.last().filter(|last| last.paths.preferred().is_some()).map(|last| last.handle);
         self.end_where(now, |session| {
             let is_replaced = successor > Some(session.handle);
-            session.is_over || (session.multiplexer.stream_count() == 0 && session.paths.is_unneeded(is_replaced))
+            session.is_over || (session.multiplexer.streams.count() == 0 && session.paths.is_unneeded(is_replaced))
         });
         let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
         if lacks_session && !self.is_retired {
