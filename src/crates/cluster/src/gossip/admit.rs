@@ -141,7 +141,7 @@ impl Gossip {
         if !merged.is_empty() {
             self.events.push_back(Event::Merge(merged));
         }
-        self.collect_tombstones_if_needed(&keys);
+        self.events.extend(self.index.collect_tombstones_if_needed(&keys));
         self.events.extend(vouchers);
         keys
     }
@@ -178,7 +178,7 @@ impl Gossip {
         if (from.is_restricted() && is_of_stranger) || !record.is_permitted() {
             return Err(Refusal::NotPermitted);
         }
-        if held.is_none() && self.is_below_floor(record) {
+        if held.is_none() && self.index.is_below_floor(record) {
             self.comparisons.decline(&record.key, entry.head, None);
             return Err(Refusal::Stale);
         }
@@ -203,11 +203,11 @@ impl Gossip {
         };
         self.verify(from, record, &signers)?;
         if owner == self.local.peer_id {
-            if record.version > self.own_version {
-                self.own_version = record.version;
+            if record.version > self.own.version {
+                self.own.version = record.version;
                 self.events.push_back(Event::AdoptOwnVersion(record.version));
             }
-            if self.should_rewrite(record) {
+            if self.own.should_rewrite(record, self.index.record(&record.key)) {
                 self.events.push_back(Event::WriteAnew(record.key.clone()));
                 return Ok(false);
             }
@@ -227,24 +227,6 @@ impl Gossip {
         let is_taken = self.index.offer(entry);
         self.taken += u64::from(is_taken);
         Ok(is_taken)
-    }
-
-    /// Returns whether this agent must write one of its records again with a higher version, to supersede `back`.
-    /// `back` is a copy from before this agent lost its database, which a peer has sent back. A rewrite is needed if
-    /// this process has since written different content.
-    ///
-    /// The result is true only once per record, because two agents with one identity would otherwise overwrite each
-    /// other forever.
-    fn should_rewrite(&mut self, back: &Record) -> bool {
-        // What this process wrote without knowing of a guard must not end it.
-        let has_guard = |held: &Record| match back.key.kind.as_str() {
-            kind::POLICY => true,
-            _ => back.body["fail_closed"] == true && held.body["fail_closed"] != true,
-        };
-        let is_other =
-            self.record(&back.key).is_some_and(|held| !held.deleted && held.body != back.body && !has_guard(held));
-        let was_rewritten = self.written.get_mut(&back.key).filter(|_| is_other);
-        was_rewritten.is_some_and(|was_rewritten| !std::mem::replace(was_rewritten, true))
     }
 
     fn verify(&mut self, sender: PeerId, record: &Record, signers: &[PublicKey]) -> Result<(), Refusal> {

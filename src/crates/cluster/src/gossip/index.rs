@@ -101,6 +101,10 @@ impl Index {
         self.trie(Registry::of(&key.kind)).get(key)
     }
 
+    pub fn record(&self, key: &RecordKey) -> Option<&Record> {
+        self.get(key).map(|entry| entry.record.as_ref())
+    }
+
     pub fn head(&self, key: &RecordKey) -> Option<RecordHead> {
         self.get(key).map(|entry| entry.head)
     }

@@ -25,6 +25,7 @@ mod index;
 mod instance;
 mod link;
 mod liveness;
+mod own;
 mod quota;
 mod revocation;
 mod roster;
@@ -219,13 +220,7 @@ pub struct Gossip {
     /// cancels its revocation must arrive.
     withheld: BTreeMap<PeerId, (PublicKey, Mono)>,
     discovered: BTreeMap<PeerId, RecordHead>,
-    own_version: u64,
-    /// The highest version among this peer's own records that the gossip state machine has received from the store.
-    told_version: u64,
-    /// The keys of the records that this process wrote, and of this peer's `peer` record. After a database loss, peers
-    /// may send back old copies with higher versions, so each of these records is rewritten at most once to supersede
-    /// them. The value says whether that rewrite has happened.
-    written: BTreeMap<RecordKey, bool>,
+    own: own::OwnRecords,
     quotas: Quotas,
     /// The number and size of the stored records whose owners are not trusted, for enforcing the limit on them. Dropped
     /// records are subtracted only when trust changes, so the value can be too high but never too low.
@@ -279,9 +274,7 @@ impl Gossip {
             comparisons: Comparisons::default(),
             withheld: BTreeMap::new(),
             discovered: BTreeMap::new(),
-            own_version: 0,
-            told_version: 0,
-            written: BTreeMap::from([(RecordKey { kind: kind::PEER.into(), id, owner: local.peer_id }, false)]),
+            own: Default::default(),
             quotas: Quotas::default(),
             untrusted_load: Load::default(),
             copies: Copies::default(),
@@ -292,13 +285,14 @@ impl Gossip {
             rng,
             now,
         };
+        gossip.own.on_written(RecordKey { kind: kind::PEER.into(), id, owner: local.peer_id });
         for record in records {
             gossip.index_committed(record);
         }
         let revoking = gossip.index.of_registry(Registry::Revocations).map(|entry| entry.record.key.clone());
         let revoking: Vec<_> = revoking.collect();
         gossip.apply_revocations(&revoking, now);
-        gossip.collect_tombstones();
+        gossip.events.extend(gossip.index.collect_tombstones());
         gossip.index.refresh_digests();
         gossip.links.keys().collect::<Vec<_>>().into_iter().for_each(|peer| gossip.touch(peer));
         gossip
@@ -380,7 +374,7 @@ impl Gossip {
             self.apply_revocations(&keys, now);
         }
         keys.extend(self.index_all_committed(&others));
-        self.collect_tombstones_if_needed(&keys);
+        self.events.extend(self.index.collect_tombstones_if_needed(&keys));
         self.index.refresh_digests();
         self.notify_removed(&keys);
         if !keys.is_empty() {
@@ -414,7 +408,7 @@ impl Gossip {
             }
         }
         for key in keys.iter().filter(|key| key.owner == self.local.peer_id) {
-            self.written.entry(key.clone()).or_default();
+            self.own.on_written(key.clone());
         }
         keys
     }
@@ -578,7 +572,7 @@ impl Gossip {
     /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find
     /// the newer records in the store that gossip still needs.
     pub fn told_version(&self) -> u64 {
-        self.told_version
+        self.own.told_version
     }
 
     pub fn drops(&self) -> &Drops {
@@ -587,7 +581,7 @@ impl Gossip {
 
     /// Returns the stored record or tombstone with this key.
     pub fn record(&self, key: &RecordKey) -> Option<&Record> {
-        self.index.get(key).map(|entry| entry.record.as_ref())
+        self.index.record(key)
     }
 
     /// Adds a record from the store to the gossip index without verifying it again. Returns its key if the record was
@@ -596,8 +590,7 @@ impl Gossip {
         let record = record.into();
         let key = record.key.clone();
         if key.owner == self.local.peer_id {
-            self.own_version = self.own_version.max(record.version);
-            self.told_version = self.told_version.max(record.version);
+            self.own.on_stored(record.version);
         }
         let Some(entry) = Entry::new(record) else {
             self.drops.count(Refusal::Malformed, 1);

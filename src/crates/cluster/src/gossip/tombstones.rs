@@ -2,7 +2,7 @@
 //! tombstones publishes a `floor` record that names a version, and every peer then drops that owner's tombstones up to
 //! this version.
 
-use super::{Event, Gossip};
+use super::{Event, index::Index};
 use arctic_core::{
     model::PeerId,
     wire::{
@@ -28,7 +28,7 @@ fn is_dropped_by_floor(floor: u64, record: &Record) -> bool {
     record.deleted && record.version <= floor && !is_about_removal && record.deleted_by().is_none()
 }
 
-impl Gossip {
+impl Index {
     /// Returns whether `record` is a tombstone that its owner has already garbage-collected, according to the owner's
     /// `floor` record.
     pub(super) fn is_below_floor(&self, record: &Record) -> bool {
@@ -39,22 +39,19 @@ impl Gossip {
 
     /// Runs the garbage collection of tombstones if the newly stored records `taken` make it necessary. That is the
     /// case if they include a `floor` record, or a tombstone that its owner has already discarded.
-    pub(super) fn collect_tombstones_if_needed(&mut self, taken: &[RecordKey]) {
+    pub(super) fn collect_tombstones_if_needed(&mut self, taken: &[RecordKey]) -> Option<Event> {
         let matters =
             |key: &RecordKey| key.kind == kind::FLOOR || self.record(key).is_some_and(|r| self.is_below_floor(r));
-        if taken.iter().any(matters) {
-            self.collect_tombstones();
-        }
+        if taken.iter().any(matters) { self.collect_tombstones() } else { None }
     }
 
-    pub(super) fn collect_tombstones(&mut self) {
-        let cluster = self.index.of_registry(Registry::of(kind::FLOOR)).map(|entry| &entry.record);
+    /// Drops the discarded tombstones, and returns the event that deletes them from the store.
+    pub(super) fn collect_tombstones(&mut self) -> Option<Event> {
+        let cluster = self.of_registry(Registry::of(kind::FLOOR)).map(|entry| &entry.record);
         let floors: BTreeMap<PeerId, u64> = cluster.filter_map(|r| Some((r.key.owner, floor_of(r)?))).collect();
         let goes = |r: &&Record| floors.get(&r.key.owner).is_some_and(|floor| is_dropped_by_floor(*floor, r));
-        let gone: Vec<_> = self.index.records().filter(goes).map(|r| (r.key.clone(), r.version)).collect();
-        if !gone.is_empty() {
-            gone.iter().for_each(|(key, _)| drop(self.index.remove(key)));
-            self.events.push_back(Event::Forgotten(gone));
-        }
+        let gone: Vec<_> = self.records().filter(goes).map(|r| (r.key.clone(), r.version)).collect();
+        gone.iter().for_each(|(key, _)| drop(self.remove(key)));
+        (!gone.is_empty()).then_some(Event::Forgotten(gone))
     }
 }
