@@ -5,6 +5,7 @@ use super::{
     admission::Place,
     carrier::ProxyCarrier,
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
+    flow_span,
     return_routes::ReturnRoutes,
     tickets::SeenTickets,
 };
@@ -30,6 +31,7 @@ use arctic_core::{
     },
 };
 use arctic_host::env::{Detours, FlowEnds};
+use arctic_host::log::peer_span;
 use arctic_linux::{listener::UplinkListener, net::EngineStream, ports, sockets};
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
@@ -45,6 +47,7 @@ use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
+use tracing::Instrument;
 
 /// The limit on concurrent incoming TLS handshakes from all addresses together.
 const MAX_HANDSHAKES: usize = 1024;
@@ -323,11 +326,12 @@ impl Exit {
         if header.ticket.is_some_and(|ticket| !lock(&self.admission.seen_tickets).insert(peer, ticket)) {
             return self.refuse(carrier, StreamRefusal::Repeated).await;
         }
+        let span = || peer_span(peer).in_scope(|| flow_span(header.source, header.dest));
         let delivery = self.copier.deliveries.track(header.source, header.dest);
         let opened = tokio::select! {
             biased;
             // Boxing frees this future's memory before the flow is forwarded.
-            opened = Box::pin(self.open(peer, &header)) => opened,
+            opened = Box::pin(self.open(peer, &header).instrument(span())) => opened,
             // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
@@ -363,6 +367,7 @@ impl Exit {
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
+                let _span = span().entered();
                 if is_denied(&self.forwarding.borrow().clone()) {
                     self.report(peer, &header, by, StreamRefusal::Policy);
                     return None;

@@ -104,7 +104,7 @@ impl Source {
                 opening: &mut opening,
                 has_data_left: &AtomicBool::new(false),
             };
-            Ok((flow.while_valid(attempt.run()).await?, flow.key))
+            Ok((flow.while_valid(attempt.run(), tracing::Span::none).await?, flow.key))
         };
         match attempting.await {
             Ok(((stream, progress), target_key)) => {

@@ -11,6 +11,7 @@ use super::{
     cut_off::{Outcome, Targets},
     deliveries::Delivery,
     destinations::Destinations,
+    flow_span,
     hedge::{NotOpened, refused},
     opening::{Opening, Progress},
     outages::Outages,
@@ -51,6 +52,7 @@ use tokio::{
     net::TcpStream,
     time::{Instant, sleep},
 };
+use tracing::{Instrument, Span};
 
 /// The pause before an unreachable target peer is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -143,6 +145,7 @@ impl Source {
         (_place, memory): (Place, Share),
     ) {
         let forwarding = self.forwarding.borrow().clone();
+        let span = || flow_span(source, dest);
         let service = opened
             .as_ref()
             .map(|opened| opened.service)
@@ -168,7 +171,7 @@ impl Source {
             None => tokio::select! {
                 biased;
                 never = Box::pin(charge_while_opening(&client, memory)) => match never {},
-                opened = Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes)) => opened,
+                opened = Box::pin(self.open(service, source, dest, Some(&client), Divert::Yes).instrument(span())) => opened,
             },
         };
         let opened = match opened {
@@ -182,7 +185,7 @@ impl Source {
             flow.copy(Arc::new(client), opened, delivery).await;
             Ok(())
         };
-        let _ = flow.while_valid(carried).await;
+        let _ = flow.while_valid(carried, span).await;
     }
 
     /// Returns the service that the rules chose for a connection's SYN, if the interface matters. The socket knows only the
@@ -229,7 +232,7 @@ impl Source {
         let Some((service, known)) = service_with_mark(&forwarding, self.local, mark) else { return Ahead::Refused };
         let opened = if self.reachability.confirm(known, probe_limit).await {
             let Ok(_place) = self.copier.admission.take((None, client.ip())) else { return Ahead::Refused };
-            self.open(service, client, dest, None, Divert::Yes).await
+            self.open(service, client, dest, None, Divert::Yes).instrument(flow_span(client, dest)).await
         } else {
             Err(refused(
                 Refusal::TargetUnreachable,
@@ -309,7 +312,7 @@ impl Source {
                 Attempt { source: self, peer: target, via: &via, client, opening: &mut opening, has_data_left };
             let opened = tokio::select! {
                 biased;
-                opened = flow.while_valid(attempt.run()) => opened,
+                opened = flow.while_valid(attempt.run(), Span::none) => opened,
                 () = flow.should_move(has_data_left), if can_move => continue,
             };
             let outcome = diversion::outcome(opened.as_ref().err());
@@ -425,8 +428,12 @@ impl<'a> SourceFlow<'a> {
         Self { source, service, target, key, counters: source.counters.service(service) }
     }
 
-    /// Runs `work`, and cancels it if the flow's service or target peer is removed.
-    async fn while_valid<T>(&self, work: impl Future<Output = Result<T, NotOpened>>) -> Result<T, NotOpened> {
+    /// Runs `work`, and cancels it if the flow's service or target peer is removed. It logs that inside `span`.
+    async fn while_valid<T>(
+        &self,
+        work: impl Future<Output = Result<T, NotOpened>>,
+        span: impl FnOnce() -> Span,
+    ) -> Result<T, NotOpened> {
         let (local, service, target, key) = (self.source.local, self.service, self.target, self.key);
         let still_valid = move |f: &Forwarding| {
             f.services.get(&service).is_some_and(|s| s.source == local && s.targets().any(|t| t == target))
@@ -435,6 +442,7 @@ impl<'a> SourceFlow<'a> {
         tokio::select! {
             biased;
             () = snapshots::until(&self.source.forwarding, |f| !still_valid(f)) => {
+                let _span = span().entered();
                 tracing::debug!(service = %self.service, "reset a flow because its service or target peer was removed, or the target peer's key is no \
                      longer trusted");
                 Err(NotOpened::Cut)

@@ -16,6 +16,7 @@ use arctic_core::{
     routing::{Forwarding, PeerPath},
 };
 use arctic_host::env::{Detours, EgressWatch, Upkeep};
+use arctic_host::log::peer_span;
 use arctic_linux::sockets;
 use arctic_transport::Instance;
 use rustls::ClientConfig;
@@ -37,6 +38,7 @@ use tokio::{
     time::{Instant, sleep_until, timeout},
 };
 use tokio_util::sync::{CancellationToken, DropGuard};
+use tracing::Instrument;
 
 /// The minimum number of idle connections for each target peer (dataplane.md §2).
 const WARM_MIN: usize = 2;
@@ -293,11 +295,8 @@ impl Pools {
             }
         };
         let stop = CancellationToken::new();
-        self.lifecycle.spawn_service(keep_ready(
-            target.clone(),
-            stop.clone(),
-            jitter(self.identity.public_key, path.public_key),
-        ));
+        let keeping = keep_ready(target.clone(), stop.clone(), jitter(self.identity.public_key, path.public_key));
+        self.lifecycle.spawn_service(keeping.instrument(peer_span(peer)));
         targets.insert(peer, (target.clone(), stop.drop_guard()));
         Some(target)
     }
@@ -612,7 +611,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
             Some(dialled) = dials.join_next() => match dialled {
                 Ok(Ok(stream)) => {
                     if down {
-                        tracing::info!(peer = %target.peer, "the target peer is reachable again");
+                        tracing::info!("the target peer is reachable again");
                     }
                     down = false;
                     backoff.until = None;
@@ -621,12 +620,12 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
                 Ok(Err(DialError::NoPort { .. })) => backoff.pause(Instant::now()),
                 Ok(Err(e)) => {
                     if !down {
-                        tracing::warn!(peer = %target.peer, "cannot connect to the target peer: {e}");
+                        tracing::warn!("cannot connect to the target peer: {e}");
                     }
                     down = true;
                     backoff.fail(Instant::now());
                 }
-                Err(e) => tracing::error!(peer = %target.peer, "the task that connects to the target peer failed: {e}"),
+                Err(e) => tracing::error!("the task that connects to the target peer failed: {e}"),
             },
             () = target.alarm.0.notified() => match target.drop_dead() {
                 Some(true) => backoff.fail(Instant::now()),
