@@ -60,8 +60,6 @@ scenarios! {
     cloned_disk_is_reported: 1..3;
     poison_record_is_contained: 1..3;
     merge_in_any_order_with_crashes: 1..3;
-    #[cfg(feature = "compat")]
-    tunnel_replay_and_roaming: 1..3;
 }
 
 mod slow {

@@ -12,8 +12,6 @@ mod sites;
 mod splits;
 mod stage;
 mod stampede;
-#[cfg(feature = "compat")]
-mod tunnel;
 
 use super::{
     panic_text,
@@ -47,8 +45,8 @@ impl Scenario {
 }
 
 macro_rules! scenarios {
-    ($($(#[$when:meta])* $module:ident :: $name:ident),* $(,)?) => {
-        pub const SCENARIOS: &[Scenario] = &[$($(#[$when])* Scenario {
+    ($($module:ident :: $name:ident),* $(,)?) => {
+        pub const SCENARIOS: &[Scenario] = &[$(Scenario {
             name: stringify!($name),
             // A run with fifty sites takes longer than all other scenarios together.
             seeds: if matches!(stringify!($module).as_bytes(), b"sites") { 1 } else { 100 },
@@ -72,8 +70,6 @@ scenarios![
     hosts::bad_disk_degrades,
     hosts::dual_stack_identity_is_one,
     hosts::cloned_disk_is_reported,
-    #[cfg(feature = "compat")]
-    tunnel::tunnel_replay_and_roaming,
     clusters::merge_in_any_order_with_crashes,
     clusters::poison_record_is_contained,
     clusters::bootstrap_and_join_stampede,
