@@ -6,6 +6,7 @@ mod mtu;
 mod network;
 mod paths;
 mod repair;
+mod replay;
 mod timers;
 mod wire;
 

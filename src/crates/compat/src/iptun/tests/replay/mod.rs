@@ -1,5 +1,5 @@
-//! The scenario `tunnel_replay_and_roaming`. Three peers run the production IP tunnel, and an attacker records every
-//! datagram. Hosts change their address, NAT mappings change, processes restart, and keys are renewed.
+//! Three peers run the IP tunnel of earlier releases, and an attacker records every datagram. Hosts change their address,
+//! NAT mappings change, processes restart, and keys are renewed.
 //!
 //! In each run the attacker replays 100,000 datagrams, in any order, to any peer and from any address. No packet may be
 //! delivered twice.
@@ -8,15 +8,11 @@ mod packet;
 mod peer;
 mod witness;
 
-use super::{
-    super::world::World,
-    stage::{RunConfig, Stage},
-};
-use arctic_compat::iptun::Outbox;
-use arctic_core::model::Mono;
+use crate::iptun::Outbox;
+use arctic_core::model::{Mono, Rng};
 use arctic_transport::Way;
 use packet::{REQUEST_PORTS, client, server};
-use peer::{EXIT, PEERS, PORT, Peer, Taken, home, peer_id};
+use peer::{EXIT, PEERS, PORT, Peer, Taken, derive, home, peer_id};
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -73,7 +69,8 @@ enum Event {
 }
 
 struct Wire {
-    stage: Stage,
+    rng: Rng,
+    now: Mono,
     seed: u64,
     peers: Vec<Peer>,
     queue: BTreeMap<(Mono, u64), Event>,
@@ -95,20 +92,21 @@ struct Wire {
     replayed: usize,
 }
 
-pub fn tunnel_replay_and_roaming(config: RunConfig) -> World {
-    let mut wire = Wire::new(config);
-    wire.plan();
-    wire.play(END);
-    wire.conclude();
-    wire.stage.world
+#[test]
+fn no_packet_is_delivered_twice_despite_replays_and_roaming() {
+    for seed in 1..3 {
+        let mut wire = Wire::new(seed);
+        wire.plan();
+        wire.play(END);
+        wire.conclude();
+    }
 }
 
 impl Wire {
-    fn new(config: RunConfig) -> Self {
-        let stage = Stage::empty(config, 0, |_| {});
-        let seed = config.seed;
+    fn new(seed: u64) -> Self {
         let mut wire = Self {
-            stage,
+            rng: Rng::from_seed(derive(seed, "story", 0)),
+            now: Mono::default(),
             seed,
             peers: (0..PEERS).map(|index| Peer::new(seed, index)).collect(),
             queue: BTreeMap::new(),
@@ -126,9 +124,9 @@ impl Wire {
             answered: BTreeMap::new(),
             replayed: 0,
         };
-        wire.loss_percent = wire.stage.rng.below(20);
-        wire.repeat_percent = wire.stage.rng.below(30);
-        wire.late_percent = wire.stage.rng.below(30);
+        wire.loss_percent = wire.rng.below(20);
+        wire.repeat_percent = wire.rng.below(30);
+        wire.late_percent = wire.rng.below(30);
         wire
     }
 
@@ -138,35 +136,35 @@ impl Wire {
     }
 
     fn sometime(&mut self) -> Mono {
-        Mono::from_ms(5_000 + self.stage.rng.below(CALM.since_start().as_millis() as u64 - 10_000))
+        Mono::from_ms(5_000 + self.rng.below(CALM.since_start().as_millis() as u64 - 10_000))
     }
 
     fn plan(&mut self) {
         for index in 0..PEERS {
             self.witness.owner.insert(home(index), index);
-            let phase = self.stage.rng.below(250);
+            let phase = self.rng.below(250);
             self.at(Mono::from_ms(phase), Event::Tick(index));
             self.at(Mono::from_ms(phase), Event::Start(index));
         }
         for second in 1..END.since_start().as_secs() {
             for source in (0..PEERS).filter(|n| *n != EXIT) {
-                let count = if self.stage.rng.below(60) == 0 { FLOOD } else { 1 + self.stage.rng.below(30) };
+                let count = if self.rng.below(60) == 0 { FLOOD } else { 1 + self.rng.below(30) };
                 let count = if Mono::from_ms(second * 1000) < CALM { count } else { 2 };
-                let ms = second * 1000 + self.stage.rng.below(1000);
+                let ms = second * 1000 + self.rng.below(1000);
                 self.at(Mono::from_ms(ms), Event::Ask(source, count));
             }
         }
         for _ in 0..100 {
-            let (when, who) = (self.sometime(), self.stage.rng.below(PEERS as u64) as usize);
+            let (when, who) = (self.sometime(), self.rng.below(PEERS as u64) as usize);
             self.at(when, Event::Intrude(who));
         }
-        for _ in 0..3 + self.stage.rng.below(4) {
-            let (when, who) = (self.sometime(), self.stage.rng.below(PEERS as u64) as usize);
+        for _ in 0..3 + self.rng.below(4) {
+            let (when, who) = (self.sometime(), self.rng.below(PEERS as u64) as usize);
             self.at(when, Event::Stop(who));
         }
-        for _ in 0..4 + self.stage.rng.below(5) {
-            let (when, who) = (self.sometime(), self.stage.rng.below(PEERS as u64) as usize);
-            let event = if self.stage.rng.below(3) == 0 { Event::Rebind(who) } else { Event::Move(who) };
+        for _ in 0..4 + self.rng.below(5) {
+            let (when, who) = (self.sometime(), self.rng.below(PEERS as u64) as usize);
+            let event = if self.rng.below(3) == 0 { Event::Rebind(who) } else { Event::Move(who) };
             self.at(when, event);
         }
         for _ in 0..REPLAYED_MEANWHILE / STORM {
@@ -177,26 +175,20 @@ impl Wire {
     }
 
     fn play(&mut self, end: Mono) {
-        while self.stage.world.failure.is_none() {
-            let Some((&(now, _), _)) = self.queue.first_key_value() else { return };
-            if now >= end {
-                return;
-            }
-            let Some((_, event)) = self.queue.pop_first() else { return };
-            self.stage.world.now = now;
-            self.stage.world.steps += 1;
+        while let Some(((now, _), event)) = self.queue.pop_first().filter(|((at, _), _)| *at < end) {
+            self.now = now;
             self.handle(event, now);
         }
     }
 
-    fn line(&mut self, line: std::fmt::Arguments<'_>) {
-        self.stage.world.trace.line(self.stage.world.now, line);
+    fn judge(&self, verdict: Result<(), (&'static str, String)>) {
+        if let Err((invariant, what)) = verdict {
+            panic!("{invariant} is violated with the seed {} at {:?}: {what}", self.seed, self.now.since_start());
+        }
     }
 
-    fn judge(&mut self, verdict: Result<(), (&'static str, String)>) {
-        if let Err((invariant, what)) = verdict {
-            self.stage.world.violate(invariant, what);
-        }
+    fn require(&self, invariant: &'static str, holds: bool, what: impl FnOnce() -> String) {
+        self.judge(witness::require(invariant, holds, what));
     }
 
     fn handle(&mut self, event: Event, now: Mono) {
@@ -219,20 +211,16 @@ impl Wire {
                 self.peers[n].host = host;
                 self.peers[n].nat_port = PORT;
                 self.witness.owner.insert(host, n);
-                self.line(format_args!("n{} moves to {host}", n + 1));
-                let later = now + Duration::from_millis(1000 + self.stage.rng.below(39_000));
+                let later = now + Duration::from_millis(1000 + self.rng.below(39_000));
                 self.at(later, Event::Announce(n));
             }
             Event::Rebind(n) => {
-                self.peers[n].nat_port = 20_000 + self.stage.rng.below(20_000) as u16;
-                let port = self.peers[n].nat_port;
-                self.line(format_args!("n{} is seen at port {port}", n + 1));
+                self.peers[n].nat_port = 20_000 + self.rng.below(20_000) as u16;
             }
             Event::Announce(n) => {
                 let host = self.peers[n].host;
                 self.addresses[n] = vec![host, home(n)];
                 let (id, addresses) = (peer_id(self.seed, n), self.addresses[n].clone());
-                self.line(format_args!("others learn that n{} is at {host}", n + 1));
                 for other in (0..PEERS).filter(|other| *other != n) {
                     let mut asked = Outbox::default();
                     self.peers[other].learn(id, addresses.clone(), now, &mut asked);
@@ -244,12 +232,10 @@ impl Wire {
             }
             Event::Stop(n) => {
                 self.peers[n].up = false;
-                self.line(format_args!("n{} stops", n + 1));
-                let later = now + Duration::from_millis(self.stage.rng.below(4000));
+                let later = now + Duration::from_millis(self.rng.below(4000));
                 self.at(later, Event::Start(n));
             }
             Event::Start(n) => {
-                self.line(format_args!("n{} starts", n + 1));
                 self.witness.restarted(n);
                 for other in (0..PEERS).filter(|other| *other != n) {
                     self.witness.announced.insert((n, other), self.addresses[other].clone());
@@ -276,16 +262,16 @@ impl Wire {
             self.records.push(Record { sender: n, from, to: way.remote, datagram: datagram.to_vec() });
             let copies = 1 + u64::from(self.happens(self.repeat_percent)) - u64::from(self.happens(self.loss_percent));
             for _ in 0..copies {
-                let base = 5 + self.stage.rng.below(40);
-                let late = if self.happens(self.late_percent) { self.stage.rng.below(3000) } else { 0 };
-                let when = self.stage.world.now + Duration::from_millis(base + late);
+                let base = 5 + self.rng.below(40);
+                let late = if self.happens(self.late_percent) { self.rng.below(3000) } else { 0 };
+                let when = self.now + Duration::from_millis(base + late);
                 self.at(when, Event::Arrive { record, from, to: way.remote });
             }
         }
     }
 
     fn happens(&mut self, percent: u64) -> bool {
-        self.stage.world.now < CALM && self.stage.rng.below(100) < percent
+        self.now < CALM && self.rng.below(100) < percent
     }
 
     /// Delivers a recorded tunnel datagram to the peer at the address `to`. If `change` is set, the datagram is
@@ -298,7 +284,7 @@ impl Wire {
         if let Some((at, bits)) = change {
             datagram[at] ^= bits;
         }
-        let (now, way) = (self.stage.world.now, Way { remote: from, local: Some(to.ip()) });
+        let (now, way) = (self.now, Way { remote: from, local: Some(to.ip()) });
         let mut out = Outbox::default();
         let taken = self.peers[n].receive(way, &mut datagram, now, &mut out);
         let was_refused = matches!(taken, Taken::Refused);
@@ -310,15 +296,12 @@ impl Wire {
             .datagrams()
             .map(|(way, datagram)| Sent { to: way.remote, kind: Kind::of(datagram), bytes: datagram.len() })
             .collect();
-        let word = kind.word();
-        let verdict = if was_refused { "refused" } else { "taken" };
-        self.line(format_args!("n{} {word} #{record} of n{} from {from}: {verdict}", n + 1, sender + 1));
         let verdict = self.witness.arrival(arrival, &sent);
         self.judge(verdict);
         self.send(n, out, Some(from));
         if let Taken::Packet(peer, packet, verdict) = taken {
             let foreign = peer != peer_id(self.seed, sender);
-            self.stage.require("T3", !foreign, || format!("n{} attributed a packet to the wrong peer", n + 1));
+            self.require("T3", !foreign, || format!("n{} attributed a packet to the wrong peer", n + 1));
             self.deliver(n, &packet, verdict.is_ok_and(|passed| passed.peer == peer));
         }
         for (peer, packet, verdict) in self.peers[n].take_rebuilt(now) {
@@ -330,26 +313,25 @@ impl Wire {
     /// the kernel.
     fn deliver(&mut self, n: usize, packet: &[u8], passes: bool) {
         let Some((number, source, dest, ports)) = packet::read(packet) else {
-            return self.stage.require("T3", false, || format!("n{} decrypted a packet that nobody sent", n + 1));
+            return self.require("T3", false, || format!("n{} decrypted a packet that nobody sent", n + 1));
         };
         let forbidden = self.forbidden.contains(&number);
-        self.stage
-            .require("T3", !(passes && forbidden), || format!("n{} accepted the forbidden packet {number}", n + 1));
+        self.require("T3", !(passes && forbidden), || format!("n{} accepted the forbidden packet {number}", n + 1));
         if !passes {
             let covered = n == EXIT && !forbidden;
-            return self.stage.require("K8", !covered, || format!("n{} rejected the valid packet {number}", n + 1));
+            return self.require("delivery", !covered, || format!("n{} rejected the valid packet {number}", n + 1));
         }
         let is_first = self.delivered.insert(number);
-        self.stage.require("T1", is_first, || format!("n{} delivers packet {number} a second time", n + 1));
+        self.require("T1", is_first, || format!("n{} delivers packet {number} a second time", n + 1));
         if n != EXIT {
-            self.answered.insert(n, self.stage.world.now);
+            self.answered.insert(n, self.now);
             return;
         }
         self.numbers += 1;
         let mut answer = packet::packet(dest, source, (ports.1, ports.0), self.numbers, 8);
         let mut out = Outbox::default();
-        let sent = self.peers[n].send(&mut answer, self.stage.world.now, &mut out);
-        self.stage.require("K8", sent.is_some(), || format!("the response to packet {number} cannot be sent back"));
+        let sent = self.peers[n].send(&mut answer, self.now, &mut out);
+        self.require("delivery", sent.is_some(), || format!("the response to packet {number} cannot be sent back"));
         self.send(n, out, None);
     }
 
@@ -360,12 +342,12 @@ impl Wire {
         let mut out = Outbox::default();
         for _ in 0..count {
             self.numbers += 1;
-            let (v6, host) = (self.stage.rng.below(2) == 0, 2 + self.stage.rng.below(50) as u8);
-            let size = if count == FLOOD { 8 } else { self.stage.rng.below(1300) as usize };
+            let (v6, host) = (self.rng.below(2) == 0, 2 + self.rng.below(50) as u8);
+            let size = if count == FLOOD { 8 } else { self.rng.below(1300) as usize };
             let mut packet = packet::packet(client(n, v6, host), server(v6), REQUEST_PORTS, self.numbers, size);
             let sent = self.peers[n].send(&mut packet, now, &mut out);
             let rightly = sent == Some(peer_id(self.seed, EXIT));
-            self.stage.require("K8", rightly, || format!("n{} sends a client's packet to {sent:?}", n + 1));
+            self.require("delivery", rightly, || format!("n{} sends a client's packet to {sent:?}", n + 1));
         }
         self.send(n, out, None);
     }
@@ -377,9 +359,9 @@ impl Wire {
         }
         self.numbers += 1;
         self.forbidden.insert(self.numbers);
-        let other = (n + 1 + self.stage.rng.below(PEERS as u64 - 1) as usize) % PEERS;
+        let other = (n + 1 + self.rng.below(PEERS as u64 - 1) as usize) % PEERS;
         let stranger = IpAddr::from([10, 200, 0, 1]);
-        let (source, dest) = match self.stage.rng.below(4) {
+        let (source, dest) = match self.rng.below(4) {
             0 => (stranger, server(false)),
             1 => (client(n, false, 2), stranger),
             2 => (client((n + 2) % PEERS, false, 2), server(false)),
@@ -388,29 +370,25 @@ impl Wire {
         // The target peer must also reject packets that claim to come from the other source peer's clients.
         let packet = packet::packet(source, dest, (4000, 4001), self.numbers, 8);
         let mut out = Outbox::default();
-        self.peers[n].force(peer_id(self.seed, other), &packet, self.stage.world.now, &mut out);
+        self.peers[n].force(peer_id(self.seed, other), &packet, self.now, &mut out);
         self.send(n, out, None);
     }
 
     /// Makes the simulated attacker replay `count` recorded IP tunnel datagrams.
     fn storm(&mut self, count: usize) {
-        let (order, held) = (self.stage.rng.below(4), self.records.len());
+        let (order, held) = (self.rng.below(4), self.records.len());
         if held == 0 {
             return;
         }
-        self.line(format_args!("the thief plays {count} of {held} datagrams"));
-        let first = self.stage.rng.below(held as u64) as usize;
+        let first = self.rng.below(held as u64) as usize;
         for i in 0..count {
             let record = match order {
                 0 => (first + i) % held,
                 1 => held - 1 - (first + i) % held,
                 2 => first.saturating_sub(i % 8),
-                _ => self.stage.rng.below(held as u64) as usize,
+                _ => self.rng.below(held as u64) as usize,
             };
             self.play_again(record);
-            if self.stage.world.failure.is_some() {
-                return;
-            }
         }
     }
 
@@ -420,43 +398,38 @@ impl Wire {
         // The first copy of a datagram to arrive is valid from any address. The attacker therefore uses its own address
         // only for datagrams that were already received, and for initiations, which never change a peer's address.
         let is_met = self.witness.taken.contains(&record) || Kind::of(datagram) == Kind::Initiation;
-        let own = SocketAddr::new(ATTACKER, 1024 + self.stage.rng.below(60_000) as u16);
-        let from = match self.stage.rng.below(4) {
+        let own = SocketAddr::new(ATTACKER, 1024 + self.rng.below(60_000) as u16);
+        let from = match self.rng.below(4) {
             0 | 1 if is_met => own,
             2 => self.peers[sender].address(),
             _ => from,
         };
-        let to = match (self.stage.rng.below(8), receiver) {
+        let to = match (self.rng.below(8), receiver) {
             (0, _) => self.peers[sender].address(),
-            (1, _) => self.peers[self.stage.rng.below(PEERS as u64) as usize].address(),
+            (1, _) => self.peers[self.rng.below(PEERS as u64) as usize].address(),
             (_, Some(receiver)) => self.peers[receiver].address(),
             (_, None) => to,
         };
-        let bits = 1 << self.stage.rng.below(8);
-        let at = self.stage.rng.below(1500) as usize % datagram.len().max(1);
-        let change = (self.stage.rng.below(16) == 0).then_some((at, bits));
+        let bits = 1 << self.rng.below(8);
+        let at = self.rng.below(1500) as usize % datagram.len().max(1);
+        let change = (self.rng.below(16) == 0).then_some((at, bits));
         self.replayed += 1;
         self.arrive(record, from, to, change);
     }
 
     fn conclude(&mut self) {
         let (replayed, delivered) = (self.replayed, self.delivered.len());
-        let Witness { handshakes, refused, moves, .. } = self.witness;
-        let held = self.records.len();
-        self.line(format_args!(
-            "{held} datagrams, {replayed} of them played again, {refused} refused, {handshakes} handshakes, {moves} \
-             moves, {delivered} packets"
-        ));
+        let Witness { handshakes, moves, .. } = self.witness;
         for n in (0..PEERS).filter(|n| *n != EXIT) {
             let last = self.answered.get(&n).copied().unwrap_or_default();
             let lives = last + Duration::from_secs(5) > END;
             let after = CALM + RECOVERED_WITHIN;
-            self.stage.require("T3", lives && last > after, || {
+            self.require("T3", lives && last > after, || {
                 format!("the clients of n{} received their last response at {:?}", n + 1, last.since_start())
             });
         }
         let is_complete = replayed == REPLAYED && handshakes > 8 && moves > 0 && delivered > 1000;
-        self.stage.require("story", is_complete || self.stage.world.failure.is_some(), || {
+        self.require("coverage", is_complete, || {
             format!("{replayed} replayed, {handshakes} handshakes, {moves} moves, {delivered} packets")
         });
     }

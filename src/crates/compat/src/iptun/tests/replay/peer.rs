@@ -1,8 +1,7 @@
-//! One simulated peer of the IP tunnel. It drives the production packet filter (`Gate`) and encryption sessions
-//! (`Sessions`) as `dataplane::iptun` does.
+//! One simulated peer of the IP tunnel. It drives the packet filter (`Gate`) and the encryption sessions
+//! (`Sessions`) as the engine does.
 
-use super::super::super::world::derive;
-use arctic_compat::iptun::{Outbox, Received, Sessions};
+use crate::iptun::{Outbox, Received, Sessions};
 use arctic_core::{
     model::{
         DataPorts, Endpoint, Mono, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
@@ -13,6 +12,7 @@ use arctic_transport::{
     Way,
     iptun::{Gate, INNER_MTU, Passed, Stop},
 };
+use sha2::{Digest, Sha256};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -25,6 +25,11 @@ pub const EXIT: usize = 1;
 pub const PORT: u16 = 51840;
 /// The IPv4 and IPv6 destination CIDRs of the simulated services, which contain the servers behind the target peer.
 const SERVERS: [&str; 2] = ["10.9.0.0/16", "fd09::/16"];
+
+/// Derives an independent seed for one purpose.
+pub fn derive(seed: u64, label: &str, n: u64) -> [u8; 32] {
+    Sha256::new().chain_update(seed.to_be_bytes()).chain_update(n.to_be_bytes()).chain_update(label).finalize().into()
+}
 
 /// Returns the wall-clock time, which is the same on all hosts.
 fn wall(now: Mono) -> UnixTime {

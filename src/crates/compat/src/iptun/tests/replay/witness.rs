@@ -44,17 +44,6 @@ impl Kind {
         };
         datagram.get(at..at + 32)?.try_into().ok()
     }
-
-    /// Returns the name under which this type of datagram appears in the simulation's trace.
-    pub fn word(self) -> &'static str {
-        match self {
-            Self::Initiation => "initiation",
-            Self::Response => "response",
-            Self::Cookie => "cookie",
-            Self::Data(..) => "data",
-            Self::Other => "noise",
-        }
-    }
 }
 
 /// A datagram that arrived at a peer, and whether the peer rejected it.
@@ -82,7 +71,7 @@ pub struct Sent {
 
 type Broken = Result<(), (&'static str, String)>;
 
-fn require(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) -> Broken {
+pub fn require(invariant: &'static str, holds: bool, what: impl FnOnce() -> String) -> Broken {
     if holds { Ok(()) } else { Err((invariant, what())) }
 }
 
@@ -112,7 +101,6 @@ pub struct Witness {
     /// The tunnel datagrams that a peer has accepted, as indices into the list of all datagrams that were sent.
     pub taken: BTreeSet<usize>,
     pub handshakes: u64,
-    pub refused: u64,
     pub moves: u64,
 }
 
@@ -135,7 +123,6 @@ impl Witness {
                 _ => false,
             };
         if arrival.was_refused {
-            self.refused += 1;
             require("T3", out.is_empty(), || format!("n{} responded to a {kind:?} that it rejected: {out:?}", at + 1))?;
         }
         if is_taken {
