@@ -26,12 +26,12 @@ fn run(name: &str, seeds: Range<u64>) {
     }
 }
 
-/// Declares a test for each scenario, and `TESTED`, which names the tests that were really compiled.
+/// Declares a test for each scenario, and `TESTED`, which names them.
 macro_rules! scenarios {
-    ($($(#[$when:meta])* $name:ident: $seeds:expr;)*) => {
-        pub const TESTED: &[&str] = &[$($(#[$when])* stringify!($name)),*];
+    ($($name:ident: $seeds:expr;)*) => {
+        pub const TESTED: &[&str] = &[$(stringify!($name)),*];
 
-        $($(#[$when])* #[test]
+        $(#[test]
         fn $name() {
             run(stringify!($name), $seeds);
         })*
