@@ -3,14 +3,14 @@
 use super::{
     MAX_STREAMS_PER_SESSION, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
     ids::StreamIds,
-    stream::{Spare, Stream, StreamState},
+    stream::{Spare, Stream, StreamRange, StreamState},
 };
 use crate::{
     budget::Budget,
     multiplexer::{Violation, fair_queue::FairQueue, space::Space},
     packet::{
         frame::{End, Frame, StreamId},
-        loss::{SentFrame, StreamRange},
+        loss::SentFrame,
     },
 };
 use arctic_core::model::{Mono, TrafficClass};
