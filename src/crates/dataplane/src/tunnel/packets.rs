@@ -20,7 +20,7 @@ use arctic_transport::datagrams::Received;
 use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
-    gate::{Filter, Gate, Passed, Stop, tables::Tables},
+    gate::{self, Gate, Passed, Stop, tables::Tables},
     offload::GroBatch,
     packet::{End, Header, fragment, too_big},
 };
@@ -123,7 +123,7 @@ impl Packets {
     }
 
     pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
-        match self.gate.filter(None, &mut header, packet, out.now) {
+        match gate::filter(&mut self.gate, None, &mut header, packet, out.now) {
             Ok(passed) if !self.gate.snapshot().ip_tunnel => self.drop_passed(TunnelRefusal::Unreachable, &passed),
             Ok(passed) if self.must_wait(&passed, passed.to_target) => self.wait(packet, header, passed),
             Ok(passed) => self.hand_to_peer(out, &mut packet[..passed.len], &header, &passed),
@@ -145,7 +145,7 @@ impl Packets {
     fn filter(&mut self, out: &mut Output<'_>, peer: PeerId, packet: &mut [u8], received: Received) {
         let Some(as_sent) = received.header else { return self.refuse(TunnelRefusal::Malformed, None) };
         let mut header = as_sent;
-        let verdict = self.gate.filter(Some(peer), &mut header, packet, out.now);
+        let verdict = gate::filter(&mut self.gate, Some(peer), &mut header, packet, out.now);
         verdict.iter().for_each(|passed| self.account(&as_sent, passed));
         if let Some(denied) = self.gate.poll_denied() {
             let (ends, forwarding) = (ends_of(denied.flow, denied.service, self.local), self.gate.snapshot());

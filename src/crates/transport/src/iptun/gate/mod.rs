@@ -182,12 +182,12 @@ impl Gate {
 
     /// Checks and translates a packet that was read from the TUN device.
     pub fn take_from_device(&mut self, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        self.filter(None, &mut Header::parse(packet)?, packet, now)
+        filter(self, None, &mut Header::parse(packet)?, packet, now)
     }
 
     /// Checks and translates a packet that was received from a peer.
     pub fn take_from_peer(&mut self, peer: PeerId, packet: &mut [u8], now: Mono) -> Result<Passed, Stop> {
-        self.filter(Some(peer), &mut Header::parse(packet)?, packet, now)
+        filter(self, Some(peer), &mut Header::parse(packet)?, packet, now)
     }
 
     /// Returns the flow of the last packet from a peer, if the policy has refused that flow for the first time.
@@ -200,55 +200,7 @@ impl Gate {
     pub fn poll_fragment(&mut self) -> Option<Vec<u8>> {
         self.freed.pop()
     }
-}
 
-/// Lets a caller that has already parsed a packet use the gate. It is a trait because `Gate` is exported.
-pub trait Filter {
-    /// Checks and translates a packet from a peer, or from the TUN device if `from` is `None`. `header` must be that of
-    /// the packet, and is translated with it.
-    fn filter(
-        &mut self,
-        from: Option<PeerId>,
-        header: &mut Header,
-        packet: &mut [u8],
-        now: Mono,
-    ) -> Result<Passed, Stop>;
-}
-
-impl Filter for Gate {
-    fn filter(
-        &mut self,
-        from: Option<PeerId>,
-        header: &mut Header,
-        packet: &mut [u8],
-        now: Mono,
-    ) -> Result<Passed, Stop> {
-        let before = *header;
-        let role = header
-            .role(packet)
-            .ok()
-            .flatten()
-            .filter(|role| matches!(role, Role::Data { .. }) && header.part == Part::Whole);
-        let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..before }, from, now });
-        if let Some(CachedVerdict { passed, changed, .. }) =
-            self.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
-        {
-            changed.iter().for_each(|(end, address)| header.translate(packet, *end, *address));
-            return Ok(Passed { len: header.len, ..*passed });
-        }
-        self.last = None;
-        let passed = match from {
-            None => self.check_from_device(packet, header, now),
-            Some(peer) => self.check_from_peer(peer, packet, header, now),
-        }?;
-        let ends = [(End::Source, before.source, header.source), (End::Dest, before.dest, header.dest)];
-        let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
-        self.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
-        Ok(passed)
-    }
-}
-
-impl Gate {
     fn check_from_device(&mut self, packet: &mut [u8], header: &mut Header, now: Mono) -> Result<Passed, Stop> {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
@@ -501,6 +453,39 @@ impl Gate {
         flows.get(&key, now).ok_or(TunnelRefusal::NoFlow)?;
         Ok((at, quoted, alias))
     }
+}
+
+/// Checks and translates a packet from a peer, or from the TUN device if `from` is `None`. `header` must be that of the
+/// packet, and is translated with it. This is not a method, because `Gate` is exported.
+pub fn filter(
+    gate: &mut Gate,
+    from: Option<PeerId>,
+    header: &mut Header,
+    packet: &mut [u8],
+    now: Mono,
+) -> Result<Passed, Stop> {
+    let before = *header;
+    let role = header
+        .role(packet)
+        .ok()
+        .flatten()
+        .filter(|role| matches!(role, Role::Data { .. }) && header.part == Part::Whole);
+    let cache_key = role.map(|role| CacheKey { role, header: Header { len: 0, ..before }, from, now });
+    if let Some(CachedVerdict { passed, changed, .. }) =
+        gate.last.as_ref().filter(|last| cache_key == Some(last.cache_key))
+    {
+        changed.iter().for_each(|(end, address)| header.translate(packet, *end, *address));
+        return Ok(Passed { len: header.len, ..*passed });
+    }
+    gate.last = None;
+    let passed = match from {
+        None => gate.check_from_device(packet, header, now),
+        Some(peer) => gate.check_from_peer(peer, packet, header, now),
+    }?;
+    let ends = [(End::Source, before.source, header.source), (End::Dest, before.dest, header.dest)];
+    let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
+    gate.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
+    Ok(passed)
 }
 
 fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
