@@ -30,8 +30,10 @@ use arctic_core::{
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
-use arctic_host::env::{Detours, FlowEnds};
-use arctic_host::log::peer_span;
+use arctic_host::{
+    env::{Detours, FlowEnds},
+    log::peer_span,
+};
 use arctic_linux::{listener::UplinkListener, net::EngineStream, ports, sockets};
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
@@ -339,7 +341,8 @@ impl Exit {
             Ok((server, taken)) => (Arc::new(server), taken),
             Err(refusal) => {
                 drop(delivery);
-                self.report(peer, &header, carrier.transport(), refusal);
+                flow_span(header.source, header.dest)
+                    .in_scope(|| self.report(peer, &header, carrier.transport(), refusal));
                 // Earlier releases would take the unknown code for a broken connection, and try again.
                 let is_unknown =
                     refusal == StreamRefusal::Policy && self.forwarding.borrow().earlier_peers.contains(&peer);

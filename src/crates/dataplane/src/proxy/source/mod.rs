@@ -204,6 +204,7 @@ impl Source {
         (client, destination): (SocketAddr, SocketAddr),
     ) {
         if let NotOpened::Refused { refusal, detail } = not_opened {
+            let _span = flow_span(client, destination).entered();
             let class = self.forwarding.borrow().classes.of_flow(service, client.ip(), Destination::tcp(destination));
             let (target, carrier) = (known.target, self.chooser.transport_for(known, class.unwrap_or_default()).into());
             let said = format_args!("{client} to {destination}: {detail}");
