@@ -26,12 +26,12 @@ fn run(name: &str, seeds: Range<u64>) {
     }
 }
 
-/// Declares a test for each scenario, and `TESTED`, which names the tests that were really compiled.
+/// Declares a test for each scenario, and `TESTED`, which names them.
 macro_rules! scenarios {
-    ($($(#[$when:meta])* $name:ident: $seeds:expr;)*) => {
-        pub const TESTED: &[&str] = &[$($(#[$when])* stringify!($name)),*];
+    ($($name:ident: $seeds:expr;)*) => {
+        pub const TESTED: &[&str] = &[$(stringify!($name)),*];
 
-        $($(#[$when])* #[test]
+        $(#[test]
         fn $name() {
             run(stringify!($name), $seeds);
         })*
@@ -60,8 +60,6 @@ scenarios! {
     cloned_disk_is_reported: 1..3;
     poison_record_is_contained: 1..3;
     merge_in_any_order_with_crashes: 1..3;
-    #[cfg(feature = "compat")]
-    tunnel_replay_and_roaming: 1..3;
 }
 
 mod slow {

@@ -42,11 +42,12 @@ use crate::{
     stats::Counters,
     tcp::Pools,
 };
-use arctic_core::model::{Mono, PeerId, Rng, SessionReport, UsageByPeer, Way};
+use arctic_core::model::{Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
 use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter};
 use arctic_transport::{
     Instance,
     budget::Budget,
+    datagrams::Received,
     session::{Identity, Responder},
 };
 use std::{
@@ -56,7 +57,7 @@ use std::{
 use tokio::{sync::Notify, time::Instant};
 
 /// Takes the IP packets of a peer, each with whether it was rebuilt from parity.
-pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<bool>) + Send + Sync>;
+pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<Received>) + Send + Sync>;
 
 /// The parts of the engine that the sessions call. They own the sessions, so none of these may keep them alive.
 pub(crate) struct Callees {
@@ -114,8 +115,8 @@ pub(crate) struct Sessions {
     test_calls: Mutex<test_calls::TestCalls>,
     /// Signals that a session has begun or ended, or that another process of this host has come or gone.
     changed: Notify,
-    /// The time up to which changes of paths have used up their share of the log.
-    logged_until: Mutex<Mono>,
+    /// Limits the log lines about changes of paths.
+    log_bucket: Mutex<TokenBucket>,
 }
 
 impl Sessions {
@@ -165,7 +166,7 @@ impl Sessions {
             saved: remembered::Saved::load(config.known_paths.as_deref(), platform.unix()),
             platform,
             changed: Notify::new(),
-            logged_until: Mutex::default(),
+            log_bucket: Mutex::default(),
         })
     }
 

@@ -1,8 +1,8 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
-use super::{calls::Kind, headers::may_be_tunnelled_speech, live::Rate};
+use super::{calls::Kind, features::Features, live::Rate};
 use crate::{iptun::packet::Ecn, multiplexer::PathId};
-use arctic_core::model::{Mono, TrafficClass};
+use arctic_core::model::{Mono, TokenBucket, TrafficClass};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -29,23 +29,24 @@ pub(super) fn key(flow: u64, avoids_metered: bool) -> FlowKey {
     ((flow.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - QUEUE_BITS)) as u16, avoids_metered)
 }
 
-/// A token bucket that tells light traffic from heavy, stored as the time at which it will be full again.
+/// Tells light traffic from heavy.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Allowance(Mono);
+pub(super) struct Allowance(TokenBucket);
 
 impl Allowance {
     pub fn spend(&mut self, now: Mono, bytes: usize) {
-        let time = Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE));
-        self.0 = (self.0.max(now) + time).min(now + HEAVY_MEMORY);
+        self.0.take(now, Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE)));
+        self.0.cap_debt(now, HEAVY_MEMORY);
     }
 
     pub fn is_left(self, now: Mono) -> bool {
-        self.0 <= now + LIGHT_BURST
+        self.0.debt(now) <= LIGHT_BURST
     }
 }
 
 pub(super) struct Packet {
     pub bytes: Vec<u8>,
+    pub features: Features,
     pub queued_at: Mono,
     expires: Mono,
     /// The flow in whose sequence the packet travels, if it does, and the bytes of it that have left.
@@ -128,7 +129,7 @@ impl Flow {
             return true;
         }
         let waited = now - packet.queued_at;
-        if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && may_be_tunnelled_speech(&packet.bytes)) {
+        if packet.sent_bytes > 0 || (holds_call && waited < LIGHT_BURST && packet.features.may_be_tunnelled_speech) {
             return false;
         }
         let codel =
@@ -152,10 +153,18 @@ impl Flow {
         Ecn::of(&packet.bytes) == Ecn::NotCapable
     }
 
-    pub fn push(&mut self, now: Mono, expires: Mono, packet: &[u8], ordered_in: Option<u64>, buffers: &mut Buffers) {
+    pub fn push(
+        &mut self,
+        now: Mono,
+        expires: Mono,
+        packet: &[u8],
+        features: Features,
+        ordered_in: Option<u64>,
+        buffers: &mut Buffers,
+    ) {
         let mut bytes = buffers.spare.pop().unwrap_or_default();
         packet.clone_into(&mut bytes);
-        let packet = Packet { bytes, queued_at: now, expires, ordered_in, sent_bytes: 0 };
+        let packet = Packet { bytes, features, queued_at: now, expires, ordered_in, sent_bytes: 0 };
         buffers.used_bytes += packet.memory();
         self.packets.push_back(packet);
     }
@@ -206,7 +215,7 @@ impl Flows {
                 self.buffers.dropped += 1;
                 flow.pop(&mut self.buffers);
             }
-            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0 < HEAVY_MEMORY
+            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0.full_at() < HEAVY_MEMORY
         });
         if self.all.is_empty() {
             self.buffers.spare = vec![];

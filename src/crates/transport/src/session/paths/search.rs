@@ -11,6 +11,7 @@ use crate::{
     session::{Event, Note, message::UNNAMED},
 };
 use arctic_core::model::{Degradation, LocalPort, Mono, Path, PeerId, UplinkRole};
+use arctic_core::routing::is_private_or_link_local;
 use std::{
     net::{IpAddr, SocketAddr},
     time::Duration,
@@ -139,7 +140,7 @@ impl Paths {
 
     /// Returns whether the search has been given up. The session keeps its keys, because the peer may still have a stream in it.
     pub fn is_abandoned(&self, cx: &Context<'_>) -> bool {
-        let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.stream_count() > 0;
+        let is_awaited = self.is_busy || cx.now < cx.facts.watched_until || cx.multiplexer.streams.count() > 0;
         !cx.facts.is_wanted && !is_awaited && self.silence(cx.now) >= Some(ABANDONED_AFTER)
     }
 
@@ -172,7 +173,7 @@ impl Paths {
         candidates.extend(self.relay_candidates(cx, alarm));
         // A peer that is only overloaded would fall further behind with each handshake.
         let is_idle =
-            self.established.is_some() && !self.is_busy && cx.multiplexer.stream_count() == 0 && !self.all.is_empty();
+            self.established.is_some() && !self.is_busy && cx.multiplexer.streams.count() == 0 && !self.all.is_empty();
         let is_patient = is_idle
             && self.silence(now).is_some_and(|silence| !alarm.is_due(now + PATIENT_PAUSE.saturating_sub(silence)));
         candidates.extend(self.tcp_candidate(cx, alarm).filter(|_| !is_patient));
@@ -191,7 +192,7 @@ impl Paths {
 
     /// A mobile link often returns after a few seconds, and would then stay unused until the next round.
     fn try_to_resume(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
-        if self.working(cx.now).next().is_some() || !cx.multiplexer.has_waiting_transfer() {
+        if self.working(cx.now).next().is_some() || !cx.multiplexer.streams.has_waiting_transfer() {
             return;
         }
         let down = self.all.iter().filter(|known| !known.is_open && known.slots.is_some());
@@ -210,7 +211,7 @@ impl Paths {
     fn longest_pause(&self, cx: &Context<'_>, since: Option<Mono>, would_gain: bool) -> Duration {
         let is_hopeless = since.is_some_and(|since| cx.now - since >= HOPELESS_AFTER);
         let is_cut_off = self.working(cx.now).next().is_none();
-        if is_cut_off && (self.is_busy || cx.multiplexer.stream_count() > 0) {
+        if is_cut_off && (self.is_busy || cx.multiplexer.streams.count() > 0) {
             return URGENT_PAUSE;
         }
         let (hopeful, hopeless) = match (is_cut_off, self.is_loaded(cx) && would_gain) {
@@ -280,9 +281,9 @@ impl Paths {
         let remembered = cx.facts.remembered.iter().map(|known| known.remote).filter(|_| self.needs(cx.now, RELAYED));
         let mut remotes: Vec<_> = validated.chain(cx.facts.addresses.iter().copied()).chain(remembered).collect();
         // A private address of a peer that is reached at a public one would lead to some other host.
-        let is_near = remotes.first().is_some_and(|first| is_private(first.ip()));
+        let is_near = remotes.first().is_some_and(|first| is_private_or_link_local(first.ip()));
         let announced = self.peer.uplinks.iter().flat_map(|uplink| &uplink.addresses);
-        let announced = announced.filter(|ip| is_other_host(**ip) && (is_near || !is_private(**ip)));
+        let announced = announced.filter(|ip| is_other_host(**ip) && (is_near || !is_private_or_link_local(**ip)));
         remotes.extend(announced.map(|ip| SocketAddr::new(*ip, self.peer.port)));
         distinct(remotes)
     }
@@ -329,12 +330,4 @@ fn distinct<T: PartialEq>(items: Vec<T>) -> Vec<T> {
 /// A peer must not be able to direct challenges at this host itself, or at many hosts at once.
 pub(super) fn is_other_host(ip: IpAddr) -> bool {
     !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast()
-}
-
-/// Returns whether an address is private (RFC 1918, RFC 4193) or belongs to a carrier's NAT (RFC 6598).
-pub(super) fn is_private(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(ip) => ip.is_private() || ip.is_link_local() || matches!(ip.octets(), [100, 64..128, ..]),
-        IpAddr::V6(ip) => ip.is_unique_local() || ip.is_unicast_link_local(),
-    }
 }

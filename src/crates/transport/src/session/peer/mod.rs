@@ -15,7 +15,8 @@ use super::{
 };
 use crate::{
     Instance,
-    datagrams::DatagramError,
+    datagrams::{DatagramError, Received},
+    iptun::packet::Header as IpHeader,
     multiplexer::Multiplexer,
     noise::StaticKey,
     packet::{BASE_MTU_BYTES, MTU_BYTES},
@@ -184,7 +185,7 @@ impl Peer {
         Some(self.sessions.iter().find(|session| session.handle == handle)?.peer_tag()?.instance)
     }
 
-    /// Queues an IP packet. It waits for the next session if there is none, or if the peer's process only drains.
+    /// Parses and queues a datagram. It waits for the next session if there is none, or if the peer's process only drains.
     pub fn send_datagram(
         &mut self,
         now: Mono,
@@ -192,14 +193,22 @@ impl Peer {
         flow: u64,
         avoids_metered: bool,
     ) -> Result<(), DatagramError> {
-        self.send_classified(now, packet, flow, avoids_metered, TrafficClass::Normal)
+        self.send_classified(
+            now,
+            packet,
+            IpHeader::parse(packet).ok().as_ref(),
+            flow,
+            avoids_metered,
+            TrafficClass::Normal,
+        )
     }
 
-    /// Does [`Self::send_datagram`] for a packet of any class.
+    /// Does [`Self::send_datagram`] for a packet of any class that has been parsed already.
     pub fn send_classified(
         &mut self,
         now: Mono,
         packet: &[u8],
+        header: Option<&IpHeader>,
         flow: u64,
         avoids_metered: bool,
         class: TrafficClass,
@@ -210,14 +219,14 @@ impl Peer {
                 // The search may have been abandoned.
                 self.facts.watched_until = now + WATCHED_FOR;
             }
-            return session.multiplexer.send_datagram(now, packet, flow, avoids_metered, class);
+            return session.multiplexer.send_datagram(now, packet, header, flow, avoids_metered, class);
         }
         self.watch(now);
-        self.next.multiplexer.send_datagram(now, packet, flow, avoids_metered, class)
+        self.next.multiplexer.send_datagram(now, packet, header, flow, avoids_metered, class)
     }
 
-    /// Passes each IP packet that has arrived to `each`, with whether it was rebuilt from parity.
-    pub fn take_datagrams(&mut self, mut each: impl FnMut(&mut [u8], bool)) {
+    /// Passes each datagram that has arrived to `each`.
+    pub fn take_datagrams(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
         self.sessions.iter_mut().for_each(|session| session.multiplexer.take_datagrams(&mut each));
     }
 
@@ -348,7 +357,7 @@ impl Peer {
 
     pub fn handle_timeout(&mut self, now: Mono) {
         self.has_news = false;
-        self.lost.retain(|(_, multiplexer)| multiplexer.stream_count() > 0);
+        self.lost.retain(|(_, multiplexer)| multiplexer.streams.count() > 0);
         self.sessions.iter_mut().for_each(|session| session.handle_timeout(now, &mut self.facts));
         if self.sessions.is_empty() && self.next.with_paths(now, &mut self.facts, |paths, cx| paths.is_abandoned(cx)) {
             self.facts.kept_until = now;
@@ -356,7 +365,7 @@ impl Peer {
         let successor = self.sessions.last().filter(|last| last.paths.preferred().is_some()).map(|last| last.handle);
         self.end_where(now, |session| {
             let is_replaced = successor > Some(session.handle);
-            session.is_over || (session.multiplexer.stream_count() == 0 && session.paths.is_unneeded(is_replaced))
+            session.is_over || (session.multiplexer.streams.count() == 0 && session.paths.is_unneeded(is_replaced))
         });
         let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
         if lacks_session && !self.is_retired {
