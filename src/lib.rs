@@ -92,8 +92,9 @@ mod released;
 
 /// The HTTP API.
 pub mod api {
+    pub use crate::released::node::Api;
     pub use arctic_agent::api::{
-        Api, CredentialView, FlowView, NO_PASS_YET, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView,
+        CredentialView, FlowView, NO_PASS_YET, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView,
         may_fail_over,
     };
     pub mod responses {
@@ -120,9 +121,8 @@ pub mod api {
         };
     }
     pub mod tls {
-        pub use arctic_agent::api::tls::{
-            CLI_PROTOCOL, CertificateError, api_certificate, identity_key_in, supplied_certificate,
-        };
+        pub use crate::released::config::{api_certificate, supplied_certificate};
+        pub use arctic_agent::api::tls::{CLI_PROTOCOL, CertificateError, identity_key_in};
     }
 }
 
@@ -292,14 +292,15 @@ pub mod model {
 
 /// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
+    pub use crate::released::config::{Config, SETTINGS};
+    pub use crate::released::node::{EVENT_TYPES, Node, event_types};
     pub use arctic_agent::node::{
         AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, ClusterInit, ClusterView,
-        Config, ConfigError, DataDirError, EVENT_TYPES, Event, EventLog, Examined, History, Identity, IdentityError,
-        Invited, LockOptions, LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Node, Numbered,
-        OfferStatus, OnStop, PathPerf, PeerAnswer, PeerHealth, PeerRequest as PeerCall, PerfOptions, Plane,
-        RecoveryToken, RequestError as CallError, RunError, SETTINGS, SWITCHED_PROTOCOL, SeenOffer, StartError,
-        Switched, SyncOutcome, check_data_dir, clear_kernel_state, event_types, is_public_address, lock_data_dir,
-        made_in, notify_stopping, stored_membership,
+        ConfigError, DataDirError, Event, EventLog, Examined, History, Identity, IdentityError, Invited, LockOptions,
+        LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Numbered, OfferStatus, OnStop, PathPerf,
+        PeerAnswer, PeerHealth, PeerRequest as PeerCall, PerfOptions, Plane, RecoveryToken, RequestError as CallError,
+        RunError, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir, clear_kernel_state,
+        is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
     };
     /// Backups of one host.
     pub mod backup {
@@ -320,17 +321,14 @@ pub mod node {
     }
     /// `arctic agent run`: the agent on a real host.
     pub mod daemon {
-        pub use arctic_cli::daemon::{DaemonError, claim, clear_kernel, clear_kernel_of};
-
-        /// Runs the agent with the license keys of this build. It takes over from the process `replaces`, if one is given.
-        pub async fn run(replaces: Option<u32>) -> Result<(), DaemonError> {
-            arctic_cli::daemon::run(replaces, crate::license::TrustRoots::embedded().into()).await
-        }
+        pub use crate::released::daemon::{DaemonError, claim, clear_kernel, clear_kernel_of, run};
         pub mod ports {
-            pub use arctic_cli::daemon::ports::{Available, Port};
+            pub use crate::released::daemon::Port;
+            pub use arctic_cli::daemon::ports::Available;
         }
         pub mod preflight {
-            pub use arctic_cli::daemon::preflight::{Obstacle, check, stored_membership};
+            pub use crate::released::daemon::{Obstacle, check};
+            pub use arctic_cli::daemon::preflight::stored_membership;
         }
         pub mod settings_file {
             pub use arctic_cli::daemon::settings_file::{PATH, PATH_SETTINGS, Problem, SettingsFile, is_setting};

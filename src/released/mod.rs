@@ -5,3 +5,24 @@
 
 pub(crate) mod cli;
 pub(crate) mod compose;
+pub(crate) mod config;
+pub(crate) mod daemon;
+pub(crate) mod node;
+
+/// Converts between a released struct and the product's struct `own::$name`, which has these fields and further ones.
+macro_rules! conversions {
+    ($name:ident [$($field:ident)*]) => {
+        impl $name {
+            #[inline]
+            pub(super) fn from_own(own: &own::$name) -> Self {
+                Self { $($field: own.$field.clone(),)* }
+            }
+            /// Takes the fields that only the product has from `rest`.
+            #[inline]
+            pub(super) fn joined_with(&self, rest: own::$name) -> own::$name {
+                own::$name { $($field: self.$field.clone(),)* ..rest }
+            }
+        }
+    };
+}
+use conversions;

@@ -4,6 +4,7 @@ use crate::fake::{FakeAgent, LONDON, Workstation};
 use arctic::{
     cli::{self, AgentCommand, Cli, Command},
     compose::{self, Contact, Live, Route, Rules, SavedPlan, Step, Work},
+    node::{self, Config},
 };
 use arctic_cli::compose as own;
 use clap::{CommandFactory, Parser};
@@ -92,4 +93,23 @@ fn a_saved_plan_keeps_its_format_and_passes_whole_through_the_released_type() {
     assert_eq!(json!(released), saved);
     assert_eq!(released.moved(&Live::default(), &[NEW[0], Contact::Unreachable]), ["b"]);
     assert_eq!(own::SavedPlan::parse(&saved.to_string()).unwrap().file, file);
+}
+
+#[test]
+fn the_released_config_reads_only_its_own_settings() {
+    let get = |variable: &str| match variable {
+        "API_PORT" => Some("9090".to_owned()),
+        "OUTER_DSCP" => Some("wrong".to_owned()),
+        _ => None,
+    };
+    let config = Config::read(get).unwrap();
+    assert_eq!(node::daemon::ports::Port::Api.address(&config).port(), 9090);
+    assert_eq!(arctic_agent::node::Config::read(get).unwrap_err().variable, "OUTER_DSCP");
+}
+
+/// The released arrays are the beginnings of the product's lists, so a new entry belongs at the end of its list.
+#[test]
+fn the_released_arrays_keep_their_entries() {
+    assert_eq!((node::SETTINGS[19].0, node::EVENT_TYPES[25]), ("PARITY", "agent.stopping"));
+    assert!(node::event_types().contains(&"path.changed"));
 }

@@ -65,17 +65,14 @@ pub use diagnostics::{
 pub use events::{
     audit::AuditEntry,
     history::{History, Numbered},
-    log::{EVENT_TYPES, Event, EventLog, NewEvent, event_types},
+    log::{EVENT_TYPES, Event, EventLog, NewEvent},
 };
 pub(crate) use notifications::{Notifier, Webhook};
 #[cfg(test)]
 pub(crate) use process::identity::mint as mint_identity;
 pub use process::{
     backup,
-    config::{
-        Config, ConfigError, LATER_SETTINGS, LogFormat, OnStop, SETTINGS, is_public_address, records_clients,
-        shows_dscp,
-    },
+    config::{Config, ConfigError, LogFormat, OnStop, SETTINGS, Sources, is_public_address},
     data_dir::{DataDirError, check_data_dir, lock_data_dir, made_in},
     handover,
     identity::{Identity, IdentityError},
@@ -143,6 +140,9 @@ impl Node {
         let store = Store::open_telling(&config.data_dir.join("arctic.db"), findings.clone())?;
 
         let shared = Shared::new(env, config, store, findings, trust_roots);
+        if !shared.config.records_clients {
+            shared.record.hide_clients();
+        }
         let predecessors = Arc::default();
         let reachability = Reachability::new(&shared);
         let cluster = Cluster::new(&shared, &reachability);
@@ -173,11 +173,6 @@ impl Node {
 /// While the result lives, an agent that is alone takes the policy of the peer that it meets, even if that is alone too.
 pub fn joining(node: &Node) -> impl Send + use<> {
     node.inner.cluster.handshakes.joins.token()
-}
-
-/// Applies `USAGE_CLIENTS=off`.
-pub fn hide_clients(node: &Node) {
-    node.inner.shared.record.hide_clients();
 }
 
 /// Returns the work of recording the usage of an old process until it has `drained`.

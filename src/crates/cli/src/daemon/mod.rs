@@ -24,7 +24,7 @@ use arctic_host::{
 };
 use arctic_linux::{HostClaim, LinuxKernel, net::TokioNet};
 use settings_file::{Problem, SettingsFile};
-use std::{io::IsTerminal, os::unix::process::CommandExt, path::Path, process::Command, sync::Arc, time::Duration};
+use std::{io::IsTerminal, os::unix::process::CommandExt, process::Command, sync::Arc, time::Duration};
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::mpsc,
@@ -79,8 +79,6 @@ pub fn run(replaces: Option<u32>, trust_roots: TrustRoots) -> BoxFuture<'static,
 
 async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), DaemonError> {
     let mut config = Config::read(|variable| std::env::var(variable).ok())?;
-    let shows_dscp = arctic_agent::node::shows_dscp(|variable| std::env::var(variable).ok())?;
-    let records_clients = arctic_agent::node::records_clients(|variable| std::env::var(variable).ok())?;
     start_log(&config);
     restore_process_name();
     arctic_linux::raise_open_files();
@@ -106,7 +104,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),
         Arc::new(open_kernel(&config)?),
         Arc::new(SystemClock::new()),
-        Arc::new(LinuxEngines::beside_the_api(streams).showing_dscp(shows_dscp)),
+        Arc::new(LinuxEngines::beside_the_api(streams).showing_dscp(config.shows_dscp)),
         Randomness::system().map_err(DaemonError::Randomness)?,
     );
     let held = lock_data_dir(&config.data_dir)?;
@@ -120,9 +118,6 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let checking = tokio::spawn(report_settings(node.findings().clone()));
     let handover = node.start_handover(takeover);
     let joining = tokio::spawn(first_start::join(node.clone()));
-    if !records_clients {
-        arctic_agent::node::hide_clients(&node);
-    }
     let drained = CancellationToken::new();
     let recording = arctic_agent::node::record_usage_until(&node, drained.clone());
     let outcome = node.run(token.ok(), stop.clone()).await;
@@ -194,12 +189,6 @@ async fn report_settings(findings: Findings) {
 }
 
 /// Removes the kernel state left by an agent that was killed or that ran with `ON_STOP=keep`.
-pub async fn clear_kernel(data_dir: &Path) -> Result<(), DaemonError> {
-    clear_kernel_of(&Config { data_dir: data_dir.to_owned(), ..Config::default() }).await
-}
-
-/// Removes the kernel state left by a stopped agent, like [`clear_kernel`], but uses `config` for settings such as
-/// `FWMARK_MASK` instead of the defaults.
 pub async fn clear_kernel_of(config: &Config) -> Result<(), DaemonError> {
     let _claim = claim()?;
     Ok(clear_kernel_state(&open_kernel(config)?, config.fwmark_mask).await?)

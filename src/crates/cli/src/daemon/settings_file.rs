@@ -4,7 +4,7 @@
 //! finds the lines that do not have their intended effect. Such a line never stops the agent from starting.
 
 use super::first_start::{FirstStart, JOIN_SETTINGS};
-use arctic_agent::node::{Config, LATER_SETTINGS, SETTINGS, records_clients, shows_dscp};
+use arctic_agent::node::{Config, SETTINGS};
 use arctic_core::model::{Finding, nearest};
 use std::{io, ops::Range};
 
@@ -60,7 +60,7 @@ impl std::fmt::Display for Problem {
 
 /// Returns the variable name, the default and the description of every setting, including those for the first start.
 pub fn all_settings() -> impl Iterator<Item = (&'static str, &'static str, &'static str)> {
-    SETTINGS.into_iter().chain(LATER_SETTINGS).chain(JOIN_SETTINGS)
+    SETTINGS.iter().copied().chain(JOIN_SETTINGS)
 }
 
 pub fn is_setting(name: &str) -> bool {
@@ -179,11 +179,7 @@ impl SettingsFile {
     pub fn not_in_effect(&self, environment: impl Fn(&str) -> Option<String>) -> Vec<Problem> {
         let differs =
             |name: &str| environment(name).as_deref().unwrap_or_default() != self.get(name).unwrap_or_default();
-        let valid = SETTINGS
-            .iter()
-            .chain(&LATER_SETTINGS)
-            .filter_map(|(name, ..)| self.last(name))
-            .filter(|e| self.problem_of(e).is_none());
+        let valid = SETTINGS.iter().filter_map(|(name, ..)| self.last(name)).filter(|e| self.problem_of(e).is_none());
         let problem = |entry: &Entry| Problem {
             line: entry.line,
             reason: format!(
@@ -228,9 +224,7 @@ impl SettingsFile {
             ));
         }
         let alone = |variable: &str| (variable == name).then(|| value.text.clone());
-        if let Err(e) =
-            Config::read(alone).and(shows_dscp(alone)).and(records_clients(alone)).and(FirstStart::read(alone))
-        {
+        if let Err(e) = Config::read(alone).and(FirstStart::read(alone)) {
             return Some(e.to_string());
         }
         let is_relative = PATH_SETTINGS.contains(&name) && !value.text.is_empty() && !value.text.starts_with('/');

@@ -8,7 +8,7 @@ use crate::{
         request::Request,
         responses::{EventView, sorted},
     },
-    node::{Event, Node, Numbered, event_types},
+    node::{EVENT_TYPES, Event, Node, Numbered},
 };
 use arctic_core::model::Refused;
 use serde_json::Value;
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 /// Parses a comma-separated list of event types or patterns such as `peer.*`.
 fn read_patterns(text: &str) -> Result<Vec<String>, Refused> {
     let patterns: Vec<String> = text.split(',').map(|pattern| pattern.trim().to_owned()).collect();
-    match patterns.iter().find(|pattern| !event_types().iter().any(|kind| matches(pattern, kind))) {
+    match patterns.iter().find(|pattern| !EVENT_TYPES.iter().any(|kind| matches(pattern, kind))) {
         Some(unknown) => {
             let refused = invalid(format!("parameter `type`: no event type matches `{}`", clip(unknown)));
-            Err(suggestion(refused, unknown, &event_types()))
+            Err(suggestion(refused, unknown, EVENT_TYPES))
         }
         None => Ok(patterns),
     }

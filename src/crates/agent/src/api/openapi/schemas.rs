@@ -10,7 +10,7 @@ use crate::{
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
     },
-    node::event_types,
+    node::EVENT_TYPES,
 };
 use arctic_core::{
     model::{
@@ -93,9 +93,9 @@ pub(super) fn parameter(name: &str) -> Value {
 }
 
 fn event_patterns() -> Vec<String> {
-    let families = event_types().into_iter().filter_map(|kind| Some(format!("{}.*", kind.split_once('.')?.0)));
+    let families = EVENT_TYPES.iter().filter_map(|kind| Some(format!("{}.*", kind.split_once('.')?.0)));
     let mut all: Vec<String> =
-        families.chain(event_types().into_iter().map(str::to_owned)).chain(["*".to_owned()]).collect();
+        families.chain(EVENT_TYPES.iter().copied().map(str::to_owned)).chain(["*".to_owned()]).collect();
     all.dedup();
     all
 }

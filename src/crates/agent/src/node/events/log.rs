@@ -7,17 +7,8 @@ use serde_json::{Map, Value, value::RawValue};
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
 
-/// Returns all types of event that the agent's event log can contain.
-pub fn event_types() -> Vec<&'static str> {
-    [
-        &EVENT_TYPES[..],
-        &["path.changed", "problem.began", "problem.ended", "policy.changed", "policy.conflict", "change.reverted"],
-    ]
-    .concat()
-}
-
-/// The types of event of version 0.2.0. The length of the array is part of the Rust interface, so it cannot grow.
-pub const EVENT_TYPES: [&str; 26] = [
+/// All types of event that the agent's event log can contain.
+pub const EVENT_TYPES: &[&str] = &[
     "peer.added",
     "peer.removed",
     "peer.healthy",
@@ -44,6 +35,12 @@ pub const EVENT_TYPES: [&str; 26] = [
     "cluster.unlocked",
     "agent.started",
     "agent.stopping",
+    "path.changed",
+    "problem.began",
+    "problem.ended",
+    "policy.changed",
+    "policy.conflict",
+    "change.reverted",
 ];
 
 /// The type and the data of an event that has not been added to the event log yet.
@@ -93,7 +90,7 @@ impl EventLog {
 
     pub fn record(&self, news: impl IntoIterator<Item = NewEvent>, at: UnixTime) {
         self.history.record(news.into_iter().map(|NewEvent { kind, data }| {
-            debug_assert!(event_types().contains(&kind), "{kind} is not an event type");
+            debug_assert!(EVENT_TYPES.contains(&kind), "{kind} is not an event type");
             let data = serde_json::value::to_raw_value(&data).expect("a JSON value always serializes");
             Event { start: self.start.clone(), kind: kind.to_owned(), at, data }
         }));

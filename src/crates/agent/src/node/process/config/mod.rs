@@ -2,12 +2,11 @@
 
 mod sources;
 
-pub use sources::is_public_address;
+pub use sources::{Sources, is_public_address};
 
 use arctic_core::model::{ApiAccess, DEFAULT_API_PORT, DataPorts, Endpoint, EndpointError, without_quotes};
 use arctic_host::kernel::MarkMask;
 use rustls::sign::CertifiedKey;
-use sources::Sources;
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
@@ -24,7 +23,7 @@ pub struct ConfigError {
 }
 
 /// The variable name, the default and the description of every setting of [`Config`].
-pub const SETTINGS: [(&str, &str, &str); 20] = [
+pub const SETTINGS: &[(&str, &str, &str)] = &[
     ("API_PORT", "8080", "TCP port of the API"),
     ("API_BIND", "any", "IP address on which the API listens"),
     ("ADVERTISE_ENDPOINTS", "detected", "host:port,… at which other hosts reach this host"),
@@ -45,21 +44,9 @@ pub const SETTINGS: [(&str, &str, &str); 20] = [
     ("FWMARK_MASK", "0xfff00000", "fwmark bits that only Arctic uses on this host"),
     ("ON_STOP", "clear", "clear or keep the kernel state when the agent stops"),
     ("PARITY", "on", "on, or off to save traffic on a metered link"),
-];
-
-/// The settings that the released [`Config`] lacks. They are read in the same way, by the two functions below.
-pub const LATER_SETTINGS: [(&str, &str, &str); 2] = [
     ("OUTER_DSCP", "copy", "copy the DSCP of datagrams to the uplink, or hide it"),
     ("USAGE_CLIENTS", "on", "off keeps clients and destinations out of the usage record"),
 ];
-
-pub fn records_clients(get: impl Fn(&str) -> Option<String>) -> Result<bool, ConfigError> {
-    Setting::read("USAGE_CLIENTS", get).map_or(Ok(true), |setting| setting.choose(&[("on", true), ("off", false)]))
-}
-
-pub fn shows_dscp(get: impl Fn(&str) -> Option<String>) -> Result<bool, ConfigError> {
-    Setting::read("OUTER_DSCP", get).map_or(Ok(true), |setting| setting.choose(&[("copy", true), ("hide", false)]))
-}
 
 /// What happens to the kernel state when the agent shuts down cleanly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -99,6 +86,10 @@ pub struct Config {
     pub on_stop: OnStop,
     /// Whether kcp and the IP tunnel use forward error correction between this host and its peers.
     pub parity: bool,
+    /// Whether the DSCP of a tunnelled packet is copied to its outer header.
+    pub shows_dscp: bool,
+    /// Whether the usage record holds the addresses of clients and destinations.
+    pub records_clients: bool,
     /// The name that this peer uses if the operator gives none, which is the host name.
     pub default_name: String,
 }
@@ -130,6 +121,8 @@ impl Default for Config {
             fwmark_mask: MarkMask::default(),
             on_stop: OnStop::default(),
             parity: true,
+            shows_dscp: true,
+            records_clients: true,
             default_name: String::new(),
         }
     }
@@ -204,6 +197,12 @@ impl Config {
         }
         if let Some(s) = set("PARITY") {
             config.parity = s.choose(&[("on", true), ("off", false)])?;
+        }
+        if let Some(s) = set("OUTER_DSCP") {
+            config.shows_dscp = s.choose(&[("copy", true), ("hide", false)])?;
+        }
+        if let Some(s) = set("USAGE_CLIENTS") {
+            config.records_clients = s.choose(&[("on", true), ("off", false)])?;
         }
         Ok(config)
     }
@@ -295,8 +294,8 @@ mod tests {
             asked.borrow_mut().insert(variable.to_owned());
             None
         };
-        Config::read(get).and(shows_dscp(get)).and(records_clients(get)).unwrap();
-        let listed = SETTINGS.iter().chain(&LATER_SETTINGS).map(|(variable, ..)| (*variable).to_owned()).collect();
+        Config::read(get).unwrap();
+        let listed = SETTINGS.iter().map(|(variable, ..)| (*variable).to_owned()).collect();
         assert_eq!(*asked.borrow(), listed);
         let spec = include_str!("../../../../../../../docs/spec/operations.md");
         let table = spec.split("## 2.").next().unwrap();
@@ -317,6 +316,8 @@ mod tests {
         assert_eq!(read("ON_STOP", "stop").unwrap_err(), "setting ON_STOP=stop: expected one of clear, keep");
         assert!(read("X", "").unwrap().parity && !read("PARITY", "off").unwrap().parity);
         assert_eq!(read("PARITY", "0").unwrap_err(), "setting PARITY=0: expected one of on, off");
+        assert!(!read("OUTER_DSCP", "hide").unwrap().shows_dscp && read("OUTER_DSCP", "off").is_err());
+        assert!(!read("USAGE_CLIENTS", "off").unwrap().records_clients && read("USAGE_CLIENTS", "no").is_err());
         assert!(read("ADVERTISE_ENDPOINTS", "a:1, b:2").unwrap().advertise_endpoints.len() == 2);
         let bare = read("ADVERTISE_ENDPOINTS", "fd90::1:1234").unwrap().advertise_endpoints;
         assert_eq!(bare, ["[fd90::1:1234]:8080".parse().unwrap()]);

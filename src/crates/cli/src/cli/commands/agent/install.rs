@@ -342,7 +342,7 @@ pub fn settings_shown() -> Result<String, CliError> {
     let file = settings_file()?;
     // Show only the first line of a value, because an unclosed quote makes the following lines part of it.
     let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
-    Ok(node::SETTINGS.iter().chain(&node::LATER_SETTINGS).filter_map(|(name, ..)| line(*name)).collect())
+    Ok(node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
 }
 
 impl Settings {
