@@ -93,11 +93,15 @@ mod released;
 /// The HTTP API.
 pub mod api {
     pub use crate::released::node::Api;
+    pub use crate::released::responses::{RouteView, ServiceView};
     pub use arctic_agent::api::{
-        CredentialView, FlowView, NO_PASS_YET, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView,
-        may_fail_over,
+        CredentialView, FlowView, NO_PASS_YET, PeerView, ServiceTrafficView, TrafficView, may_fail_over,
     };
     pub mod responses {
+        pub use crate::released::responses::{
+            Route, RouteList, RouteListView, RouteView, Service, ServiceList, ServiceListView, ServiceView, Uplink,
+            UplinkList, UplinkListView, UplinkView,
+        };
         pub use arctic_agent::api::responses::{
             AddedRoutes, AddedRoutesView, Admission, AdmissionView, Applied, AppliedView, AuditEntry, AuditEntryView,
             AuditList, AuditListView, Bootstrapped, BootstrappedView, Candidate, CandidateView, Check, CheckList,
@@ -112,12 +116,10 @@ pub mod api {
             PeerList, PeerListView, PeerSummary, PeerSummaryView, PeerView, PendingChange, PendingChangeView,
             PendingList, PendingListView, Perf, PerfView, Ping, PingView, Plane, PlaneView, Policy, PolicyRule,
             PolicyRuleView, PolicyView, Readiness, ReadinessCheck, ReadinessCheckView, ReadinessView, Registry,
-            RegistryView, Response, RotatedCredential, RotatedCredentialView, Route, RouteList, RouteListView,
-            RouteView, Service, ServiceList, ServiceListView, ServiceTraffic, ServiceTrafficView, ServiceView,
+            RegistryView, Response, RotatedCredential, RotatedCredentialView, ServiceTraffic, ServiceTrafficView,
             SharedCredential, SharedCredentialView, Site, SiteList, SiteListView, SiteView, Synced, SyncedView, Token,
-            TokenView, Traffic, TrafficList, TrafficListView, TrafficView, Unapplied, UnappliedView, Uplink,
-            UplinkList, UplinkListView, UplinkView, Usage, UsageView, WaitingHost, WaitingHostList,
-            WaitingHostListView, WaitingHostView, json_key, key,
+            TokenView, Traffic, TrafficList, TrafficListView, TrafficView, Unapplied, UnappliedView, Usage, UsageView,
+            WaitingHost, WaitingHostList, WaitingHostListView, WaitingHostView, json_key, key,
         };
     }
     pub mod tls {

@@ -8,6 +8,7 @@ pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod daemon;
 pub(crate) mod node;
+pub(crate) mod responses;
 
 /// Converts between a released struct and the product's struct `own::$name`, which has these fields and further ones.
 macro_rules! conversions {

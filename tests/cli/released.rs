@@ -2,6 +2,7 @@
 
 use crate::fake::{FakeAgent, LONDON, Workstation};
 use arctic::{
+    api::responses::{FromJson, Route as RouteResponse, ServiceList, key},
     cli::{self, AgentCommand, Cli, Command},
     compose::{self, Contact, Live, Route, Rules, SavedPlan, Step, Work},
     node::{self, Config},
@@ -112,4 +113,12 @@ fn the_released_config_reads_only_its_own_settings() {
 fn the_released_arrays_keep_their_entries() {
     assert_eq!((node::SETTINGS[19].0, node::EVENT_TYPES[25]), ("PARITY", "agent.stopping"));
     assert!(node::event_types().contains(&"path.changed"));
+}
+
+#[test]
+fn a_released_response_has_its_old_fields_and_keeps_the_later_keys_as_json() {
+    let list = ServiceList::read(&json!({"services": [{"routes": [{"id": 7, "direct": true}]}]})).unwrap();
+    let route = list.services[0].routes.clone().unwrap().remove(0);
+    let RouteResponse { json, id, priority: _, source_cidr: _, dest_cidr: _, version: _, created_at: _, ports } = route;
+    assert_eq!((id, ports, &json[key!(RouteResponse.id)], &json["direct"]), (7, None, &json!(7), &json!(true)));
 }

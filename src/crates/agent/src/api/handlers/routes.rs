@@ -3,10 +3,7 @@
 
 use super::{
     bypass::bypass_warnings,
-    services::{
-        check_options, check_version, class_notice, find, finish, if_match, in_order, shown_route, to_source,
-        with_notices,
-    },
+    services::{check_options, check_version, class_notice, find, finish, if_match, in_order, to_source, with_notices},
 };
 use crate::{
     api::{
@@ -14,7 +11,7 @@ use crate::{
         fields::Fields,
         request::Request,
         requests::{RouteOptionsRequest, Settable},
-        responses::{AddedRoutesView, RouteList, key, sorted},
+        responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
         transaction,
     },
     store::{PeerRow, Tx},
@@ -272,7 +269,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     });
     let (service, options) = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&shown_route(&service.body.routes[at], &options))?;
+    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &options))?;
     let hidden = r
         .node()
         .store()
@@ -431,7 +428,7 @@ mod tests {
                 {"source_cidr":"10.0.0.0/8","dest_cidr":"0.0.0.0/0"}]}"#,
         );
         append(&mut s.body, &given, 1, now).unwrap();
-        assert_eq!(in_order(&s, &Default::default()).iter().map(|r| r.view.id).collect::<Vec<_>>(), [3, 2, 1]);
+        assert_eq!(in_order(&s, &Default::default()).iter().map(|r| r.id).collect::<Vec<_>>(), [3, 2, 1]);
     }
 
     #[test]

@@ -10,7 +10,7 @@ use crate::{
     },
     node::{UplinkState, UplinkStatus},
 };
-use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
+use arctic_core::model::{Degradation, Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
 use arctic_host::kernel::UplinkFacts;
 use serde_json::{Value, json};
 
@@ -123,7 +123,7 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
 
 fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
     let (named, [bps_sent, bps_received]) = (&status.named, status.bits_per_second());
-    let mut shown = sorted(&UplinkView {
+    sorted(&UplinkView {
         name: named.name.clone(),
         role: named.role.text(),
         state: status.state.text(),
@@ -139,9 +139,7 @@ fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
         used_bytes: status.tally.bytes,
         renewal_day: named.renewal_day.into(),
         renews_at: status.tally.renews_at,
+        degradation: Some(status.degradation.map(Degradation::text)),
         warnings,
-    });
-    // The released struct cannot gain a field.
-    shown["degradation"] = json!(status.degradation);
-    shown
+    })
 }

@@ -14,8 +14,8 @@ use crate::{
 };
 use arctic_core::{
     model::{
-        Degradation, FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet,
-        ServiceSettings, TcpCapture, UplinkRole,
+        FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet, ServiceSettings,
+        TcpCapture, UplinkRole,
     },
     wire::{
         perf::{MBPS_MAX, SECONDS_MAX},
@@ -23,13 +23,6 @@ use arctic_core::{
     },
 };
 use serde_json::{Value, json};
-
-/// Returns the schema of an uplink, with the key that the released struct lacks.
-fn uplink() -> Value {
-    let mut schema = UplinkView::schema();
-    schema["properties"]["degradation"] = json!({"anyOf": [{"enum": Degradation::ALL}, {"type": "null"}]});
-    schema
-}
 
 /// Returns the schema and description of a query parameter.
 pub(super) fn parameter(name: &str) -> Value {
@@ -153,7 +146,7 @@ fn peers() -> Schemas {
             peer_id: id(), public_key: text(), cluster_id: id(),
             version: nullable(count()), deactivated_at: nullable(at()), signature: nullable(text()),
         }),
-        Uplink: uplink(),
+        Uplink: UplinkView::schema(),
         UplinkList: UplinkListView::schema(),
         PutUplink: request(&[], fields! {
             role: one_of(UplinkRole::ALL.map(UplinkRole::text)), metered: flag(),
@@ -172,8 +165,6 @@ fn peers() -> Schemas {
 
 fn services() -> Schemas {
     let settings = || ServiceSettings::properties().into_iter().chain(ServiceOptionsRequest::properties());
-    let (service, mut list) = (extended::<ClassView>(ServiceView::schema()), ServiceListView::schema());
-    list["properties"]["services"]["items"] = service.clone();
     let create = ServiceEnds::properties().into_iter().chain(settings());
     let several = |items: Value| json!({"type": "array", "items": items, "minItems": 1, "maxItems": SERVICES_MAX});
     let new = settings().chain([("target_peer_id".to_owned(), text()), ("routes".to_owned(), new_routes())]);
@@ -186,10 +177,10 @@ fn services() -> Schemas {
         },
     );
     Vec::from(fields! {
-        Service: extended::<AppliedView>(extended::<NoticesView>(service)),
+        Service: extended::<AppliedView>(extended::<NoticesView>(ServiceView::schema())),
         ReplaceServices: replace,
-        ReplacedServices: extended::<AppliedView>(extended::<NoticesView>(list.clone())),
-        ServiceList: list,
+        ReplacedServices: extended::<AppliedView>(extended::<NoticesView>(ServiceListView::schema())),
+        ServiceList: ServiceListView::schema(),
         CreateService: request(&["target_peer_id"], create),
         UpdateService: request(&[], settings()),
         Applied: AppliedView::schema(),
@@ -230,7 +221,7 @@ fn new_routes() -> Value {
 fn routes() -> Schemas {
     let address = || json!({"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]});
     Vec::from(fields! {
-        Route: extended::<AppliedView>(extended::<NoticesView>(extended::<ClassView>(RouteView::schema()))),
+        Route: extended::<AppliedView>(extended::<NoticesView>(RouteView::schema())),
         RouteList: RouteListView::schema(),
         AddRoutes: request(&["routes"], fields! { routes: new_routes() }),
         AddedRoutes: extended::<AppliedView>(extended::<NoticesView>(AddedRoutesView::schema())),

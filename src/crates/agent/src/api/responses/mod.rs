@@ -32,7 +32,7 @@ pub use diagnostics::*;
 pub use hosts::*;
 pub use invitations::*;
 pub use peers::*;
-pub use read::{Field, FromJson, Malformed, Response, json_key};
+pub use read::{Field, FromJson, Malformed, Response, json_key, read_field, read_object};
 pub use services::*;
 pub use sites::*;
 pub use uplinks::*;
@@ -135,10 +135,10 @@ macro_rules! view {
 
         impl super::FromJson for $response {
             fn from_json(json: &serde_json::Value) -> Result<Self, super::Malformed> {
-                let object = super::read::object(json)?;
+                let object = super::read_object(json)?;
                 Ok(Self {
-                    $($field: super::read::field(object, stringify!($field))?,)*
-                    $($($more: super::read::field(object, stringify!($more))?,)*)?
+                    $($field: super::read_field(object, stringify!($field))?,)*
+                    $($($more: super::read_field(object, stringify!($more))?,)*)?
                     json: json.clone(),
                 })
             }

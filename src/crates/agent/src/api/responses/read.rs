@@ -84,11 +84,11 @@ pub const fn json_key(identifier: &'static str) -> &'static str {
     }
 }
 
-pub(super) fn object(json: &Value) -> Result<&Map<String, Value>, Malformed> {
+pub fn read_object(json: &Value) -> Result<&Map<String, Value>, Malformed> {
     json.as_object().ok_or(Malformed::expected("an object"))
 }
 
-pub(super) fn field<T: FromJson>(object: &Map<String, Value>, identifier: &'static str) -> Result<T, Malformed> {
+pub fn read_field<T: FromJson>(object: &Map<String, Value>, identifier: &'static str) -> Result<T, Malformed> {
     let key = json_key(identifier);
     T::read(object.get(key).unwrap_or(&Value::Null)).map_err(|e| e.inside(format_args!(".{key}")))
 }
@@ -177,7 +177,7 @@ impl<T: Field> Field for BTreeMap<String, T> {
 impl<T: FromJson> FromJson for BTreeMap<String, T> {
     fn from_json(json: &Value) -> Result<Self, Malformed> {
         let mut items = BTreeMap::new();
-        for (key, item) in object(json)? {
+        for (key, item) in read_object(json)? {
             items.insert(key.clone(), T::read(item).map_err(|e| e.inside(format_args!(".{key}")))?);
         }
         Ok(items)

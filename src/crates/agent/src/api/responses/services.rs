@@ -77,6 +77,13 @@ view! {
         transport_reason: String,
         /// Number of routes in the service
         route_count: usize,
+        /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
+        class: &'static str = one_of(TrafficClass::ALL.map(TrafficClass::text)),
+        /// Whether a service's routes for everything leave new flows to plain routing while no target responds; absent if not
+        fail_open: bool,
+        // Only a route has this key, but the published schema of a service lists it.
+        /// Whether a route leaves its traffic to plain routing; absent if not
+        direct: bool,
         /// Routes of the service, most preferred first
         routes: Vec<RouteView> = list(refer("Route")),
     }
@@ -111,13 +118,9 @@ view! {
         ;
         /// Protocols and destination ports that the route matches, such as tcp/873; absent if it matches all
         ports: String,
-    }
-
-    /// Further keys of a service and of a route.
-    pub struct ClassView => Class {
-        ;
         /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
         class: &'static str = one_of(TrafficClass::ALL.map(TrafficClass::text)),
+        // Only a service has this key, but the published schema of a route lists it.
         /// Whether a service's routes for everything leave new flows to plain routing while no target responds; absent if not
         fail_open: bool,
         /// Whether a route leaves its traffic to plain routing; absent if not

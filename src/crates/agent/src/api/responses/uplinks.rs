@@ -2,10 +2,11 @@
 
 use super::view;
 use crate::{
-    api::schema::{list, one_of, refer},
+    api::schema::{list, nullable, one_of, refer},
     node::UplinkState,
 };
-use arctic_core::model::{UnixTime, UplinkRole};
+use arctic_core::model::{Degradation, UnixTime, UplinkRole};
+use serde_json::json;
 use std::net::IpAddr;
 
 view! {
@@ -41,6 +42,8 @@ view! {
         /// Time of the next renewal
         renews_at: UnixTime,
         ;
+        /// Why the uplink is degraded, or null if it is not
+        degradation: Option<&'static str> = nullable(json!({"enum": Degradation::ALL})),
         /// Warnings about an uplink that was just added or changed
         warnings: Vec<String>,
     }

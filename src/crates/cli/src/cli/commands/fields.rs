@@ -9,10 +9,7 @@ use crate::{
     },
     compose::Table,
 };
-use arctic_agent::api::{
-    FlowView, PeerView, RouteView, ServiceView, TrafficView,
-    responses::{ClassView, PeerDelayView},
-};
+use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView, responses::PeerDelayView};
 use serde_json::{Value, json};
 
 const FIELD: Noun = Noun {
@@ -63,9 +60,7 @@ fn all() -> Vec<Known> {
         ("peer", PeerView::ABOUT),
         ("peer", PeerDelayView::ABOUT),
         ("service", ServiceView::ABOUT),
-        ("service", ClassView::ABOUT),
         ("route", RouteView::ABOUT),
-        ("route", ClassView::ABOUT),
         ("traffic", TrafficView::ABOUT),
         ("flow", FlowView::ABOUT),
         ("license", LICENSE),

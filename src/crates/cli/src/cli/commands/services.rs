@@ -17,7 +17,7 @@ use crate::cli::{
     session::{CliSession, print},
     values::cleared_or,
 };
-use arctic_agent::api::responses::{Class, Service, ServiceView, key};
+use arctic_agent::api::responses::{Service, ServiceView, key};
 use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
@@ -64,10 +64,10 @@ fn flags(service: &Service) -> String {
         (service.fully_transparent, 'T'),
         (service.bandwidth_limit_mbps > 0, 'Q'),
         (service.fail_closed, 'C'),
-        (service.json[key!(Class.fail_open)] == true, 'O'),
+        (service.fail_open == Some(true), 'O'),
         (service.automatic == Some(true), 'A'),
-        (service.json[key!(Class.class)] == "realtime", 'R'),
-        (service.json[key!(Class.class)] == "background", 'B'),
+        (service.class.as_deref() == Some("realtime"), 'R'),
+        (service.class.as_deref() == Some("background"), 'B'),
     ];
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }

@@ -23,7 +23,7 @@ const UPLINK: Noun<Uplink> = Noun {
         Column::new("NAME", key!(Uplink.name), cell_plain),
         Column::new("ROLE", key!(Uplink.role), cell_plain),
         Column::new("STATE", key!(Uplink.state), |uplink, _, _| {
-            let cause = uplink.json["degradation"].as_str().map(|cause| format!(" ({cause})")).unwrap_or_default();
+            let cause = uplink.degradation.clone().flatten().map(|cause| format!(" ({cause})")).unwrap_or_default();
             format!("{}{cause}{}", uplink.state, if uplink.preferred { " *" } else { "" })
         }),
         Column::new("SENT", key!(Uplink.bps_sent), |uplink, _, _| rate_text(uplink.bps_sent)),

@@ -27,7 +27,7 @@ use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
 };
-pub(super) use options::{check_options, class_notice, shown_route, with_notices};
+pub(super) use options::{check_options, class_notice, with_notices};
 pub(in crate::api) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;

@@ -1,24 +1,13 @@
-//! Shows the options of a service and its routes, and says where they have no effect.
+//! Checks the options of a service and its routes, and says where they have no effect.
 
 use crate::api::{
     answer::{ApiAnswer, invalid},
     request::Request,
-    responses::{ClassView, Extended, NoticesView, RouteView, sorted},
+    responses::{NoticesView, sorted},
 };
 use arctic_cluster::license::KCP;
-use arctic_core::model::{Refused, Route, RouteKind, ServiceBody, ServiceOptions, TrafficClass, Transport, shell_word};
+use arctic_core::model::{Refused, ServiceBody, ServiceOptions, Transport, shell_word};
 use arctic_core::routing::is_default_route;
-
-pub(super) fn with_options<V>(view: V, options: &ServiceOptions) -> Extended<V, ClassView> {
-    let class = options.service.map(TrafficClass::text);
-    Extended { view, more: ClassView { class, fail_open: options.fail_open.then_some(true), direct: None } }
-}
-
-pub(in crate::api) fn shown_route(route: &Route, options: &ServiceOptions) -> Extended<RouteView, ClassView> {
-    let (class, direct) =
-        (options.of_route(route.id).map(TrafficClass::text), options.is(route.id, RouteKind::Direct).then_some(true));
-    Extended { view: RouteView::of(route), more: ClassView { class, fail_open: None, direct } }
-}
 
 pub(in crate::api) fn check_options(body: &ServiceBody, options: &ServiceOptions) -> Result<(), Refused> {
     options.contradiction(body.fail_closed, body.requires_interface).map_or(Ok(()), |reason| Err(invalid(reason)))

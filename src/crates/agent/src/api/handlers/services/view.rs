@@ -1,10 +1,9 @@
 //! Builds the API view of a service.
 
-use super::options::{shown_route, with_options};
 use crate::{
     api::{
         request::Request,
-        responses::{ClassView, ConditionView, Extended, RouteView, ServiceView, TrafficView},
+        responses::{ConditionView, RouteView, ServiceView, TrafficView},
     },
     node::Node,
     reconcile::{Condition, Status, TARGET_UNREACHABLE},
@@ -12,28 +11,21 @@ use crate::{
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
-        PeerId, Refused, Route, RouteId, Service, ServiceOptions, ServiceState, TrafficClass, Transport, interface_name,
+        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceOptions, ServiceState, TrafficClass, Transport,
+        interface_name,
     },
     routing::{CompiledRoute, sort_routes},
 };
 use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-#[derive(serde::Serialize)]
-pub(super) struct ShownService {
-    #[serde(flatten)]
-    service: Extended<ServiceView, ClassView>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    routes: Option<Vec<Extended<RouteView, ClassView>>>,
-}
-
 /// Returns the routes of a service, most preferred first (dataplane.md §6).
-pub(in crate::api) fn in_order(service: &Service, options: &ServiceOptions) -> Vec<Extended<RouteView, ClassView>> {
+pub(in crate::api) fn in_order(service: &Service, options: &ServiceOptions) -> Vec<RouteView> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
     let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
-    routes.map(|route| shown_route(route, options)).collect()
+    routes.map(|route| RouteView::of(route, options)).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -62,15 +54,13 @@ impl ViewContext<'_> {
     }
 
     /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
-    pub(super) fn show_in_list(&self, service: &Service, options: &ServiceOptions) -> ShownService {
-        let view = ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, options.service) };
-        ShownService { service: with_options(view, options), routes: None }
+    pub(super) fn show_in_list(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
+        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, options) }
     }
 
     /// Builds the full API view of a service, which includes its routes.
-    pub(super) fn show_whole(&self, service: &Service, options: &ServiceOptions) -> ShownService {
-        let routes = Some(in_order(service, options));
-        ShownService { service: with_options(self.show(service, options.service), options), routes }
+    pub(super) fn show_whole(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
+        ServiceView { routes: Some(in_order(service, options)), ..self.show(service, options) }
     }
 
     /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,
@@ -106,8 +96,8 @@ impl ViewContext<'_> {
         self.node.choice_for_class(target, class.unwrap_or_default())
     }
 
-    fn show(&self, service: &Service, class: Option<TrafficClass>) -> ServiceView {
-        let choice = self.choice(service, class);
+    fn show(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
+        let choice = self.choice(service, options.service);
         let Self { names, entitlement, status, own_id, traffic, .. } = self;
         let body = &service.body;
         let is_trusted = |peer: PeerId| names.contains_key(&peer);
@@ -153,16 +143,21 @@ impl ViewContext<'_> {
             current_target_peer_id: status.targets.get(&service.id).copied().filter(|_| has_several),
             transport_reason: choice.map(|choice| choice.reason),
             route_count: None,
+            class: options.service.map(TrafficClass::text),
+            fail_open: options.fail_open.then_some(true),
+            direct: None,
             routes: None,
         }
     }
 }
 
 impl RouteView {
-    pub(in crate::api) fn of(route: &Route) -> Self {
+    pub(in crate::api) fn of(route: &Route, options: &ServiceOptions) -> Self {
         let Route { id, source_cidr, dest_cidr, priority, version, created_at, .. } = *route;
         let ports = (!route.ports.is_any()).then(|| route.ports.to_string());
-        Self { ports, id, priority, source_cidr, dest_cidr, version, created_at }
+        let class = options.of_route(id).map(TrafficClass::text);
+        let direct = options.is(id, RouteKind::Direct).then_some(true);
+        Self { ports, id, priority, source_cidr, dest_cidr, version, created_at, class, direct, fail_open: None }
     }
 }
 

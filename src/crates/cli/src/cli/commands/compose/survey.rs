@@ -21,9 +21,7 @@ use crate::{
         ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View, changed_options, plan,
     },
 };
-use arctic_agent::api::responses::{
-    Class, Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key,
-};
+use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
 use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, TrafficClass, same_name};
 use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
@@ -539,13 +537,9 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         ipv6: parsed(&row.desired_ipv6_cidr),
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
         routes: row.routes.iter().flatten().map(route_of).collect(),
-        class: class_in(&row.json),
-        fail_open: row.json[key!(Class.fail_open)] == true,
+        class: row.class.as_deref().and_then(TrafficClass::from_text),
+        fail_open: row.fail_open == Some(true),
     })
-}
-
-fn class_in(json: &serde_json::Value) -> Option<TrafficClass> {
-    TrafficClass::from_text(json[key!(Class.class)].as_str()?)
 }
 
 fn route_of(route: &Route) -> LiveRoute {
@@ -556,8 +550,8 @@ fn route_of(route: &Route) -> LiveRoute {
         dest: parsed(&route.dest_cidr),
         ports: parsed(&route.ports).unwrap_or_default(),
         priority: route.priority,
-        class: class_in(&route.json),
-        direct: route.json[key!(Class.direct)] == true,
+        class: route.class.as_deref().and_then(TrafficClass::from_text),
+        direct: route.direct == Some(true),
         is_applied: false,
     }
 }

@@ -17,7 +17,7 @@ use crate::cli::{
     values::{cleared_or, network, parsed},
 };
 use arctic_agent::api::responses::{
-    AddedRoutes, Candidate, Class, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
+    AddedRoutes, Candidate, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
 };
 use arctic_core::{
     model::{Family, Ports, RouteSettings, parse_route_cidr, shell_word},
@@ -39,8 +39,8 @@ const COLUMNS: [Column<Route>; 6] = [
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
     Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| {
-        let class = route.json[key!(Class.class)].as_str().map(|class| format!(" class {class}"));
-        let direct = if route.json[key!(Class.direct)] == true { " direct" } else { "" };
+        let class = route.class.as_ref().map(|class| format!(" class {class}"));
+        let direct = if route.direct == Some(true) { " direct" } else { "" };
         with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default() + direct
     }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
@@ -210,7 +210,7 @@ fn is_same_route(old: &Route, new: &RouteSettings, is_direct: bool) -> bool {
     new.source_cidr.flatten() == parsed(&old.source_cidr)
         && new.dest_cidr.flatten() == parsed(&old.dest_cidr)
         && new.ports.clone().unwrap_or_default() == parsed::<Ports>(&old.ports).unwrap_or_default()
-        && old.json[key!(Class.direct)].as_bool().unwrap_or(false) == is_direct
+        && old.direct.unwrap_or(false) == is_direct
 }
 
 fn is_for_everything(args: &RoutesAddArgs) -> bool {

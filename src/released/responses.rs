@@ -1,0 +1,141 @@
+//! The responses for services, routes and uplinks of release 0.2.0. Their field `json` also holds the later keys.
+
+use arctic_agent::api::responses::{
+    self as own, ConditionView, Field, FromJson, Malformed, Response, TrafficView, read_field, read_object,
+};
+use arctic_core::model::{PeerId, RouteId, ServiceId, ServiceState, Transport, UnixTime};
+use ipnet::IpNet;
+use serde_json::Value;
+use std::net::IpAddr;
+
+/// Defines a view and its response from the same notation as the product's macro of this name.
+macro_rules! view {
+    ($(pub struct $view:ident => $response:ident {
+        $($field:ident: $type:ty,)* $(; $($optional:ident: $optional_type:ty,)*)?
+    })*) => {$(
+        #[derive(serde::Serialize)]
+        #[serde(transparent)]
+        pub struct $view(own::$view);
+
+        impl $view {
+            pub const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
+            pub const ABOUT: &'static [(&'static str, &'static str)] = own::$view::ABOUT;
+        }
+
+        impl Field for $view {
+            type Read = $response;
+        }
+
+        #[derive(Clone, Default)]
+        pub struct $response {
+            pub json: Value,
+            $(pub $field: <$type as Field>::Read,)*
+            $($(pub $optional: Option<<$optional_type as Field>::Read>,)*)?
+        }
+
+        impl FromJson for $response {
+            #[inline]
+            fn from_json(json: &Value) -> Result<Self, Malformed> {
+                let object = read_object(json)?;
+                Ok(Self {
+                    $($field: read_field(object, stringify!($field))?,)*
+                    $($($optional: read_field(object, stringify!($optional))?,)*)?
+                    json: json.clone(),
+                })
+            }
+        }
+
+        impl Response for $response {
+            #[inline]
+            fn json(&self) -> &Value {
+                &self.json
+            }
+            #[inline]
+            fn json_mut(&mut self) -> &mut Value {
+                &mut self.json
+            }
+        }
+    )*};
+}
+
+view! {
+    pub struct ServiceView => Service {
+        id: ServiceId,
+        name: String,
+        source_peer_id: PeerId,
+        source_peer_name: Option<String>,
+        target_peer_id: PeerId,
+        target_peer_name: Option<String>,
+        fallback_peer_ids: Vec<PeerId>,
+        state: ServiceState,
+        transport_type: Transport,
+        effective_transport: Transport,
+        bandwidth_limit_mbps: u32,
+        requires_interface: bool,
+        fully_transparent: bool,
+        fail_closed: bool,
+        avoid_metered: bool,
+        desired_ipv4_cidr: Option<IpNet>,
+        desired_ipv6_cidr: Option<IpNet>,
+        interface_name: Option<String>,
+        interface_mac: Option<String>,
+        interface_ipv4_cidr: Option<IpNet>,
+        interface_ipv6_cidr: Option<IpNet>,
+        fwmark: Option<u32>,
+        version: u64,
+        created_at: UnixTime,
+        updated_at: UnixTime,
+        conditions: Vec<ConditionView>,
+        traffic: Option<TrafficView>,
+        ;
+        automatic: bool,
+        fallback_peer_names: Vec<Option<String>>,
+        current_target_peer_id: PeerId,
+        transport_reason: String,
+        route_count: usize,
+        routes: Vec<RouteView>,
+    }
+
+    pub struct ServiceListView => ServiceList {
+        services: Vec<ServiceView>,
+    }
+
+    pub struct RouteView => Route {
+        id: RouteId,
+        priority: u16,
+        source_cidr: Option<IpNet>,
+        dest_cidr: Option<IpNet>,
+        version: u64,
+        created_at: UnixTime,
+        ;
+        ports: String,
+    }
+
+    pub struct RouteListView => RouteList {
+        routes: Vec<RouteView>,
+    }
+
+    pub struct UplinkView => Uplink {
+        name: String,
+        role: &'static str,
+        state: &'static str,
+        reason: Option<String>,
+        preferred: bool,
+        metered: bool,
+        addresses: Vec<IpAddr>,
+        rtt_ms: Option<f64>,
+        loss_percent: Option<f64>,
+        bps_sent: u64,
+        bps_received: u64,
+        allowance_bytes: Option<u64>,
+        used_bytes: u64,
+        renewal_day: u16,
+        renews_at: UnixTime,
+        ;
+        warnings: Vec<String>,
+    }
+
+    pub struct UplinkListView => UplinkList {
+        uplinks: Vec<UplinkView>,
+    }
+}
