@@ -2,8 +2,10 @@
 
 use crate::fake::{FakeAgent, LONDON, Workstation};
 use arctic::{
+    api::responses::{FromJson, Route as RouteResponse, ServiceList, key},
     cli::{self, AgentCommand, Cli, Command},
     compose::{self, Contact, Live, Route, Rules, SavedPlan, Step, Work},
+    node::{self, Config},
 };
 use arctic_cli::compose as own;
 use clap::{CommandFactory, Parser};
@@ -92,4 +94,31 @@ fn a_saved_plan_keeps_its_format_and_passes_whole_through_the_released_type() {
     assert_eq!(json!(released), saved);
     assert_eq!(released.moved(&Live::default(), &[NEW[0], Contact::Unreachable]), ["b"]);
     assert_eq!(own::SavedPlan::parse(&saved.to_string()).unwrap().file, file);
+}
+
+#[test]
+fn the_released_config_reads_only_its_own_settings() {
+    let get = |variable: &str| match variable {
+        "API_PORT" => Some("9090".to_owned()),
+        "OUTER_DSCP" => Some("wrong".to_owned()),
+        _ => None,
+    };
+    let config = Config::read(get).unwrap();
+    assert_eq!(node::daemon::ports::Port::Api.address(&config).port(), 9090);
+    assert_eq!(arctic_agent::node::Config::read(get).unwrap_err().variable, "OUTER_DSCP");
+}
+
+/// The released arrays are the beginnings of the product's lists, so a new entry belongs at the end of its list.
+#[test]
+fn the_released_arrays_keep_their_entries() {
+    assert_eq!((node::SETTINGS[19].0, node::EVENT_TYPES[25]), ("PARITY", "agent.stopping"));
+    assert!(node::event_types().contains(&"path.changed"));
+}
+
+#[test]
+fn a_released_response_has_its_old_fields_and_keeps_the_later_keys_as_json() {
+    let list = ServiceList::read(&json!({"services": [{"routes": [{"id": 7, "direct": true}]}]})).unwrap();
+    let route = list.services[0].routes.clone().unwrap().remove(0);
+    let RouteResponse { json, id, priority: _, source_cidr: _, dest_cidr: _, version: _, created_at: _, ports } = route;
+    assert_eq!((id, ports, &json[key!(RouteResponse.id)], &json["direct"]), (7, None, &json!(7), &json!(true)));
 }
