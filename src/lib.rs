@@ -273,6 +273,7 @@ pub mod membership {
 
 /// The values that all parts share.
 pub mod model {
+    pub use crate::released::model::{RouteSettings, ServiceSettings};
     pub use arctic_core::model::{
         ApiAccess, BANDWIDTH_MAX_MBPS, Check, CidrError, ClientId, ClusterId, Code, Contradiction, CustomerId,
         DEFAULT_API_PORT, DataPorts, Denial, Destination, ENDPOINTS_MAX, EncodingError, Endpoint, EndpointError,
@@ -280,15 +281,14 @@ pub mod model {
         Invitation, InvitationError, KeyError, LicenseId, LossTotals, Mono, NAME_MAX_CHARS, NameError, NamedUplink,
         OF_AGENT, OF_HOST, OFFERS_MAX, POLICY_RULES_MAX, PORTS_MAX, PeerId, PeerSettings, PeerStatus, Policy,
         PolicyError, PolicyPeer, PolicyRule, Ports, PortsError, PublicKey, ROUTES_PER_SERVICE_MAX, Refused, RequestId,
-        Rng, Route, RouteError, RouteId, RouteSettings, SIGNATURE_BYTES, Scope, ScopeSet, Secret, Service, ServiceBody,
-        ServiceId, ServiceSettings, ServiceState, Signature, SigningKey, SiteSettings, TARGETS_PER_SERVICE_MAX, Tally,
-        TimeError, Transport, UPLINKS_MAX, UnixTime, UnknownScope, UnknownTransport, Uplink, UplinkPaths, UplinkRole,
-        Usage, UsageByPeer, VERSION, Verdict, Way, X25519Public, alias_network, allowance_text, as_text, build,
-        check_ends, check_peer_name, check_route, check_service_name, clip, decode, default_priority, examined,
-        fixed_base64, hex, interface_name, ip_header_bytes, json_as_text, json_words, lock, looks_like_id, name_key,
-        nearest, never_captured, onward_network, parse_allowance, parse_host_cidr, parse_offer, parse_route_cidr,
-        parse_whole, same_name, set_build, shell_word, special_networks, whole_number, with_causes, without_quotes,
-        words,
+        Rng, Route, RouteError, RouteId, SIGNATURE_BYTES, Scope, ScopeSet, Secret, Service, ServiceBody, ServiceId,
+        ServiceState, Signature, SigningKey, SiteSettings, TARGETS_PER_SERVICE_MAX, Tally, TimeError, Transport,
+        UPLINKS_MAX, UnixTime, UnknownScope, UnknownTransport, Uplink, UplinkPaths, UplinkRole, Usage, UsageByPeer,
+        VERSION, Verdict, Way, X25519Public, alias_network, allowance_text, as_text, build, check_ends,
+        check_peer_name, check_route, check_service_name, clip, decode, default_priority, examined, fixed_base64, hex,
+        interface_name, ip_header_bytes, json_as_text, json_words, lock, looks_like_id, name_key, nearest,
+        never_captured, onward_network, parse_allowance, parse_host_cidr, parse_offer, parse_route_cidr, parse_whole,
+        same_name, set_build, shell_word, special_networks, whole_number, with_causes, without_quotes, words,
     };
 }
 

@@ -1,9 +1,8 @@
 //! The compose model of release 0.2.0. It has no classes, no options of sites and no policy of the cluster.
 
+use super::model::ServiceSettings;
 use arctic_cli::compose::{self as own, *};
-use arctic_core::model::{
-    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, SiteSettings, Transport,
-};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, SiteSettings, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -121,7 +120,7 @@ impl Service {
     }
     #[inline]
     pub fn settings(&self) -> ServiceSettings {
-        self.own().settings()
+        ServiceSettings::from_own(&self.own().settings())
     }
 }
 
@@ -206,7 +205,7 @@ impl LiveService {
     }
     #[inline]
     pub fn settings(&self) -> ServiceSettings {
-        self.own().settings()
+        ServiceSettings::from_own(&self.own().settings())
     }
 }
 
@@ -394,12 +393,12 @@ structs! {
     ClusterFile [license] [peers services] [policy]
     Peer [name endpoints qos_enabled api_access uplinks site] [] [options]
     Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
-        bandwidth_limit_mbps] [routes] [class fail_open]
+        bandwidth_limit_mbps] [routes] [options]
     Route [source dest ports priority] [] [class direct]
     Live [cluster_id] [peers services] [policy rules_with_ids policy_version]
     LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
     LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
-        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class fail_open]
+        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [options]
     LiveRoute [id version source dest ports priority is_applied] [] [class direct]
     Plan [warnings] [changes] []
     Change [symbol kind name about fields peers cuts_flows command] [routes steps] []

@@ -7,6 +7,7 @@ pub(crate) mod cli;
 pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod daemon;
+pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod responses;
 

@@ -164,7 +164,6 @@ fn service_of(service: &Value) -> LiveService {
         ipv6: None,
         bandwidth_limit_mbps: 0,
         routes: service["routes"].as_array().unwrap().iter().map(route).collect(),
-        class: None,
-        fail_open: false,
+        options: Default::default(),
     }
 }

@@ -188,12 +188,16 @@ settable!(ServiceSettings {
     fully_transparent = FLAG,
     fail_closed = FLAG,
     avoid_metered = FLAG,
+    class = CLASS,
+    fail_open = FLAG,
 });
 settable!(RouteSettings {
     source_cidr = ROUTE_CIDR,
     dest_cidr = ROUTE_CIDR,
     ports = PORTS,
     priority = PRIORITY,
+    class = CLASS,
+    direct = FLAG,
 });
 
 settable!(SiteSettings {
@@ -249,18 +253,5 @@ request! {
     struct CredentialRequest {
         scopes: ScopeSet = SCOPES,
         description: String = DESCRIPTION,
-    }
-}
-request! {
-    /// Further fields of a service. `Some(None)` removes the class.
-    struct ServiceOptionsRequest {
-        class: Option<TrafficClass> = CLASS,
-        fail_open: bool = FLAG,
-    }
-}
-request! {
-    struct RouteOptionsRequest {
-        class: Option<TrafficClass> = CLASS,
-        direct: bool = FLAG,
     }
 }

@@ -207,7 +207,7 @@ impl View<'_> {
         let Some(row) = self.peer(own)?.filter(|_| !is_leaving) else { return Ok(None) };
         let mut records =
             Vec::from_iter(self.own_record(kind::SITE, own)?.into_iter().chain(self.own_record(kind::POLICY, own)?));
-        for service in self.shared_services()?.iter().filter(|s| s.body.fail_closed && s.body.source_peer_id == own) {
+        for service in self.service_records()?.iter().filter(|s| s.body.fail_closed && s.body.source_peer_id == own) {
             records.extend(self.record(&RecordKey {
                 kind: kind::SERVICE.into(),
                 id: service.id.to_string(),

@@ -3,7 +3,7 @@
 
 use super::{StoreError, View};
 use arctic_cluster::membership::PeerRow;
-use arctic_core::model::{Service, ServiceId, ServiceOptions};
+use arctic_core::model::{Service, ServiceRecord};
 use std::{
     cell::RefCell,
     collections::BTreeMap,
@@ -26,8 +26,7 @@ pub(super) struct ReadCache(RefCell<Lists>);
 pub(super) struct Lists {
     state: i64,
     pub services: Option<Arc<[Service]>>,
-    pub counted: Option<Arc<[super::services::Classified]>>,
-    pub options: Option<Arc<[(ServiceId, ServiceOptions)]>>,
+    pub records: Option<Arc<[Arc<ServiceRecord>]>>,
     pub peers: Option<Arc<[PeerRow]>>,
 }
 

@@ -1,22 +1,21 @@
 //! Services, which are stored as records of their source peers.
 
 use super::{StoreError, Tx, View};
-use arctic_cluster::membership::{Author, LedgerView, read_options, read_service, stored_options, write_service};
+use arctic_cluster::membership::{
+    Author, LedgerView, read_options, read_service, stored_options, with_options, write_service,
+};
 use arctic_core::{
-    model::{OptionsByService, PeerId, Service, ServiceBody, ServiceId, ServiceOptions, lock},
+    model::{OptionsByService, PeerId, Service, ServiceBody, ServiceId, ServiceRecord, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
 use std::{collections::BTreeSet, sync::Arc};
-
-pub(super) type Classified = (Arc<Service>, ServiceOptions);
 
 pub(super) struct Parsed {
     id: String,
     owner: String,
     head: RecordHead,
     /// The parsed service, or `None` if the record is not a valid service of its owner.
-    service: Option<Arc<Service>>,
-    options: ServiceOptions,
+    service: Option<Arc<ServiceRecord>>,
 }
 
 impl View<'_> {
@@ -25,45 +24,36 @@ impl View<'_> {
     pub fn services(&self) -> Result<Arc<[Service]>, StoreError> {
         self.cached_or_read(
             |lists| &mut lists.services,
-            || Ok(self.counted_services()?.iter().map(|(s, _)| Service::clone(s)).collect()),
+            || Ok(self.service_records()?.iter().map(|record| record.service.clone()).collect()),
         )
     }
 
     /// Does [`Self::services`] without the direct routes, which capture nothing.
     pub(crate) fn capturing_services(&self) -> Result<Arc<[Service]>, StoreError> {
-        let mut services = self.services()?;
-        for (at, (_, options)) in
-            self.counted_services()?.iter().enumerate().filter(|(_, (_, options))| !options.kinds.is_empty())
-        {
-            options.remove_direct_routes(&mut Arc::make_mut(&mut services)[at].body);
+        let records = self.service_records()?;
+        if records.iter().all(|record| record.options.kinds.is_empty()) {
+            return self.services();
         }
-        Ok(services)
+        Ok(records.iter().map(|record| record.capturing()).collect())
     }
 
-    /// Does [`Self::services`] without copying them.
-    pub(crate) fn shared_services(&self) -> Result<Vec<Arc<Service>>, StoreError> {
-        Ok(self.counted_services()?.iter().map(|(s, _)| s.clone()).collect())
+    /// Does [`Self::services`] with their options, and without copying them.
+    pub(crate) fn service_records(&self) -> Result<Arc<[Arc<ServiceRecord>]>, StoreError> {
+        self.cached_or_read(|lists| &mut lists.records, || self.read_services())
+    }
+
+    pub(crate) fn service_record(&self, id: ServiceId) -> Result<Option<ServiceRecord>, StoreError> {
+        self.service(id)?.map(|service| with_options(self, service)).transpose()
     }
 
     /// Returns the options of the services that have any.
     pub(crate) fn service_options(&self) -> Result<OptionsByService, StoreError> {
-        let read = || {
-            let counted = self.counted_services()?;
-            Ok(counted
-                .iter()
-                .filter(|(_, options)| !options.is_empty())
-                .map(|(service, options)| (service.id, options.clone()))
-                .collect())
-        };
-        Ok(self.cached_or_read(|lists| &mut lists.options, read)?.iter().cloned().collect())
-    }
-
-    pub(crate) fn options_of(&self, service: &Service) -> Result<ServiceOptions, StoreError> {
-        stored_options(self, service.body.source_peer_id, service.id)
+        let records = self.service_records()?;
+        Ok(records.iter().filter(|s| !s.options.is_empty()).map(|s| (s.id, s.options.clone())).collect())
     }
 
     /// Brings the cache up to date, and returns the services in it.
-    fn parse_services(&self) -> Result<Vec<Classified>, StoreError> {
+    fn parse_services(&self) -> Result<Vec<Arc<ServiceRecord>>, StoreError> {
         let mut cache = lock(&self.parsed.services);
         let mut known = std::mem::take(&mut *cache).into_iter().peekable();
         let mut statement = self.connection.prepare_cached(
@@ -82,32 +72,27 @@ impl View<'_> {
                     let source = owner.parse().map_err(|e| StoreError::corrupt("record owner", e))?;
                     let record =
                         self.record(&RecordKey { kind: kind::SERVICE.into(), id: id.into(), owner: source })?;
-                    let options = record.as_ref().map(read_options).unwrap_or_default();
-                    Parsed {
-                        id: id.into(),
-                        owner: owner.into(),
-                        head,
-                        options,
-                        service: record.as_ref().and_then(read_service).map(Arc::new),
-                    }
+                    let service = record.and_then(|record| {
+                        Some(Arc::new(ServiceRecord {
+                            service: read_service(&record)?,
+                            options: read_options(&record),
+                        }))
+                    });
+                    Parsed { id: id.into(), owner: owner.into(), head, service }
                 }
             });
         }
-        Ok(cache.iter().filter_map(|parsed| Some((parsed.service.clone()?, parsed.options.clone()))).collect())
+        Ok(cache.iter().filter_map(|parsed| parsed.service.clone()).collect())
     }
 
-    fn counted_services(&self) -> Result<Arc<[Classified]>, StoreError> {
-        self.cached_or_read(|lists| &mut lists.counted, || self.read_services())
-    }
-
-    fn read_services(&self) -> Result<Arc<[Classified]>, StoreError> {
+    fn read_services(&self) -> Result<Arc<[Arc<ServiceRecord>]>, StoreError> {
         let mut found = self.parse_services()?;
-        let counted = self.owners_that_count(found.iter().map(|(s, _)| s.body.source_peer_id))?;
-        found.retain(|(s, _)| counted.contains(&s.body.source_peer_id));
+        let counted = self.owners_that_count(found.iter().map(|s| s.body.source_peer_id))?;
+        found.retain(|s| counted.contains(&s.body.source_peer_id));
         // The automatic services of a peer that has left hold nothing that an operator might want to keep.
-        if found.iter().any(|(s, _)| s.body.automatic) {
+        if found.iter().any(|s| s.body.automatic) {
             let members: BTreeSet<PeerId> = self.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
-            found.retain(|(s, _)| !s.body.automatic || members.contains(&s.body.source_peer_id));
+            found.retain(|s| !s.body.automatic || members.contains(&s.body.source_peer_id));
         }
         Ok(found.into())
     }
@@ -116,18 +101,17 @@ impl View<'_> {
 impl Tx<'_> {
     /// Writes a service whose source peer is `author`. It keeps its options.
     pub fn put_service(&self, author: &Author, id: ServiceId, body: &ServiceBody) -> Result<Service, StoreError> {
-        self.put_with_options(author, id, body, &stored_options(self, author.peer_id, id)?)
+        let record = ServiceRecord::new(id, body.clone(), stored_options(self, author.peer_id, id)?);
+        Ok(self.put_service_record(author, record)?.service)
     }
 
-    pub(crate) fn put_with_options(
+    pub(crate) fn put_service_record(
         &self,
         author: &Author,
-        id: ServiceId,
-        body: &ServiceBody,
-        options: &ServiceOptions,
-    ) -> Result<Service, StoreError> {
+        record: ServiceRecord,
+    ) -> Result<ServiceRecord, StoreError> {
         self.check_caught_up()?;
-        write_service(self, author, id, body, options)
+        write_service(self, author, record)
     }
 
     pub fn delete_service(&self, author: &Author, id: ServiceId) -> Result<(), StoreError> {

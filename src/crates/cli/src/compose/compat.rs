@@ -1,9 +1,12 @@
 //! Keeps requests and saved plans in the formats of earlier releases.
 
-use super::model::{ClusterFile, SiteKeys};
+use super::{
+    model::{ClusterFile, SiteKeys},
+    options_in,
+};
 use arctic_core::model::{RouteKind, ServiceOptions};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
+use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
 /// Removes `fail_closed` and `avoid_metered` from the request for a new service if they have their default values.
@@ -29,7 +32,7 @@ impl SavedSettings {
         let with_options = file.peers.iter().filter(|peer| !peer.options.is_empty());
         saved.sites.extend(with_options.map(|peer| (peer.name.clone(), peer.options.clone())));
         for service in &file.services {
-            let classes = service.options();
+            let classes = service.all_options();
             saved.classes.extend((!classes.is_empty()).then(|| (service.name.clone(), classes)));
         }
         (saved != Self::default()).then_some(saved)
@@ -40,7 +43,7 @@ impl SavedSettings {
         file.peers.iter_mut().for_each(|peer| peer.options = self.sites.get(&peer.name).cloned().unwrap_or_default());
         for service in &mut file.services {
             let Some(classes) = self.classes.get(&service.name) else { continue };
-            (service.class, service.fail_open) = (classes.service, classes.fail_open);
+            service.options = options_in(&json!(classes));
             (0..).zip(&mut service.routes).for_each(|(index, route)| {
                 (route.class, route.direct) = (classes.of_route(index), classes.is(index, RouteKind::Direct))
             });

@@ -1,12 +1,13 @@
 //! Exports the cluster's current state as a compose file. Applying the exported file changes nothing.
 
 use super::{
-    classes::{DIRECT, FAIL_OPEN, with_class, with_flag},
+    fields::Table,
     layout::format,
     live::{Live, LivePeer, LiveService},
     model::Uplink,
-    plan::{one_or_all, route_body},
+    plan::{fields_of, new_route, one_or_all},
     sites::{normal_rule, rule_warnings},
+    steps::new_route_body,
     yaml::parse,
 };
 use arctic_core::model::{ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key};
@@ -190,15 +191,10 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
     if service.transport != Transport::default() {
         value["transport_type"] = json!(service.transport);
     }
-    if service.fully_transparent {
-        value["fully_transparent"] = json!(true);
-    }
-    if service.fail_closed {
-        value["fail_closed"] = json!(true);
-    }
-    if service.avoid_metered {
-        value["avoid_metered"] = json!(true);
-    }
+    // A flag has the same key in the file as in the API.
+    let flags = fields_of(&service.settings()).into_iter();
+    let flags = flags.filter(|(key, is)| *is == true && Table::Service.field(key).is_some());
+    flags.chain(service.options.clone()).for_each(|(key, is)| value[key] = is);
     if service.requires_interface {
         value["interface"] = json!({ "enabled": true });
         for (key, net) in [("ipv4", service.ipv4), ("ipv6", service.ipv6)] {
@@ -211,13 +207,7 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
         value["qos"] = json!({ "bandwidth_limit_mbps": service.bandwidth_limit_mbps });
     }
     if !service.routes.is_empty() {
-        value["routes"] = service
-            .routes
-            .iter()
-            .map(|r| {
-                with_flag(with_class(route_body(r.source, r.dest, &r.ports, r.priority), r.class), DIRECT, r.direct)
-            })
-            .collect();
+        value["routes"] = service.routes.iter().map(|route| new_route_body(&new_route(&route.as_listed()))).collect();
     }
-    with_flag(with_class(value, service.class), FAIL_OPEN, service.fail_open)
+    value
 }

@@ -1,5 +1,7 @@
 //! Defines the fields of a compose file (compose.md §1) once for the reader, the formatter and the schema.
 
+use arctic_core::model::ServiceOptions;
+
 /// The type of a field's value in a compose file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
@@ -206,6 +208,12 @@ const SERVICE: &[Field] = &[
     optional("qos", Kind::One(Table::Qos), "The service's bandwidth limit"),
     optional("routes", Kind::Many(Table::Route), "The routes that select which traffic the service carries"),
 ];
+
+/// Returns the fields of a service that are its options. The reader, the plan and the export all work from this list,
+/// so a new flag needs only its entry in `SERVICE`.
+pub(super) fn service_options() -> impl Iterator<Item = &'static Field> {
+    SERVICE.iter().filter(|field| ServiceOptions::KEYS.contains(&field.name))
+}
 
 const INTERFACE: &[Field] = &[
     required("enabled", Kind::Flag, "Whether the service has its own interface"),

@@ -3,7 +3,7 @@
 //! Saved plans hold digests of the JSON of peers and services, so a new key would make those of earlier releases stale.
 
 use super::{
-    model::{Route, Site, SiteKeys, Uplink},
+    model::{Route, ServiceKeys, Site, SiteKeys, Uplink},
     rule_key,
 };
 use arctic_core::model::{
@@ -76,9 +76,7 @@ pub struct LiveService {
     pub bandwidth_limit_mbps: u32,
     pub routes: Vec<LiveRoute>,
     #[serde(skip)]
-    pub class: Option<TrafficClass>,
-    #[serde(skip)]
-    pub fail_open: bool,
+    pub options: ServiceKeys,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
@@ -119,7 +117,7 @@ impl Live {
     }
 
     /// Returns a digest of each peer and service from which a compose plan is computed. A saved plan is valid only
-    /// while these digests are unchanged. A class needs none, because it changes the version of its service.
+    /// while these digests are unchanged. An option needs none, because it changes the version of its service.
     pub fn digests(&self) -> BTreeMap<String, String> {
         let peers = self.peers.iter().map(|p| (p.id.to_string(), digest(p)));
         let services = self.services.iter().map(|s| (s.id.to_string(), digest(s)));
@@ -151,11 +149,10 @@ impl LiveService {
         std::iter::once(self.target).chain(self.fallbacks.iter().copied())
     }
 
-    /// Returns the service's settings in the API's format, without its targets.
+    /// Returns the service's settings in the API's format, without its targets and options.
     pub fn settings(&self) -> ServiceSettings {
         ServiceSettings {
             name: Some(self.name.clone()),
-            fallback_peer_ids: None,
             transport_type: Some(self.transport),
             requires_interface: Some(self.requires_interface),
             desired_ipv4_cidr: Some(self.ipv4),
@@ -164,6 +161,7 @@ impl LiveService {
             fully_transparent: Some(self.fully_transparent),
             fail_closed: Some(self.fail_closed),
             avoid_metered: Some(self.avoid_metered),
+            ..ServiceSettings::default()
         }
     }
 }

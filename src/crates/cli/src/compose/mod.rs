@@ -8,7 +8,6 @@
 //!                         canonical text <--export--           \--saved: SavedPlan
 //! ```
 
-mod classes;
 mod comments;
 mod compat;
 mod diagnostic;
@@ -18,6 +17,7 @@ mod graph;
 mod layout;
 mod live;
 mod model;
+mod options;
 mod order;
 mod plan;
 mod policy;
@@ -42,6 +42,7 @@ pub use graph::{dot, mermaid};
 pub use layout::{format, text_scalar};
 pub use live::{Contact, Live, LivePeer, LiveRoute, LiveService, View};
 pub use model::{ClusterFile, Interface, Peer, Route, Service, Site, Uplink};
+pub(crate) use options::options_in;
 pub(crate) use order::is_retired_as;
 pub use order::steps;
 pub(crate) use plan::lasting_differences;

@@ -11,6 +11,8 @@ use serde_json::{Map, Value, json};
 
 /// The options of a site, under the keys that both the file and the API use.
 pub type SiteKeys = Map<String, Value>;
+/// The options of a service that do not have their defaults, under the keys that both the file and the API use.
+pub type ServiceKeys = Map<String, Value>;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterFile {
@@ -76,9 +78,7 @@ pub struct Service {
     pub bandwidth_limit_mbps: u32,
     pub routes: Vec<Route>,
     #[serde(skip)]
-    pub class: Option<TrafficClass>,
-    #[serde(skip)]
-    pub fail_open: bool,
+    pub options: ServiceKeys,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -114,12 +114,11 @@ impl Service {
         true
     }
 
-    /// Returns the service's settings in the API's format, without its peers and routes.
+    /// Returns the service's settings in the API's format, without its peers, routes and options.
     pub fn settings(&self) -> ServiceSettings {
         let Interface { ipv4, ipv6 } = self.interface.clone().unwrap_or_default();
         ServiceSettings {
             name: Some(self.name.clone()),
-            fallback_peer_ids: None,
             transport_type: Some(self.transport),
             requires_interface: Some(self.interface.is_some()),
             desired_ipv4_cidr: Some(ipv4),
@@ -128,6 +127,7 @@ impl Service {
             fully_transparent: Some(self.fully_transparent),
             fail_closed: Some(self.fail_closed),
             avoid_metered: Some(self.avoid_metered),
+            ..ServiceSettings::default()
         }
     }
 }

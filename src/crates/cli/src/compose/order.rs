@@ -4,9 +4,9 @@
 //! it capture less run last, when it already captures all that the file asks for.
 
 use super::{
-    classes::{DIRECT, FAIL_OPEN},
     live::{Live, LiveRoute, LiveService},
     model::{ClusterFile, Route},
+    options::{DIRECT, FAIL_OPEN},
     plan::{Change, Plan, Symbol},
     read::SERVICES_PER_SOURCE,
     steps::{Need, Scope, Step, Work, step, steps_on_peers},

@@ -256,7 +256,7 @@ impl Reader<'_> {
         let avoid_metered = self.flag(&row, "avoid_metered").unwrap_or(false);
         let interface = row.fields.get("interface").and_then(|e| self.interface(&e.value));
         let bandwidth_limit_mbps = row.fields.get("qos").and_then(|e| self.limit(&e.value)).unwrap_or(0);
-        let (class, fail_open) = (self.class(&row), self.flag(&row, "fail_open").unwrap_or(false));
+        let options = self.service_options(&row);
         let routes = self.routes(&row);
         let together = ServiceSettings {
             transport_type: Some(transport),
@@ -291,10 +291,9 @@ impl Reader<'_> {
             interface,
             bandwidth_limit_mbps,
             routes,
-            class,
-            fail_open,
+            options,
         };
-        if let Some(reason) = service.options().contradiction(fail_closed, service.interface.is_some()) {
+        if let Some(reason) = service.all_options().contradiction(fail_closed, service.interface.is_some()) {
             self.error(row.place, reason);
         }
         Some(ReadService { service, name: name.place, source: source.place, targets: places })

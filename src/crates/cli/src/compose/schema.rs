@@ -42,7 +42,7 @@ fn of_kind(field: &Field) -> Value {
     let text = |pattern: &str| json!({"type": "string", "pattern": format!("^({pattern})$|{VARIABLE}")});
     match field.kind {
         Kind::Version => json!({"const": "v1"}),
-        Kind::Text if field.name == super::classes::CLASS => text("realtime|normal|background"),
+        Kind::Text if field.name == super::options::CLASS => text("realtime|normal|background"),
         Kind::Text => json!({"type": "string", "minLength": 1}),
         Kind::Name => json!({"type": "string", "minLength": 1, "maxLength": NAME_MAX_CHARS}),
         Kind::Names => {

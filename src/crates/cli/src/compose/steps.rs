@@ -2,13 +2,13 @@
 //! the dependents of a failed step can be skipped.
 
 use super::{
-    classes::{CLASS, DIRECT, FAIL_OPEN, with_class, with_flag},
     compat,
     live::LiveService,
     model::{ClusterFile, Service},
-    plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, new_route, route_body},
+    options::{CLASS, DIRECT},
+    plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, new_route},
 };
-use arctic_core::model::{RouteId, ServiceId, SiteSettings};
+use arctic_core::model::{RouteId, RouteSettings, ServiceId, SiteSettings};
 use serde_json::{Map, Value, json};
 use std::collections::BTreeMap;
 
@@ -197,8 +197,7 @@ pub(super) fn create_steps(service: &Service) -> ServiceSteps {
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
     compat::omit_default_flags(&mut body);
-    body.extend(service.fail_open.then(|| (FAIL_OPEN.to_owned(), json!(true))));
-    body.extend(service.class.map(|class| (CLASS.to_owned(), json!(class))));
+    body.extend(service.options.clone());
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
     }
@@ -215,9 +214,16 @@ pub(super) fn create_steps(service: &Service) -> ServiceSteps {
     steps
 }
 
-fn new_route_body(route: &RouteChange) -> Value {
-    let body = route_body(route.source_cidr, route.dest_cidr, &route.ports, route.priority);
-    with_flag(with_class(body, route.class.flatten()), DIRECT, route.direct == Some(true))
+/// Leaves out the keys that have their defaults, because earlier releases reject those that they do not know.
+pub(super) fn new_route_body(route: &RouteChange) -> Value {
+    json!(RouteSettings {
+        source_cidr: route.source_cidr.map(Some),
+        dest_cidr: route.dest_cidr.map(Some),
+        ports: Some(route.ports.clone()).filter(|ports| !ports.is_any()),
+        priority: Some(route.priority),
+        class: route.class.filter(Option::is_some),
+        direct: route.direct.filter(|is_direct| *is_direct),
+    })
 }
 
 pub fn delete_step(live: &LiveService) -> Step {

@@ -4,7 +4,7 @@
 use super::{Author, Ledger, LedgerView, stored_options, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime},
+    model::{ClientId, Code, Refused, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord, UnixTime},
     wire::record::kind,
 };
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,8 @@ pub fn restore_service<L: Ledger>(
     if current.is_some_and(|current| current.body == body) && *options == stored {
         return Ok(false);
     }
-    write_service(ledger, author, was.id, &ServiceBody { updated_at: now, ..body }, options).map(|_| true)
+    let restored = ServiceRecord::new(was.id, ServiceBody { updated_at: now, ..body }, options.clone());
+    write_service(ledger, author, restored).map(|_| true)
 }
 
 /// Returns the services that were created under a name which an unconfirmed change has saved.

@@ -62,7 +62,7 @@ pub use ledger::{
 };
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};
-pub use options::{read_options, stored_options, write_service};
+pub use options::{read_options, stored_options, with_options, write_service};
 pub use own_records::{drop_removed_targets, forget, resume_writing, rewrite_record, trim_tombstones};
 pub use reached::{Detour, Reached};
 pub use removal::{

@@ -2,18 +2,18 @@
 
 use super::{Author, Ledger, LedgerView};
 use arctic_core::{
-    model::{PeerId, Service, ServiceBody, ServiceId, ServiceOptions},
+    model::{PeerId, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord},
     wire::record::{Record, RecordKey, kind},
 };
 use serde::Serialize;
 
 /// The whole body of a `service` record.
 #[derive(Serialize)]
-struct ServiceRecord<'a> {
+struct WholeBody<'a> {
     #[serde(flatten)]
     body: &'a ServiceBody,
     #[serde(flatten)]
-    options: ServiceOptions,
+    options: &'a ServiceOptions,
 }
 
 /// A record with a class that this build does not know has none, so that its service is still carried.
@@ -26,17 +26,18 @@ pub fn stored_options<L: LedgerView>(ledger: &L, owner: PeerId, id: ServiceId) -
     Ok(record.as_ref().map(read_options).unwrap_or_default())
 }
 
+/// Joins a service that was read from `ledger` with the options in its record.
+pub fn with_options<L: LedgerView>(ledger: &L, service: Service) -> Result<ServiceRecord, L::Error> {
+    Ok(ServiceRecord { options: stored_options(ledger, service.body.source_peer_id, service.id)?, service })
+}
+
 /// Writes a service of `author`, without the options of routes that it no longer has.
-pub fn write_service<L: Ledger>(
-    ledger: &L,
-    author: &Author,
-    id: ServiceId,
-    body: &ServiceBody,
-    options: &ServiceOptions,
-) -> Result<Service, L::Error> {
+pub fn write_service<L: Ledger>(ledger: &L, author: &Author, record: ServiceRecord) -> Result<ServiceRecord, L::Error> {
+    let ServiceRecord { service: Service { id, body, .. }, options } = record;
     let routes = body.routes.iter().filter_map(|route| Some((route.id, options.of_route(route.id)?))).collect();
     let kinds = body.routes.iter().filter_map(|route| Some((route.id, *options.kinds.get(&route.id)?))).collect();
-    let whole = ServiceRecord { body, options: ServiceOptions { routes, kinds, ..*options } };
-    let record = ledger.put_own(author, kind::SERVICE, &id.to_string(), &whole)?;
-    Ok(Service { id, version: record.version, body: body.clone() })
+    let options = ServiceOptions { routes, kinds, ..options };
+    let written =
+        ledger.put_own(author, kind::SERVICE, &id.to_string(), &WholeBody { body: &body, options: &options })?;
+    Ok(ServiceRecord { service: Service { id, version: written.version, body }, options })
 }

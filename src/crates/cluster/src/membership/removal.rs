@@ -3,7 +3,7 @@
 use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service, stored_options, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{PeerId, PublicKey, ServiceId, UnixTime},
+    model::{PeerId, PublicKey, ServiceId, ServiceRecord, UnixTime},
     wire::{
         gossip::{ENVELOPE_MAX_BYTES, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT},
         record::{Deactivation, DepartureBody, Record, RecordKey, RevocationBody, RevocationReason, kind},
@@ -189,7 +189,7 @@ fn drop_target<L: Ledger>(
             Some(body) if !body.automatic && ledger.recovered(author.peer_id)?.contains(&id) => {}
             Some(body) => {
                 let options = stored_options(ledger, author.peer_id, service.id)?;
-                write_service(ledger, author, service.id, &body, &options)?;
+                write_service(ledger, author, ServiceRecord::new(service.id, body, options))?;
             }
             None if standing == RevocationStatus::Revoked && !is_kept => {
                 drop(ledger.delete_own(author, kind::SERVICE, &id)?)

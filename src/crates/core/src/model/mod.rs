@@ -27,6 +27,7 @@ mod policy;
 mod ports;
 mod random;
 mod service;
+mod service_settings;
 mod site;
 mod text;
 mod time;
@@ -58,7 +59,7 @@ pub(crate) use key::base64_bytes;
 pub use key::stub;
 pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X25519Public, fixed_base64};
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
-pub use options::{OptionsByService, RouteKind, ServiceOptions};
+pub use options::{OptionsByService, RouteKind, ServiceRecord};
 pub use path::{
     Congestion, CongestionMode, Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth,
     PathReport, SessionReport,
@@ -71,11 +72,12 @@ pub use policy::{
 pub use ports::{Destination, PORTS_MAX, Ports, PortsError};
 pub use random::{Rng, rng_with_secrets_from};
 pub use service::{
-    BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, RouteSettings,
-    Service, ServiceBody, ServiceSettings, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport,
-    check_ends, check_route, default_priority, interface_name,
+    BANDWIDTH_MAX_MBPS, Contradiction, EndsError, ROUTES_PER_SERVICE_MAX, Route, RouteError, RouteId, Service,
+    ServiceBody, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport, check_ends, check_route,
+    default_priority, interface_name,
 };
 #[doc(hidden)]
+pub use service_settings::{RouteSettings, ServiceOptions, ServiceSettings};
 pub use site::SiteOptions;
 pub use text::{as_text, json_as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};

@@ -1,9 +1,11 @@
-//! The keys of a service's record that the released [`super::ServiceBody`] does not hold. Older agents ignore them.
+//! A service together with its options, and what those options mean for its routes.
 
-use super::{Ports, RouteId, ServiceBody, ServiceId, TrafficClass, text::json_words};
+use super::{Ports, RouteId, Service, ServiceBody, ServiceId, ServiceOptions, TrafficClass, text::json_words};
 use crate::wire::ip::TCP;
-use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    ops::{Deref, DerefMut},
+};
 
 json_words! {
     /// What a route does instead of capturing all that it matches. The kind is stored when the route is written, so that an
@@ -18,17 +20,39 @@ json_words! {
     }
 }
 
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceOptions {
-    #[serde(rename = "class", default, skip_serializing_if = "Option::is_none")]
-    pub service: Option<TrafficClass>,
-    #[serde(rename = "route_classes", default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub routes: BTreeMap<RouteId, TrafficClass>,
-    #[serde(rename = "route_kinds", default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub kinds: BTreeMap<RouteId, RouteKind>,
-    /// Whether the service's routes for everything leave new flows to plain routing while no target responds.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub fail_open: bool,
+/// A service with everything that its record holds.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ServiceRecord {
+    pub service: Service,
+    pub options: ServiceOptions,
+}
+
+impl ServiceRecord {
+    /// Returns a record that gets its version when it is written.
+    pub fn new(id: ServiceId, body: ServiceBody, options: ServiceOptions) -> Self {
+        Self { service: Service { id, version: 0, body }, options }
+    }
+
+    /// Returns the service without its direct routes, which capture nothing.
+    pub fn capturing(&self) -> Service {
+        let mut service = self.service.clone();
+        self.options.remove_direct_routes(&mut service.body);
+        service
+    }
+}
+
+impl Deref for ServiceRecord {
+    type Target = Service;
+
+    fn deref(&self) -> &Service {
+        &self.service
+    }
+}
+
+impl DerefMut for ServiceRecord {
+    fn deref_mut(&mut self) -> &mut Service {
+        &mut self.service
+    }
 }
 
 pub type OptionsByService = BTreeMap<ServiceId, ServiceOptions>;
@@ -82,7 +106,7 @@ impl ServiceOptions {
         let is_special = |class: Option<TrafficClass>| class.unwrap_or_default() != TrafficClass::Normal;
         let has_tcp = |ports: &Ports| ports.is_any() || ports.entries().any(|(protocol, _)| protocol == TCP);
         let mut routes = routes.peekable();
-        (routes.peek().is_none() && is_special(self.service))
-            || routes.any(|(id, ports)| has_tcp(ports) && is_special(self.of_route(id).or(self.service)))
+        (routes.peek().is_none() && is_special(self.class))
+            || routes.any(|(id, ports)| has_tcp(ports) && is_special(self.of_route(id).or(self.class)))
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     PeerId, Ports, ServiceId, UnixTime,
-    text::{clip, json_words, settings},
+    text::{clip, json_words},
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -155,97 +155,6 @@ impl ServiceBody {
     /// setting for the service's primary target peer. If that setting is off, the service is unlimited.
     pub fn limit_towards(&self, is_shaped: bool) -> u32 {
         if is_shaped { self.bandwidth_limit_mbps } else { 0 }
-    }
-}
-
-settings! {
-    /// The settings of a service other than its source peer, its primary target peer and its routes. An absent field
-    /// gets its default in a new service, and stays unchanged in an update.
-    pub struct ServiceSettings {
-        name: String,
-        fallback_peer_ids: Vec<PeerId>,
-        transport_type: Transport,
-        requires_interface: bool,
-        /// The IPv4 address and prefix length of the service's interface. In an update, `Some(None)` clears the address
-        /// and `None` leaves it unchanged.
-        desired_ipv4_cidr: Option<IpNet>,
-        desired_ipv6_cidr: Option<IpNet>,
-        bandwidth_limit_mbps: u32,
-        fully_transparent: bool,
-        fail_closed: bool,
-        avoid_metered: bool,
-    }
-}
-
-settings! {
-    pub struct RouteSettings {
-        source_cidr: Option<IpNet>,
-        dest_cidr: Option<IpNet>,
-        ports: Ports,
-        priority: u16,
-    }
-}
-
-impl ServiceSettings {
-    pub fn of(body: &ServiceBody) -> Self {
-        Self {
-            name: Some(body.name.clone()),
-            fallback_peer_ids: Some(body.fallback_peer_ids.clone()),
-            transport_type: Some(body.transport_type),
-            requires_interface: Some(body.requires_interface),
-            desired_ipv4_cidr: Some(body.desired_ipv4_cidr),
-            desired_ipv6_cidr: Some(body.desired_ipv6_cidr),
-            bandwidth_limit_mbps: Some(body.bandwidth_limit_mbps),
-            fully_transparent: Some(body.fully_transparent),
-            fail_closed: Some(body.fail_closed),
-            avoid_metered: Some(body.avoid_metered),
-        }
-    }
-
-    /// Returns the service `old` with these settings applied.
-    pub fn change(&self, old: &ServiceBody) -> ServiceBody {
-        let Self {
-            name,
-            fallback_peer_ids,
-            transport_type,
-            requires_interface,
-            desired_ipv4_cidr,
-            desired_ipv6_cidr,
-            bandwidth_limit_mbps,
-            fully_transparent,
-            fail_closed,
-            avoid_metered,
-        } = self;
-        ServiceBody {
-            name: name.as_ref().unwrap_or(&old.name).clone(),
-            fallback_peer_ids: fallback_peer_ids.as_ref().unwrap_or(&old.fallback_peer_ids).clone(),
-            transport_type: transport_type.unwrap_or(old.transport_type),
-            requires_interface: requires_interface.unwrap_or(old.requires_interface),
-            desired_ipv4_cidr: desired_ipv4_cidr.unwrap_or(old.desired_ipv4_cidr),
-            desired_ipv6_cidr: desired_ipv6_cidr.unwrap_or(old.desired_ipv6_cidr),
-            bandwidth_limit_mbps: bandwidth_limit_mbps.unwrap_or(old.bandwidth_limit_mbps),
-            fully_transparent: fully_transparent.unwrap_or(old.fully_transparent),
-            fail_closed: fail_closed.unwrap_or(old.fail_closed),
-            avoid_metered: avoid_metered.unwrap_or(old.avoid_metered),
-            ..old.clone()
-        }
-    }
-
-    /// Returns the invalid combinations in these service settings, assuming that absent fields have their defaults.
-    pub fn contradictions(&self) -> impl Iterator<Item = Contradiction> + use<> {
-        let has_interface = self.requires_interface.unwrap_or_default();
-        let is_transparent = self.fully_transparent.unwrap_or_default();
-        let has_address = self.desired_ipv4_cidr.flatten().or(self.desired_ipv6_cidr.flatten()).is_some();
-        let all = [
-            (is_transparent && !has_interface, Contradiction::TransparentWithoutInterface),
-            (is_transparent && self.transport_type == Some(Transport::Kcp), Contradiction::TransparentOverUdp),
-            (has_address && !has_interface, Contradiction::AddressWithoutInterface),
-            (
-                self.avoid_metered == Some(true) && self.transport_type != Some(Transport::Kcp),
-                Contradiction::MeteredOverTcp,
-            ),
-        ];
-        all.into_iter().filter(|(holds, _)| *holds).map(|(_, contradiction)| contradiction)
     }
 }
 

@@ -33,6 +33,6 @@ impl SiteOptions {
     }
 
     pub fn classes(self) -> ServiceOptions {
-        ServiceOptions { service: self.class, ..ServiceOptions::default() }
+        ServiceOptions { class: self.class, ..ServiceOptions::default() }
     }
 }

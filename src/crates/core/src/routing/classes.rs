@@ -46,7 +46,7 @@ impl ClassTable {
         let Entry { classes, routes, index } = self.0.get(&service)?;
         let fits = |at: usize| routes[at].ports.matches(server);
         let taken = index.first(client.to_canonical(), server.ip.to_canonical(), Entered::By(None), None, fits);
-        taken.and_then(|at| classes.of_route(routes.get(at)?.route?)).or(classes.service)
+        taken.and_then(|at| classes.of_route(routes.get(at)?.route?)).or(classes.class)
     }
 }
 
@@ -66,7 +66,7 @@ mod tests {
         });
         let body = ServiceBody { routes: routes.into(), ..ServiceBody::plain("s", peer, peer, now) };
         let classes = ServiceOptions {
-            service: Some(Background),
+            class: Some(Background),
             routes: [(1, Normal), (3, Realtime)].into(),
             ..Default::default()
         };

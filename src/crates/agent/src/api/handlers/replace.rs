@@ -82,17 +82,16 @@ pub(in crate::api) async fn replace(r: Request) -> ApiResult {
         }
         let mut made = vec![];
         for (request, routes) in &create {
-            let (id, mut body, mut options) = draft(tx, request, author.peer_id, now, &mut rng)?;
-            entitlement.document.check_features_of(&body)?;
+            let mut new = draft(tx, request, author.peer_id, now, &mut rng)?;
+            entitlement.document.check_features_of(&new.body)?;
             check_mark_is_left(&tx.services()?, author.peer_id, mask)?;
-            append_with_options(tx, &mut body, &mut options, routes, now)?;
-            made.push((tx.put_with_options(&author, id, &body, &options)?, options));
+            append_with_options(tx, &mut new, routes, now)?;
+            made.push(tx.put_service_record(&author, new)?);
         }
         Ok(made)
     });
     let made = made.await?;
-    let shown: Vec<Value> =
-        made.iter().map(|(service, options)| whole(&r, service, options)).collect::<Result<_, _>>()?;
+    let shown: Vec<Value> = made.iter().map(|service| whole(&r, service)).collect::<Result<_, _>>()?;
     let answer = with_notices(ApiAnswer::ok(&json!({ key!(ServiceList.services): shown }))?, notices);
-    finish(&r, answer, &made[last].0).await
+    finish(&r, answer, &made[last]).await
 }

@@ -10,7 +10,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         fields::Fields,
         request::Request,
-        requests::{RouteOptionsRequest, Settable},
+        requests::Settable,
         responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
         transaction,
     },
@@ -18,8 +18,8 @@ use crate::{
 };
 use arctic_core::{
     model::{
-        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings, Service,
-        ServiceBody, ServiceOptions, TrafficClass, UnixTime, check_route, default_priority,
+        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings,
+        ServiceBody, ServiceOptions, ServiceRecord, TrafficClass, UnixTime, check_route, default_priority,
     },
     routing::{covers_among_others, is_default_route},
 };
@@ -35,7 +35,6 @@ pub(in crate::api) struct RouteRequest {
     dest: Option<IpNet>,
     ports: Ports,
     priority: u16,
-    /// The class of a new route.
     class: Option<TrafficClass>,
     is_direct: bool,
 }
@@ -48,18 +47,16 @@ impl RouteRequest {
     pub(super) fn listed_in(fields: &Fields) -> Result<Vec<Self>, Refused> {
         let routes = fields.objects("routes", ROUTES_PER_SERVICE_MAX)?;
         let read = |fields: Fields| {
-            let fields = only_known(fields)?.without_nulls();
-            let (settings, options) = (RouteSettings::read(&fields)?, RouteOptionsRequest::read(&fields)?);
-            let (class, is_direct) = (options.class.flatten(), options.direct == Some(true));
-            Self { source: None, dest: None, ports: Ports::ANY, priority: default_priority(), class, is_direct }
-                .with(settings)
+            let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
+            let priority = default_priority();
+            Self { source: None, dest: None, ports: Ports::ANY, priority, class: None, is_direct: false }.with(settings)
         };
         routes.into_iter().map(read).collect()
     }
 
     /// Sets the route fields that `settings` contains, keeps the others, and validates the result.
     fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
-        let RouteSettings { source_cidr, dest_cidr, ports, priority } = settings;
+        let RouteSettings { source_cidr, dest_cidr, ports, priority, class, direct } = settings;
         let source = source_cidr.unwrap_or(self.source);
         let dest = dest_cidr.unwrap_or(self.dest);
         check_route(source, dest).map_err(|e| {
@@ -71,19 +68,20 @@ impl RouteRequest {
             dest,
             ports: ports.unwrap_or(self.ports),
             priority: priority.unwrap_or(self.priority),
-            ..self
+            class: class.unwrap_or(self.class),
+            is_direct: direct.unwrap_or(self.is_direct),
         })
     }
 
-    /// Returns the CIDRs and priority that an existing route has after an update with `settings`.
-    fn changing(route: &Route, settings: RouteSettings) -> Result<Self, Refused> {
+    /// Returns an existing route as it is after an update with `settings`.
+    fn changing(route: &Route, options: &ServiceOptions, settings: RouteSettings) -> Result<Self, Refused> {
         Self {
             source: route.source_cidr,
             dest: route.dest_cidr,
             ports: route.ports.clone(),
             priority: route.priority,
-            class: None,
-            is_direct: false,
+            class: options.of_route(route.id),
+            is_direct: options.is(route.id, RouteKind::Direct),
         }
         .with(settings)
     }
@@ -104,19 +102,12 @@ impl RouteRequest {
     }
 }
 
-fn read_change(body: &[u8]) -> Result<(RouteSettings, RouteOptionsRequest), Refused> {
-    let fields = only_known(Fields::parse(body)?)?;
-    Ok((RouteSettings::read(&fields)?, RouteOptionsRequest::read(&fields)?))
-}
-
-fn only_known(fields: Fields) -> Result<Fields, Refused> {
-    fields.only(&[RouteSettings::KEYS, RouteOptionsRequest::KEYS].concat())
+fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
+    RouteSettings::read(&Fields::parse(body)?.only(RouteSettings::KEYS)?)
 }
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let service = find(&r)?;
-    let options = r.node().store().read(|v| v.options_of(&service))?;
-    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&service, &options) }))
+    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&find(&r)?) }))
 }
 
 pub(in crate::api) async fn add(r: Request) -> ApiResult {
@@ -129,36 +120,36 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let mut warnings = warnings(&requests, &host.networks());
     let added = transaction::configure(&r, move |tx| {
-        let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
-        let mut options = tx.options_of(&service)?;
-        let ids = append_with_options(tx, &mut body, &mut options, &requests, now)?;
-        Ok((tx.put_with_options(&author, service.id, &body, &options)?, options, ids))
+        let mut service = tx.service_record(service.id)?.ok_or_else(just_deleted)?;
+        let ids = append_with_options(tx, &mut service, &requests, now)?;
+        Ok((tx.put_service_record(&author, service)?, ids))
     });
-    let (service, options, ids) = added.await?;
-    let captured = Vec::from_iter(ids.iter().copied().filter(|id| !options.is(*id, RouteKind::Direct)));
-    let new = service.body.routes.iter().filter(|route| captured.contains(&route.id)).cloned().collect();
-    let new = ServiceBody { routes: new, ..service.body.clone() };
-    warnings.extend(bypass_warnings(&r, &new, None)?);
+    let (service, ids) = added.await?;
+    let captured = Vec::from_iter(ids.iter().copied().filter(|id| !service.options.is(*id, RouteKind::Direct)));
+    let mut new = service.clone();
+    new.body.routes.retain(|route| captured.contains(&route.id));
+    warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &captured))?);
-    warnings.extend(r.node().doctor().missing_rules_for(&Service { body: new.clone(), ..service.clone() }).await?);
+    warnings.extend(r.node().doctor().missing_rules_for(&new).await?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
-    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new, &options)?), &service).await
+    finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await
 }
 
 /// Does [`append`] for a service that is about to be written, and notes the classes and kinds of the routes.
 pub(super) fn append_with_options(
     tx: &Tx<'_>,
-    body: &mut ServiceBody,
-    options: &mut ServiceOptions,
+    service: &mut ServiceRecord,
     requests: &[RouteRequest],
     now: UnixTime,
 ) -> Result<Vec<RouteId>, Refused> {
-    let ids = append(body, requests, tx.own_version()? + 1, now)?;
-    options.routes.extend(ids.iter().zip(requests).filter_map(|(id, request)| Some((*id, request.class?))));
-    let target = tx.peer(body.target_peer_id)?;
-    ids.iter().zip(requests).for_each(|(id, request)| options.set_kind(*id, request.kind(target.as_ref())));
-    check_options(body, options).map(|()| ids)
+    let ids = append(&mut service.body, requests, tx.own_version()? + 1, now)?;
+    let target = tx.peer(service.body.target_peer_id)?;
+    for (id, request) in ids.iter().zip(requests) {
+        service.options.set_route(*id, request.class);
+        service.options.set_kind(*id, request.kind(target.as_ref()));
+    }
+    check_options(service).map(|()| ids)
 }
 
 /// Returns warnings about new routes that overlap a local network of the source peer. A route whose CIDR is wider than
@@ -239,7 +230,7 @@ fn append(
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let (settings, RouteOptionsRequest { class, direct }) = read_change(&r.body)?;
+    let settings = read_change(&r.body)?;
     let (service, id) = find_route(&r)?;
     let (author, now) = (r.identity()?, r.now());
     if service.body.source_peer_id != author.peer_id {
@@ -247,35 +238,32 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     }
     r.node().check_editable(|id| id == service.id.to_string()).await?;
     let updated = transaction::configure(&r, move |tx| {
-        let current = tx.service(service.id)?.ok_or_else(just_deleted)?;
-        let mut body = current.body.clone();
-        let at = position(&body, id)?;
-        check_version(if_match, body.routes[at].version)?;
-        let request = RouteRequest::changing(&body.routes[at], settings)?;
-        let (mut options, version) = (tx.options_of(&current)?, tx.own_version()? + 1);
-        let was_direct = options.is(id, RouteKind::Direct);
-        let request = RouteRequest { is_direct: direct.unwrap_or(was_direct), ..request };
-        if request.is_direct != was_direct || request.dest != body.routes[at].dest_cidr {
-            options.set_kind(id, request.kind(tx.peer(body.target_peer_id)?.as_ref()));
-            check_options(&body, &options)?;
+        let mut service = tx.service_record(service.id)?.ok_or_else(just_deleted)?;
+        let at = position(&service.body, id)?;
+        check_version(if_match, service.body.routes[at].version)?;
+        let request = RouteRequest::changing(&service.body.routes[at], &service.options, settings)?;
+        let version = tx.own_version()? + 1;
+        let is_turned = request.is_direct != service.options.is(id, RouteKind::Direct);
+        if is_turned || request.dest != service.body.routes[at].dest_cidr {
+            let target = tx.peer(service.body.target_peer_id)?;
+            service.options.set_kind(id, request.kind(target.as_ref()));
+            check_options(&service)?;
         }
-        let is_changed = change(&mut body, at, &request, version, now)?;
-        if class.is_some_and(|class| options.set_route(id, class)) || request.is_direct != was_direct {
-            (body.routes[at].version, body.updated_at) = (version, now);
+        let is_changed = change(&mut service.body, at, &request, version, now)?;
+        if service.options.set_route(id, request.class) || is_turned {
+            service.body.routes[at].version = version;
+            service.body.updated_at = now;
         } else if !is_changed {
-            return Ok((current, options));
+            return Ok(service);
         }
-        Ok((tx.put_with_options(&author, service.id, &body, &options)?, options))
+        Ok(tx.put_service_record(&author, service)?)
     });
-    let (service, options) = updated.await?;
+    let service = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &options))?;
-    let hidden = r
-        .node()
-        .store()
-        .read(|v| crate::node::hiding_warnings(v, &service, &[id]))?
-        .filter(|_| !options.is(id, RouteKind::Direct));
-    let answer = with_notices(answer, class_notice(&r, &service.body, &options)?.into_iter().chain(hidden));
+    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &service.options))?;
+    let hidden = r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &[id]))?;
+    let hidden = hidden.filter(|_| !service.options.is(id, RouteKind::Direct));
+    let answer = with_notices(answer, class_notice(&r, &service)?.into_iter().chain(hidden));
     finish(&r, answer, &service).await
 }
 
@@ -322,7 +310,7 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
 }
 
 /// Finds the service and the route whose ids are in the request's URL.
-fn find_route(r: &Request) -> Result<(Service, RouteId), Refused> {
+fn find_route(r: &Request) -> Result<(ServiceRecord, RouteId), Refused> {
     let service = find(r)?;
     let text = r.param("rid");
     let id = text.parse().map_err(|_| unknown(text))?;
@@ -347,11 +335,11 @@ mod tests {
         RouteRequest::read_all(format!(r#"{{"routes":[{route}]}}"#).as_bytes()).unwrap_err().code
     }
 
-    fn service() -> Service {
+    fn service() -> ServiceRecord {
         let (now, mut rng) = (UnixTime::from_secs(1), Rng::from_seed([1; 32]));
         let peer = PeerId::mint(now, &mut rng);
         let body = ServiceBody::plain("s", peer, peer, now);
-        Service { id: ServiceId::mint(now, &mut rng), version: 1, body }
+        ServiceRecord::new(ServiceId::mint(now, &mut rng), body, ServiceOptions::default())
     }
 
     fn requests(body: &str) -> Vec<RouteRequest> {
@@ -428,7 +416,7 @@ mod tests {
                 {"source_cidr":"10.0.0.0/8","dest_cidr":"0.0.0.0/0"}]}"#,
         );
         append(&mut s.body, &given, 1, now).unwrap();
-        assert_eq!(in_order(&s, &Default::default()).iter().map(|r| r.id).collect::<Vec<_>>(), [3, 2, 1]);
+        assert_eq!(in_order(&s).iter().map(|r| r.id).collect::<Vec<_>>(), [3, 2, 1]);
     }
 
     #[test]
@@ -439,8 +427,8 @@ mod tests {
         );
         append(&mut s.body, &two, 1, now).unwrap();
         let mut patched = |at: usize, body: &str| {
-            let (settings, _) = read_change(body.as_bytes()).map_err(|e| e.code)?;
-            let request = RouteRequest::changing(&s.body.routes[at], settings).map_err(|e| e.code)?;
+            let settings = read_change(body.as_bytes()).map_err(|e| e.code)?;
+            let request = RouteRequest::changing(&s.body.routes[at], &s.options, settings).map_err(|e| e.code)?;
             change(&mut s.body, at, &request, 9, now).map_err(|e| e.code)
         };
         assert_eq!(patched(0, r#"{"priority":200}"#), Ok(true));

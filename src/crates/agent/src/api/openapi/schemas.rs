@@ -4,8 +4,8 @@ use crate::{
     api::{
         handlers::replace::SERVICES_MAX,
         requests::{
-            AddPeerRequest, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest,
-            RouteOptionsRequest, ServiceEnds, ServiceOptionsRequest, Settable, SiteRequest,
+            AddPeerRequest, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, ServiceEnds,
+            Settable, SiteRequest,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -164,7 +164,7 @@ fn peers() -> Schemas {
 }
 
 fn services() -> Schemas {
-    let settings = || ServiceSettings::properties().into_iter().chain(ServiceOptionsRequest::properties());
+    let settings = || ServiceSettings::properties().into_iter();
     let create = ServiceEnds::properties().into_iter().chain(settings());
     let several = |items: Value| json!({"type": "array", "items": items, "minItems": 1, "maxItems": SERVICES_MAX});
     let new = settings().chain([("target_peer_id".to_owned(), text()), ("routes".to_owned(), new_routes())]);
@@ -211,7 +211,7 @@ fn sites() -> Schemas {
 }
 
 fn route() -> Value {
-    request(&[], RouteSettings::properties().into_iter().chain(RouteOptionsRequest::properties()))
+    request(&[], RouteSettings::properties())
 }
 
 fn new_routes() -> Value {

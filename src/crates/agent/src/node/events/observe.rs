@@ -15,7 +15,7 @@ use crate::{
 };
 use arctic_cluster::{gossip::SILENCE_LIMIT, license::State, policy::PolicyState};
 use arctic_core::{
-    model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, Transport, UnixTime},
+    model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, ServiceRecord, Transport, UnixTime},
     wire::gossip::Digest,
 };
 use arctic_host::{
@@ -54,7 +54,7 @@ const IDLE_WAIT: Duration = Duration::from_secs(3600);
 /// The contents of the store that events are generated from.
 #[derive(Debug, Clone, PartialEq, Default)]
 struct StoreSnapshot {
-    services: BTreeMap<ServiceId, Arc<Service>>,
+    services: BTreeMap<ServiceId, Arc<ServiceRecord>>,
     credentials: BTreeMap<ClientId, CredentialSnapshot>,
     /// The names of the trusted peers, excluding this agent.
     peers: BTreeMap<PeerId, String>,
@@ -162,7 +162,7 @@ impl Snapshot {
         if old == new {
             return Vec::new();
         }
-        let about = |service: &Arc<Service>| self.held.subject(service);
+        let about = |service: &Arc<ServiceRecord>| self.held.subject(service);
         let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
         let mut news = Vec::new();
         let has_failed = |c: &Condition| c.status == ConditionStatus::Failed && !left_out_by_license(c);
@@ -470,7 +470,7 @@ impl Observer {
             let trusted = v.trusted_peers()?.into_iter().map(|p| (p.peer_id, p.display_name()));
             let (own, others): (Vec<_>, Vec<_>) = trusted.partition(|(id, _)| Some(*id) == own);
             Ok(StoreSnapshot {
-                services: v.shared_services()?.into_iter().map(|s| (s.id, s)).collect(),
+                services: v.service_records()?.iter().map(|s| (s.id, s.clone())).collect(),
                 credentials: v
                     .credentials()?
                     .into_iter()
@@ -554,7 +554,10 @@ mod tests {
 
     fn held(services: impl IntoIterator<Item = Service>) -> StoreSnapshot {
         StoreSnapshot {
-            services: services.into_iter().map(|s| (s.id, Arc::new(s))).collect(),
+            services: services
+                .into_iter()
+                .map(|s| (s.id, Arc::new(ServiceRecord { service: s, options: Default::default() })))
+                .collect(),
             ..StoreSnapshot::default()
         }
     }

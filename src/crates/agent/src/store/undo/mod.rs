@@ -120,7 +120,7 @@ impl Tx<'_> {
         if of_another.is_none() && remote_at.is_none() {
             return change(self);
         }
-        let (version, services, mut options) = (self.own_version()?, self.services()?, self.service_options()?);
+        let (version, services) = (self.own_version()?, self.service_records()?);
         let mut before = vec![];
         for object in [Object::Uplinks, Object::Site] {
             before.push((object, self.parts_of(author, object)?));
@@ -129,10 +129,8 @@ impl Tx<'_> {
         let written =
             self.records_since(author.peer_id, version)?.into_iter().filter(|record| record.key.kind == kind::SERVICE);
         for id in written.filter_map(|record| record.key.id.parse().ok()) {
-            let (old, options) =
-                (services.iter().find(|service| service.id == id), options.remove(&id).unwrap_or_default());
-            before
-                .push((Object::Service(id), old.map(|old| parts::of_service(&old.body, &options)).unwrap_or_default()));
+            let old = services.iter().find(|old| old.id == id).map(|old| parts::of_service(&old.body, &old.options));
+            before.push((Object::Service(id), old.unwrap_or_default()));
         }
         let differences = self.differences_from(author, before)?;
         if let Some(mut kept) = of_another {

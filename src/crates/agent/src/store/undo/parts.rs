@@ -3,7 +3,9 @@
 use crate::store::{Author, StoreError, Tx};
 use arctic_cluster::membership::{self, KeptService};
 use arctic_core::{
-    model::{NamedUplink, Route, RouteId, ServiceBody, ServiceId, ServiceOptions, UPLINKS_MAX, UnixTime},
+    model::{
+        NamedUplink, Route, RouteId, ServiceBody, ServiceId, ServiceOptions, ServiceSettings, UPLINKS_MAX, UnixTime,
+    },
     wire::record::{SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -66,9 +68,11 @@ fn named(parts: &Parts) -> Value {
 }
 
 pub(super) fn of_service(body: &ServiceBody, options: &ServiceOptions) -> Parts {
-    let mut object = json!(body);
-    (object["class"], object["transport_type"]) = (json!(options.service), json!(body.transport_type));
-    object["fail_open"] = json!(options.fail_open);
+    let (mut object, all) = (json!(body), json!(ServiceSettings::of(body, options)));
+    // A record leaves out the options that have their defaults, and spells the transport for earlier releases.
+    for &key in ServiceOptions::KEYS.iter().chain(&["transport_type"]) {
+        object[key] = all[key].clone();
+    }
     let mut parts = settings(object, &["routes", "updated_at", "any_transport"]);
     parts.extend(body.routes.iter().map(|route| {
         (Part::Route(route.id), json!([route, options.routes.get(&route.id), options.kinds.get(&route.id)]))
@@ -104,10 +108,9 @@ impl Tx<'_> {
         Ok(match object {
             Object::Uplinks => of_uplinks(&self.uplinks()?),
             Object::Site => of_site(&membership::site_record(&**self, author.peer_id)?),
-            Object::Service(id) => match self.service(id)? {
-                Some(service) => of_service(&service.body, &self.options_of(&service)?),
-                None => Parts::new(),
-            },
+            Object::Service(id) => {
+                self.service_record(id)?.map(|s| of_service(&s.body, &s.options)).unwrap_or_default()
+            }
         })
     }
 

@@ -2,7 +2,6 @@
 
 use arctic_core::model::TrafficClass;
 use clap::Args;
-use serde_json::{Value, json};
 
 #[derive(Args, Clone)]
 pub struct ClassArg {
@@ -13,11 +12,8 @@ pub struct ClassArg {
 }
 
 impl ClassArg {
-    /// Adds the class to a request body if it was given. `none` becomes null.
-    pub fn added_to(&self, mut body: Value) -> Value {
-        if let Some(class) = &self.class {
-            body["class"] = json!(TrafficClass::from_text(class));
-        }
-        body
+    /// Returns the class if the option was given. `none` is `Some(None)`, which removes a class.
+    pub fn given(&self) -> Option<Option<TrafficClass>> {
+        self.class.as_deref().map(TrafficClass::from_text)
     }
 }

@@ -19,13 +19,6 @@ macro_rules! switch {
             pub fn given(&self) -> Option<bool> {
                 if self.$no { Some(false) } else { self.$field }
             }
-
-            /// Adds the option to a request body if it was given.
-            #[allow(dead_code, reason = "most switches are fields of typed settings")]
-            pub fn added_to(&self, mut body: serde_json::Value) -> serde_json::Value {
-                self.given().into_iter().for_each(|on| body[stringify!($field)] = on.into());
-                body
-            }
         }
     };
 }

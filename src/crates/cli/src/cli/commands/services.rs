@@ -142,7 +142,7 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
     let Some(target) = &args.target_peer else {
         return Err(CliError::missing("--target-peer").with_hint("arctic peers list"));
     };
-    let mut body = args.fields.fail_open.added_to(args.fields.class.added_to(json!(settings_of(&args.fields)?)));
+    let mut body = json!(settings_of(&args.fields)?);
     let session = CliSession::open(globals).await?;
     let target = session.peer_id_for_write("target peer", target).await?;
     body["target_peer_id"] = json!(target);
@@ -170,17 +170,13 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
 
 async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliError> {
     let settings = settings_of(&args.fields)?;
-    if settings == ServiceSettings::default()
-        && args.fields.fallbacks.is_empty()
-        && args.fields.class.class.is_none()
-        && args.fields.fail_open.given().is_none()
-    {
+    if settings == ServiceSettings::default() && args.fields.fallbacks.is_empty() {
         let error = CliError::usage("nothing to update: pass at least one option to change");
         return Err(error.with_hint("arctic services update --help"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(&args.service).await?;
-    let mut body = args.fields.fail_open.added_to(args.fields.class.added_to(json!(settings)));
+    let mut body = json!(settings);
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let request = ApiRequest::put(format!("/v1/services/{id}"), &body).applied();
     let service: Service = session.write(request).await.map_err(explain_refused_field)?;
@@ -219,6 +215,8 @@ pub fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
         fully_transparent: args.fully_transparent.given(),
         fail_closed: args.fail_closed.given(),
         avoid_metered: args.avoid_metered.given(),
+        class: args.class.given(),
+        fail_open: args.fail_open.given(),
     })
 }
 

@@ -29,13 +29,14 @@ const OFFER: Noun<Offer> = Noun {
 pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
     let mut options = json!({});
     if let SitesCommand::Update(args) = command {
-        options = args.class.added_to(given_options(json!({
+        options = given_options(json!({
             "fail_closed": args.fail_closed.given(),
             "keep_addresses": args.keep_addresses.given(),
             "transport_type": args.transport,
             "bandwidth_limit_mbps": args.bandwidth_limit,
             "avoid_metered": args.avoid_metered.given(),
-        })));
+        }));
+        args.class.given().into_iter().for_each(|class| options["class"] = json!(class));
         if options == json!({}) {
             return Err(CliError::usage("nothing to update").with_hint("arctic sites update --help"));
         }

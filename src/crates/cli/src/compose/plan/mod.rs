@@ -4,16 +4,16 @@
 mod pairing;
 
 use super::{
-    classes::{CLASS, FAIL_OPEN, class_changes},
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
     model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
+    options::{CLASS, FAIL_OPEN, option_changes},
     sites,
     steps::{
         Step, create_steps, delete_step, join_steps, policy_steps, replace_steps, site_steps, update_steps, uplink_step,
     },
 };
 use arctic_core::model::{
-    PeerId, Ports, ROUTES_PER_SERVICE_MAX, RouteId, RouteSettings, ServiceSettings, TrafficClass, json_words,
+    PeerId, Ports, ROUTES_PER_SERVICE_MAX, RouteId, ServiceOptions, ServiceSettings, TrafficClass, json_words,
     same_name, shell_word,
 };
 use ipnet::IpNet;
@@ -407,7 +407,7 @@ impl Planning<'_> {
     fn create(&self, service: &Service) -> Change {
         let routes = service.routes.iter().map(new_route).collect();
         let change = change(Symbol::Create, "service", &service.name, about(service), create_steps(service));
-        Change { fields: class_changes(service, None), routes, peers: ends_of(service), ..change }
+        Change { fields: option_changes(service, None), routes, peers: ends_of(service), ..change }
     }
 
     fn update(&self, service: &Service, live: &LiveService) -> Option<Change> {
@@ -423,9 +423,12 @@ impl Planning<'_> {
             fields.push(field(TARGET.to_owned(), self.live_targets(live), targets_of(service)));
             body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
         }
-        fields.extend(class_changes(service, Some(live)));
-        body.extend((live.fail_open != service.fail_open).then(|| (FAIL_OPEN.to_owned(), json!(service.fail_open))));
-        body.extend((live.class != service.class).then(|| (CLASS.to_owned(), json!(service.class))));
+        for change in option_changes(service, Some(live)) {
+            if ServiceOptions::KEYS.contains(&change.field.as_str()) {
+                body.insert(change.field.clone(), change.new.clone());
+            }
+            fields.push(change);
+        }
         let routes = self.compare_routes(service, live);
         let has = |symbol| routes.iter().filter(move |r| r.symbol == symbol);
         if live.routes.len() + has(Symbol::Create).count() > ROUTES_PER_SERVICE_MAX && has(Symbol::Delete).count() > 0 {
@@ -458,7 +461,7 @@ impl Planning<'_> {
         let fields = ends.into_iter().filter(|(_, old, new)| old != new);
         let fields = fields
             .map(|(name, old, new)| field(name.to_owned(), old, new))
-            .chain(class_changes(service, None))
+            .chain(option_changes(service, None))
             .collect();
         let mut peers = ends_of(service);
         for old in self.live_ends(live) {
@@ -611,10 +614,4 @@ fn compare_fields(service: &Service, live: &LiveService) -> (Vec<FieldChange>, M
 /// Converts service settings into the fields of an API request.
 pub fn fields_of(settings: &ServiceSettings) -> Map<String, Value> {
     json!(settings).as_object().cloned().unwrap_or_default()
-}
-
-/// Builds the JSON of a route for an API request.
-pub fn route_body(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports, priority: u16) -> Value {
-    let ports = Some(ports.clone()).filter(|ports| !ports.is_any());
-    json!(RouteSettings { source_cidr: source.map(Some), dest_cidr: dest.map(Some), ports, priority: Some(priority) })
 }

@@ -286,3 +286,10 @@ fn the_schema_has_exactly_the_known_fields() {
     assert_eq!(found, crate::compose::Table::ALL.len());
     assert_eq!(schema["properties"]["peers"]["items"]["$ref"], "#/$defs/peer");
 }
+
+#[test]
+fn every_option_of_a_service_is_a_field_of_the_file() {
+    let missing = arctic_core::model::ServiceOptions::KEYS.iter();
+    let missing = Vec::from_iter(missing.filter(|key| crate::compose::Table::Service.field(key).is_none()));
+    assert!(missing.is_empty(), "add {missing:?} to `SERVICE` in compose/fields.rs");
+}

@@ -94,7 +94,6 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
     let requires_interface = interface || routes.is_empty();
     let fully_transparent = transparent && requires_interface;
     LiveService {
-        fail_open: false,
         id: service_id(n as u64),
         // A change of the class changes the version.
         version: 7 + u64::from(kcp),
@@ -111,7 +110,7 @@ fn service_of(n: usize, wished: DrawnService, count: u64, word: &str) -> LiveSer
         ipv6: (requires_interface && limit > 1).then(|| "fd00::9/64".parse().unwrap()),
         bandwidth_limit_mbps: limit * 500,
         routes,
-        class: kcp.then_some(TrafficClass::Background),
+        options: crate::compose::options_in(&serde_json::json!({"class": kcp.then_some("background")})),
     }
 }
 
@@ -246,12 +245,14 @@ fn write(service: &mut LiveService, body: &serde_json::Map<String, Value>, fallb
             "requires_interface" => service.requires_interface = flag(),
             "fully_transparent" => service.fully_transparent = flag(),
             "fail_closed" => service.fail_closed = flag(),
-            "fail_open" => service.fail_open = flag(),
             "avoid_metered" => service.avoid_metered = flag(),
             "desired_ipv4_cidr" => service.ipv4 = cidr(),
             "desired_ipv6_cidr" => service.ipv6 = cidr(),
             "bandwidth_limit_mbps" => service.bandwidth_limit_mbps = value.as_u64().unwrap() as u32,
-            "class" => service.class = class(value),
+            _ if arctic_core::model::ServiceOptions::KEYS.contains(&key.as_str()) => {
+                service.options.insert(key.clone(), value.clone());
+                service.options.retain(|_, value| !value.is_null() && *value != false);
+            }
             "fallback_peer_ids" => {}
             other => panic!("{other} is not a field of a service"),
         }

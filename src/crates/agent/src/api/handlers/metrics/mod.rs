@@ -247,7 +247,7 @@ fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
         limits,
     );
     let classes = r.node().store().read(|v| v.service_options())?;
-    let class = |service: &Service| classes.get(&service.id)?.service;
+    let class = |service: &Service| classes.get(&service.id)?.class;
     let transports = ViewContext::with(r, |context| {
         Ok(split("transport", &|(_, s, _)| vec![(context.effective_transport(s, class(s)).text(), 1)]))
     })?;

@@ -11,7 +11,6 @@ use crate::{
         applied::{WrittenService, wait_until_applied},
         forward,
         request::Request,
-        requests::ServiceOptionsRequest,
         responses::{ServiceList, key, sorted},
         transaction,
     },
@@ -19,7 +18,10 @@ use crate::{
 };
 use arctic_cluster::membership;
 use arctic_core::{
-    model::{Code, PeerId, Refused, Rng, Scope, Service, ServiceBody, ServiceId, ServiceOptions, UnixTime, check_ends},
+    model::{
+        Code, PeerId, Refused, Rng, Scope, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord, UnixTime,
+        check_ends,
+    },
     wire::{record::kind, request::Written},
 };
 use arctic_host::kernel::MarkMask;
@@ -43,27 +45,23 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     };
     let (source, target) = (peer("source_peer_id")?, peer("target_peer_id")?);
     let interface = r.query.flag("requires_interface")?;
-    let (services, mut options) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.service_options()?)))?;
-    let wanted = |s: &&Service| {
+    let services = r.node().store().read(|v| v.service_records())?;
+    let wanted = |s: &&ServiceRecord| {
         source.is_none_or(|p| p == s.body.source_peer_id)
             && target.is_none_or(|p| p == s.body.target_peer_id)
             && interface.is_none_or(|i| i == s.body.requires_interface)
     };
     let whole = r.prefers("return=representation");
     ViewContext::with(&r, |context| {
-        let show = |s: &Service| {
-            let options = options.remove(&s.id).unwrap_or_default();
-            if whole { context.show_whole(s, &options) } else { context.show_in_list(s, &options) }
-        };
-        let shown = Vec::from_iter(services.iter().filter(wanted).map(show));
+        let show = |s| if whole { context.show_whole(s) } else { context.show_in_list(s) };
+        let shown = Vec::from_iter(services.iter().map(|s| &**s).filter(wanted).map(show));
         ApiAnswer::ok(&BTreeMap::from([(key!(ServiceList.services), shown)]))
     })
 }
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let service = find(&r)?;
-    let options = r.node().store().read(|v| v.options_of(&service))?;
-    tagged(ApiAnswer::ok(&whole(&r, &service, &options)?)?, &service)
+    tagged(ApiAnswer::ok(&whole(&r, &service)?)?, &service)
 }
 
 /// Adds the service's version as the `ETag`, which a client can send back in `If-Match`.
@@ -73,8 +71,8 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
 }
 
 /// Returns the JSON view of a service, including its routes.
-pub(super) fn whole(r: &Request, service: &Service, options: &ServiceOptions) -> Result<Value, Refused> {
-    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service, options))))
+pub(super) fn whole(r: &Request, service: &ServiceRecord) -> Result<Value, Refused> {
+    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service))))
 }
 
 pub(in crate::api) async fn create(r: Request) -> ApiResult {
@@ -96,17 +94,17 @@ pub(in crate::api) async fn create(r: Request) -> ApiResult {
     let notices = r.node().forwarding_notices(Vec::from_iter(request.targets())).await;
     let mask = r.node().config().fwmark_mask;
     let made = transaction::configure(&r, move |tx| {
-        let (id, body, options) = draft(tx, &request, author.peer_id, now, &mut rng)?;
+        let new = draft(tx, &request, author.peer_id, now, &mut rng)?;
         let services = tx.services()?;
-        entitlement.document.check_features_of(&body)?;
+        entitlement.document.check_features_of(&new.body)?;
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
-        check_options(&body, &options)?;
-        Ok((tx.put_with_options(&author, id, &body, &options)?, options))
+        check_options(&new)?;
+        Ok(tx.put_service_record(&author, new)?)
     });
-    let (made, options) = made.await?;
-    let answer = ApiAnswer::created(&whole(&r, &made, &options)?)?.about(made.id);
-    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made.body, &options)?));
+    let made = made.await?;
+    let answer = ApiAnswer::created(&whole(&r, &made)?)?.about(made.id);
+    let answer = with_notices(answer, notices.into_iter().chain(class_notice(&r, &made)?));
     finish(&r, answer, &made).await
 }
 
@@ -117,10 +115,16 @@ pub(super) fn draft(
     source: PeerId,
     now: UnixTime,
     rng: &mut Rng,
-) -> Result<(ServiceId, ServiceBody, ServiceOptions), Refused> {
-    let (body, services) = (body_of(tx, request, source, now)?, tx.services()?);
+) -> Result<ServiceRecord, Refused> {
+    let (target, services) = (trusted(tx, &request.target, "target")?, tx.services()?);
+    let (mut body, mut options) = (ServiceBody::plain("", source, target.peer_id, now), ServiceOptions::default());
+    request.settings.apply(&mut body, &mut options);
+    if request.settings.name.is_none() {
+        body.name = default_service_name(&body, &tx.trusted_peers()?, &services);
+    }
+    check_targets(tx, &body)?;
     check_name_is_free(services.iter(), &body.name)?;
-    Ok((mint_service_id(&services, source, now, rng)?, body, request.options.clone()))
+    Ok(ServiceRecord::new(mint_service_id(&services, source, now, rng)?, body, options))
 }
 
 /// Checks that the source host has a free fwmark, because each of its services needs its own (dataplane.md §7).
@@ -145,50 +149,36 @@ fn check_name_is_free<'a>(others: impl IntoIterator<Item = &'a Service>, name: &
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let (settings, ServiceOptionsRequest { class, fail_open }) = read_change(&r.body)?;
+    let settings = read_change(&r.body)?;
+    let fail_open = settings.fail_open;
     let (service, author, entitlement, now) = (find(&r)?, r.identity()?, r.entitlement()?, r.now());
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
     let editable = r.node().check_editable(|id| id == service.id.to_string()).await;
     let updated = transaction::configure(&r, move |tx| {
-        let current = tx.service(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
+        let current = tx.service_record(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;
-        let mut body = changed(&current.body, &settings)?;
-        let mut options = tx.options_of(&current)?;
-        if body == current.body
-            && class.is_none_or(|class| class == options.service)
-            && fail_open.is_none_or(|on| on == options.fail_open)
-        {
-            return Ok((current, options));
+        let mut new = changed(&current, &settings)?;
+        if new == current {
+            return Ok(current);
         }
         editable?;
-        options.service = class.unwrap_or(options.service);
-        options.fail_open = fail_open.unwrap_or(options.fail_open);
-        check_options(&body, &options)?;
-        if body.fallback_peer_ids != current.body.fallback_peer_ids {
-            check_targets(tx, &body)?;
+        check_options(&new)?;
+        if new.body.fallback_peer_ids != current.body.fallback_peer_ids {
+            check_targets(tx, &new.body)?;
         }
-        if body.name != current.body.name {
-            check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &body.name)?;
+        if new.body.name != current.body.name {
+            check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &new.body.name)?;
         }
-        entitlement.document.check_features_of(&newly_requested(&current.body, &body))?;
-        body.updated_at = now;
-        Ok((tx.put_with_options(&author, current.id, &body, &options)?, options))
+        entitlement.document.check_features_of(&newly_requested(&current.body, &new.body))?;
+        new.body.updated_at = now;
+        Ok(tx.put_service_record(&author, new)?)
     });
-    let (updated, options) = updated.await?;
-    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated, &options)?)?, &updated)?;
-    finish(
-        &r,
-        with_notices(
-            answer,
-            class_notice(&r, &updated.body, &options)?
-                .into_iter()
-                .chain(options::idle_fail_open(&updated.body, fail_open)),
-        ),
-        &updated,
-    )
-    .await
+    let updated = updated.await?;
+    let answer = tagged(ApiAnswer::ok(&whole(&r, &updated)?)?, &updated)?;
+    let notices = class_notice(&r, &updated)?.into_iter().chain(options::idle_fail_open(&updated.body, fail_open));
+    finish(&r, with_notices(answer, notices), &updated).await
 }
 
 /// Returns the source peer and the active target peer of a service. Only the source peer knows whether a fallback
@@ -233,16 +223,6 @@ pub(super) async fn forwarded(
     wait_until_applied(r, answer, written_service).await
 }
 
-fn body_of(tx: &Tx<'_>, request: &ServiceRequest, source: PeerId, now: UnixTime) -> Result<ServiceBody, Refused> {
-    let target = trusted(tx, &request.target, "target")?;
-    let mut body = request.settings.change(&ServiceBody::plain("", source, target.peer_id, now));
-    if request.settings.name.is_none() {
-        body.name = default_service_name(&body, &tx.trusted_peers()?, &tx.services()?);
-    }
-    check_targets(tx, &body)?;
-    Ok(body)
-}
-
 fn check_targets(view: &View<'_>, body: &ServiceBody) -> Result<(), Refused> {
     let targets: Vec<PeerId> = body.targets().collect();
     check_ends(Some(&body.source_peer_id), &targets).map_err(|e| invalid(e.to_string()))?;
@@ -277,7 +257,7 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     } else if r.node().store().read(|v| v.peer(source))?.is_some_and(|p| p.trusted) {
         return to_source(&r, &service).await;
     } else {
-        delete_of_departed(&r, if_match, service).await?;
+        delete_of_departed(&r, if_match, service.service).await?;
     }
     let written_service = WrittenService { service: id, version: None, source, target };
     let answer = wait_until_applied(&r, ApiAnswer::no_content(), written_service).await?;
@@ -326,10 +306,10 @@ pub(super) fn unknown(text: &str) -> Refused {
 }
 
 /// Finds the service whose id is in the request's URL. Fails if the request would change an automatic service.
-pub(super) fn find(r: &Request) -> Result<Service, Refused> {
+pub(super) fn find(r: &Request) -> Result<ServiceRecord, Refused> {
     let text = r.param("sid");
     let id: ServiceId = text.parse().map_err(|_| unknown(text))?;
-    let service = r.node().store().read(|v| v.service(id))?.ok_or_else(|| unknown(text))?;
+    let service = r.node().store().read(|v| v.service_record(id))?.ok_or_else(|| unknown(text))?;
     if r.endpoint.is_write() {
         check_is_manual(&service)?;
     }

@@ -6,10 +6,11 @@ use crate::api::{
     responses::{NoticesView, sorted},
 };
 use arctic_cluster::license::KCP;
-use arctic_core::model::{Refused, ServiceBody, ServiceOptions, Transport, shell_word};
+use arctic_core::model::{Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word};
 use arctic_core::routing::is_default_route;
 
-pub(in crate::api) fn check_options(body: &ServiceBody, options: &ServiceOptions) -> Result<(), Refused> {
+pub(in crate::api) fn check_options(record: &ServiceRecord) -> Result<(), Refused> {
+    let ServiceRecord { service: Service { body, .. }, options } = record;
     options.contradiction(body.fail_closed, body.requires_interface).map_or(Ok(()), |reason| Err(invalid(reason)))
 }
 
@@ -20,11 +21,8 @@ pub(super) fn idle_fail_open(body: &ServiceBody, fail_open: Option<bool>) -> Opt
 }
 
 /// Returns a notice if TCP connections have a class but never use `kcp`.
-pub(in crate::api) fn class_notice(
-    r: &Request,
-    body: &ServiceBody,
-    options: &ServiceOptions,
-) -> Result<Option<String>, Refused> {
+pub(in crate::api) fn class_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
+    let ServiceRecord { service: Service { body, .. }, options } = record;
     let cause = if !options.needs_kcp(body.routes.iter().map(|route| (route.id, &route.ports))) {
         return Ok(None);
     } else if body.fully_transparent {

@@ -3,9 +3,9 @@
 use crate::api::{
     answer::invalid,
     fields::Fields,
-    requests::{ServiceEnds, ServiceOptionsRequest, Settable},
+    requests::{ServiceEnds, Settable},
 };
-use arctic_core::model::{PeerId, Refused, ServiceBody, ServiceOptions, ServiceSettings, Transport, check_ends};
+use arctic_core::model::{PeerId, Refused, ServiceBody, ServiceRecord, ServiceSettings, Transport, check_ends};
 
 /// A request to create a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -13,7 +13,6 @@ pub(in crate::api) struct ServiceRequest {
     pub(in crate::api) target: String,
     pub(super) source: Option<String>,
     pub(super) settings: ServiceSettings,
-    pub(super) options: ServiceOptions,
 }
 
 impl ServiceRequest {
@@ -22,7 +21,7 @@ impl ServiceRequest {
     }
 
     pub(in crate::api) fn keys() -> Vec<&'static str> {
-        [ServiceEnds::KEYS, ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat()
+        [ServiceEnds::KEYS, ServiceSettings::KEYS].concat()
     }
 
     /// Returns the target peers, except for one whose id is malformed.
@@ -38,30 +37,24 @@ impl ServiceRequest {
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);
         let targets: Vec<String> = std::iter::once(target.clone()).chain(fallbacks).collect();
         check_ends(source_peer_id.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
-        let ServiceOptionsRequest { class, fail_open } = ServiceOptionsRequest::read(fields)?;
-        let options = ServiceOptions {
-            service: class.flatten(),
-            fail_open: fail_open == Some(true),
-            ..ServiceOptions::default()
-        };
-        Ok(Self { target, source: source_peer_id, settings, options })
+        Ok(Self { target, source: source_peer_id, settings })
     }
 }
 
-pub(super) fn read_change(body: &[u8]) -> Result<(ServiceSettings, ServiceOptionsRequest), Refused> {
+pub(super) fn read_change(body: &[u8]) -> Result<ServiceSettings, Refused> {
     let fields = Fields::parse(body)?;
     if let Some(end) = ServiceEnds::KEYS.iter().find(|end| fields.has(end)) {
         return Err(invalid(format!("the {end} of a service cannot be changed"))
             .with_hint("delete the service and create a new one between the peers that you want"));
     }
-    let fields = fields.only(&[ServiceSettings::KEYS, ServiceOptionsRequest::KEYS].concat())?;
-    Ok((ServiceSettings::read(&fields)?, ServiceOptionsRequest::read(&fields)?))
+    ServiceSettings::read(&fields.only(ServiceSettings::KEYS)?)
 }
 
 /// Returns the service with `settings` applied, and fails if the resulting fields contradict each other.
-pub(super) fn changed(old: &ServiceBody, settings: &ServiceSettings) -> Result<ServiceBody, Refused> {
-    let new = settings.change(old);
-    check_together(&ServiceSettings::of(&new))?;
+pub(super) fn changed(old: &ServiceRecord, settings: &ServiceSettings) -> Result<ServiceRecord, Refused> {
+    let mut new = old.clone();
+    settings.apply(&mut new.service.body, &mut new.options);
+    check_together(&ServiceSettings::of(&new.body, &new.options))?;
     Ok(new)
 }
 
@@ -90,7 +83,7 @@ pub(super) fn newly_requested(old: &ServiceBody, new: &ServiceBody) -> ServiceBo
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_core::model::{Code, Rng, UnixTime};
+    use arctic_core::model::{Code, Rng, ServiceId, UnixTime};
     use proptest::prelude::*;
     use serde_json::{Value, json};
 
@@ -102,7 +95,7 @@ mod tests {
     fn only_the_target_peer_is_required() {
         let r = request(r#"{"target_peer_id":"x"}"#).unwrap();
         assert_eq!((r.source, r.settings), (None, ServiceSettings::default()));
-        assert_eq!(changed(&service(), &ServiceSettings::default()), Ok(service()));
+        assert_eq!(changed(&record(service()), &ServiceSettings::default()), Ok(record(service())));
         assert_eq!(request("{}").unwrap_err().0, Code::MissingField);
     }
 
@@ -136,7 +129,7 @@ mod tests {
                 "desired_ipv4_cidr":"192.168.100.10/24","bandwidth_limit_mbps":1000}"#,
         )
         .unwrap();
-        let made = changed(&service(), &r.settings).unwrap();
+        let made = changed(&record(service()), &r.settings).unwrap().service.body;
         assert_eq!(made.desired_ipv4_cidr, Some("192.168.100.10/24".parse().unwrap()));
         assert_eq!((made.bandwidth_limit_mbps, made.requires_interface), (1000, true));
     }
@@ -147,9 +140,13 @@ mod tests {
         ServiceBody::plain("s", a, b, now)
     }
 
+    fn record(body: ServiceBody) -> ServiceRecord {
+        ServiceRecord::new(ServiceId::mint(body.created_at, &mut Rng::from_seed([1; 32])), body, Default::default())
+    }
+
     fn patched(old: &ServiceBody, body: &Value) -> Result<ServiceBody, Code> {
-        let (settings, _) = read_change(body.to_string().as_bytes()).map_err(|e| e.code)?;
-        changed(old, &settings).map_err(|e| e.code)
+        let settings = read_change(body.to_string().as_bytes()).map_err(|e| e.code)?;
+        changed(&record(old.clone()), &settings).map(|new| new.service.body).map_err(|e| e.code)
     }
 
     #[test]

@@ -11,8 +11,8 @@ use crate::{
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
-        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceOptions, ServiceState, TrafficClass, Transport,
-        interface_name,
+        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceOptions, ServiceRecord, ServiceState, TrafficClass,
+        Transport, interface_name,
     },
     routing::{CompiledRoute, sort_routes},
 };
@@ -20,12 +20,12 @@ use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Returns the routes of a service, most preferred first (dataplane.md §6).
-pub(in crate::api) fn in_order(service: &Service, options: &ServiceOptions) -> Vec<RouteView> {
+pub(in crate::api) fn in_order(service: &ServiceRecord) -> Vec<RouteView> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
     let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
-    routes.map(|route| RouteView::of(route, options)).collect()
+    routes.map(|route| RouteView::of(route, &service.options)).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -54,13 +54,13 @@ impl ViewContext<'_> {
     }
 
     /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
-    pub(super) fn show_in_list(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
-        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service, options) }
+    pub(super) fn show_in_list(&self, service: &ServiceRecord) -> ServiceView {
+        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
     }
 
     /// Builds the full API view of a service, which includes its routes.
-    pub(super) fn show_whole(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
-        ServiceView { routes: Some(in_order(service, options)), ..self.show(service, options) }
+    pub(super) fn show_whole(&self, service: &ServiceRecord) -> ServiceView {
+        ServiceView { routes: Some(in_order(service)), ..self.show(service) }
     }
 
     /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,
@@ -96,8 +96,8 @@ impl ViewContext<'_> {
         self.node.choice_for_class(target, class.unwrap_or_default())
     }
 
-    fn show(&self, service: &Service, options: &ServiceOptions) -> ServiceView {
-        let choice = self.choice(service, options.service);
+    fn show(&self, service: &ServiceRecord) -> ServiceView {
+        let choice = self.choice(service, service.options.class);
         let Self { names, entitlement, status, own_id, traffic, .. } = self;
         let body = &service.body;
         let is_trusted = |peer: PeerId| names.contains_key(&peer);
@@ -143,8 +143,8 @@ impl ViewContext<'_> {
             current_target_peer_id: status.targets.get(&service.id).copied().filter(|_| has_several),
             transport_reason: choice.map(|choice| choice.reason),
             route_count: None,
-            class: options.service.map(TrafficClass::text),
-            fail_open: options.fail_open.then_some(true),
+            class: service.options.class.map(TrafficClass::text),
+            fail_open: service.options.fail_open.then_some(true),
             direct: None,
             routes: None,
         }

@@ -18,7 +18,8 @@ use crate::{
         values::parsed,
     },
     compose::{
-        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View, changed_options, plan,
+        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View, changed_options,
+        options_in, plan,
     },
 };
 use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
@@ -537,8 +538,7 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         ipv6: parsed(&row.desired_ipv6_cidr),
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
         routes: row.routes.iter().flatten().map(route_of).collect(),
-        class: row.class.as_deref().and_then(TrafficClass::from_text),
-        fail_open: row.fail_open == Some(true),
+        options: options_in(&row.json),
     })
 }
 

@@ -176,13 +176,12 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
         routes.push(RouteSettings { dest_cidr: Some(Some(Family::V6.everything())), ..route.clone() });
     }
     let request = |routes: &[RouteSettings]| {
-        let routes = Vec::from_iter(routes.iter().map(|route| args.direct.added_to(args.class.added_to(json!(route)))));
         ApiRequest::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied()
     };
     let mut added = session.write::<AddedRoutes>(request(&routes)).await;
     if routes.len() > 1 && added.as_ref().is_err_and(|e| e.code == "ALREADY_EXISTS") {
-        let (existing, is_direct) = (routes_of(session, id).await?, args.direct.given() == Some(true));
-        routes.retain(|new| !existing.iter().any(|old| is_same_route(old, new, is_direct)));
+        let existing = routes_of(session, id).await?;
+        routes.retain(|new| !existing.iter().any(|old| is_same_route(old, new)));
         if routes.len() == 1 {
             session.log.hint("The route for one address family exists already, and stays unchanged.");
             added = session.write(request(&routes)).await;
@@ -191,8 +190,9 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
     let response = added.map_err(failed).map_err(crate::cli::client::compat::explain_refused_field)?;
     session.log.warn_all(response.warnings.iter().flatten());
-    if args.fail_open.given().is_some() && !session.writing.dry_run {
-        let request = ApiRequest::put(format!("/v1/services/{id}"), &args.fail_open.added_to(json!({}))).applied();
+    if let Some(fail_open) = args.fail_open.given().filter(|_| !session.writing.dry_run) {
+        let request =
+            ApiRequest::put(format!("/v1/services/{id}"), &json!({ key!(Service.fail_open): fail_open })).applied();
         let failed = |e| crate::cli::client::compat::explain_refused_field(e).with_fact("done", "the route was added");
         session.write::<Service>(request).await.map_err(failed)?;
     }
@@ -206,11 +206,11 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
 }
 
 /// Returns whether two routes match the same packets and send them the same way.
-fn is_same_route(old: &Route, new: &RouteSettings, is_direct: bool) -> bool {
+fn is_same_route(old: &Route, new: &RouteSettings) -> bool {
     new.source_cidr.flatten() == parsed(&old.source_cidr)
         && new.dest_cidr.flatten() == parsed(&old.dest_cidr)
         && new.ports.clone().unwrap_or_default() == parsed::<Ports>(&old.ports).unwrap_or_default()
-        && old.direct.unwrap_or(false) == is_direct
+        && new.direct.unwrap_or(false) == old.direct.unwrap_or(false)
 }
 
 fn is_for_everything(args: &RoutesAddArgs) -> bool {
@@ -235,6 +235,8 @@ pub fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
         dest_cidr: dest.map(Some),
         ports: args.ports.clone(),
         priority: Some(args.priority),
+        class: args.class.given(),
+        direct: args.direct.given(),
     })
 }
 
@@ -248,17 +250,15 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
         dest_cidr: cleared_or(args.dest_cidr.as_deref(), parse_route_cidr)?,
         ports: args.ports.clone(),
         priority: args.priority,
+        class: args.class.given(),
+        direct: args.direct.given(),
     };
-    if settings == RouteSettings::default() && args.class.class.is_none() && args.direct.given().is_none() {
+    if settings == RouteSettings::default() {
         return Err(CliError::missing("--source-cidr, --dest-cidr or --priority"));
     }
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
-    let request = ApiRequest::put(
-        format!("/v1/services/{id}/routes/{route}"),
-        &args.direct.added_to(args.class.added_to(json!(settings))),
-    )
-    .applied();
+    let request = ApiRequest::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
     let response: Route = session.write(request).await.map_err(crate::cli::client::compat::explain_refused_field)?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)

@@ -9,7 +9,7 @@ use arctic_cluster::{
     membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
-    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, UnixTime},
+    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime},
     routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_single_address, overlap},
     wire::record::{SiteBody, SiteRecord, kind},
 };
@@ -73,7 +73,7 @@ pub(super) fn plan(
     host: &Host,
     now: UnixTime,
 ) -> Result<Planned, StoreError> {
-    let (all, license, own) = (view.shared_services()?, &participant.entitlement, participant.identity.peer_id);
+    let (all, license, own) = (view.service_records()?, &participant.entitlement, participant.identity.peer_id);
     let allowed = license.document.max_services() as usize;
     let spare = license.check(EndpointGroup::CreateOrUpdate, false).map_or(0, |()| allowed.saturating_sub(all.len()));
     let surplus =
@@ -84,7 +84,7 @@ pub(super) fn plan(
             || body.targets().any(|peer| peer.is_restricted()) && !body.source_peer_id.is_restricted()
     };
     let services =
-        Vec::from_iter(all.iter().map(|s| &**s).filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
+        Vec::from_iter(all.iter().map(|s| &s.service).filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
     let (mut records, mut silent) = (BTreeMap::new(), BTreeSet::new());
     for member in view.trusted_peers()? {
         records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);
@@ -248,7 +248,7 @@ fn write_services(
     let put = |id, mut body: ServiceBody| {
         let version = tx.own_version()? + 1;
         body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
-        tx.put_with_options(author, id, &body, classes)
+        tx.put_service_record(author, ServiceRecord::new(id, body, classes.clone())).map(|record| record.service)
     };
     plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;
     let (mut services, peers) = (tx.services()?.to_vec(), tx.trusted_peers()?);

@@ -1,0 +1,88 @@
+//! Reads and compares the options of services and routes, such as their classes.
+
+use super::{
+    fields::{Field, Kind, Table, service_options},
+    live::LiveService,
+    model::{Service, ServiceKeys},
+    plan::FieldChange,
+    read::Reader,
+    types::Row,
+};
+use arctic_core::model::{RouteKind, ServiceOptions, TrafficClass};
+use serde_json::{Value, json};
+
+/// The key in a compose file and in the API.
+pub(super) const CLASS: &str = "class";
+pub(super) const FAIL_OPEN: &str = "fail_open";
+pub(super) const DIRECT: &str = "direct";
+
+impl Reader<'_> {
+    pub(super) fn class(&mut self, row: &Row<'_>) -> Option<TrafficClass> {
+        let text = self.text(row, CLASS)?;
+        let class = TrafficClass::from_text(&text.value);
+        if class.is_none() {
+            self.word(text.place, CLASS, &text.value, &TrafficClass::ALL.map(TrafficClass::text));
+        }
+        class
+    }
+
+    pub(super) fn service_options(&mut self, row: &Row<'_>) -> ServiceKeys {
+        options_from(|field| match field.kind {
+            Kind::Flag => json!(self.flag(row, field.name)),
+            _ => json!(self.class(row)),
+        })
+    }
+}
+
+/// Returns the options of a service in a response of the API. A class that this version does not know counts as none.
+pub(crate) fn options_in(service: &Value) -> ServiceKeys {
+    options_from(|field| match field.kind {
+        Kind::Flag => service[field.name].clone(),
+        _ => json!(service[field.name].as_str().and_then(TrafficClass::from_text)),
+    })
+}
+
+fn options_from(mut value_of: impl FnMut(&'static Field) -> Value) -> ServiceKeys {
+    let all = service_options().map(|field| (field.name.to_owned(), value_of(field)));
+    all.filter(|(_, value)| !value.is_null() && *value != false).collect()
+}
+
+impl Service {
+    /// The id of a route is its index in the file's list.
+    pub(super) fn all_options(&self) -> ServiceOptions {
+        let routes = || (0..).zip(&self.routes);
+        ServiceOptions {
+            routes: routes().filter_map(|(index, route)| Some((index, route.class?))).collect(),
+            kinds: routes().filter(|(_, route)| route.direct).map(|(index, _)| (index, RouteKind::Direct)).collect(),
+            ..serde_json::from_value(json!(self.options)).unwrap_or_default()
+        }
+    }
+}
+
+/// Returns the options of a service and its routes that differ from the cluster's. `live` is `None` for a new service.
+pub(super) fn option_changes(service: &Service, live: Option<&LiveService>) -> Vec<FieldChange> {
+    let mut all = vec![];
+    for &key in ServiceOptions::KEYS {
+        let is_flag = Table::Service.field(key).is_some_and(|field| field.kind == Kind::Flag);
+        let or_default = |value: Option<&Value>| value.cloned().unwrap_or(json!(is_flag.then_some(false)));
+        let old = live.and_then(|live| live.options.get(key));
+        all.push((key.to_owned(), or_default(old), or_default(service.options.get(key))));
+    }
+    for route in &service.routes {
+        let old = live.and_then(|live| live.routes.iter().find(|l| l.is_like(route)));
+        all.push((
+            format!("{CLASS} of route {}", route.words()),
+            json!(old.and_then(|old| old.class)),
+            json!(route.class),
+        ));
+        all.push((
+            format!("{DIRECT} of route {}", route.words()),
+            json!(old.is_some_and(|old| old.direct)),
+            json!(route.direct),
+        ));
+    }
+    all.into_iter()
+        .filter(|(_, old, new)| old != new)
+        .map(|(field, old, new)| FieldChange { field, old, new })
+        .collect()
+}
