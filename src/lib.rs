@@ -400,12 +400,12 @@ pub mod os {
 
 /// The reconcilers, which apply the records to the kernel and the engines.
 pub mod reconcile {
+    pub use crate::released::reconcile::{Desired, Reconcile, Source, StoreSource, compile, interface_specs};
     pub use arctic_agent::reconcile::{
-        Candidate, CaptureVerdict, Change, Compiled, Condition, ConditionStatus, Desired, EngineState, Explanation,
+        Candidate, CaptureVerdict, Change, Compiled, Condition, ConditionStatus, EngineState, Explanation,
         FirewallStep, FirstPacket, InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep, Marks,
-        PEER_UNREACHABLE, Pace, Plane, Publisher, Reason, Reconcile, Reconciler, ReconcilerStatus, Settings, Source,
-        Status, StoreSource, TARGET_UNREACHABLE, bound_to_tunnel, compile, explain, interface_specs, lacking, plan,
-        plan_interfaces, remove_interfaces,
+        PEER_UNREACHABLE, Pace, Plane, Publisher, Reason, Reconciler, ReconcilerStatus, Settings, Status,
+        TARGET_UNREACHABLE, bound_to_tunnel, explain, lacking, plan, plan_interfaces, remove_interfaces,
     };
 }
 

@@ -9,6 +9,7 @@ pub(crate) mod config;
 pub(crate) mod daemon;
 pub(crate) mod model;
 pub(crate) mod node;
+pub(crate) mod reconcile;
 pub(crate) mod responses;
 
 /// Converts between a released struct and the product's struct `own::$name`, which has these fields and further ones.

@@ -7,15 +7,18 @@ use super::{
 use crate::store::PeerRow;
 use arctic_cluster::license::{Features, IP_TUNNEL, KCP};
 use arctic_core::{
-    model::{DEFAULT_API_PORT, Destination, PeerId, Policy, Route, Service, ServiceId, Transport, UnixTime},
+    model::{
+        DEFAULT_API_PORT, Destination, OptionsByService, PeerId, Policy, Route, RouteId, RouteKind, Service, ServiceId,
+        Transport, UnixTime,
+    },
     routing::{
-        CompiledRoute, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath, choose, is_default_route,
-        sort_routes,
+        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath,
+        choose, is_default_route, sort_routes,
     },
     wire::ip::{TCP, UDP},
 };
 use arctic_host::env::CutOff;
-use arctic_host::kernel::{Capture, Family, Intercept, MarkMask, PeerSocket, Ruleset};
+use arctic_host::kernel::{Capture, Cause, Family, Intercept, MarkMask, PeerSocket, Ruleset, Selector};
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,7 +31,7 @@ use std::{
 pub const TARGET_UNREACHABLE: &str = "TARGET_UNREACHABLE";
 
 /// The input of one reconciler pass: everything that determines the state of the kernel and the engines.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Desired {
     /// This peer's id, or `None` while the host is not in a cluster.
     pub local: Option<PeerId>,
@@ -59,27 +62,26 @@ pub struct Desired {
     pub policy: Option<Arc<Policy>>,
     /// The peers whose release does not know policies.
     pub earlier_peers: BTreeSet<PeerId>,
+    /// The peers whose release has no sessions.
+    pub released_peers: BTreeSet<PeerId>,
+    pub limits: DeliveryLimits,
+    pub classes: ClassTable,
+    /// The direct routes of this host. They capture nothing, so `services` does not have them.
+    pub direct_routes: Vec<(Selector, Cause)>,
+    /// The routes of this host that yield to its own routing.
+    pub default_routes: BTreeSet<(ServiceId, RouteId)>,
+    /// The services of this host that fail open while no target responds.
+    pub fail_open: BTreeSet<ServiceId>,
+    /// The public addresses of this host that other peers route to it.
+    pub public_addresses: BTreeSet<IpAddr>,
+    /// The interfaces that are named as uplinks.
+    pub uplinks: Vec<String>,
 }
 
 impl Desired {
     /// Returns a desired state with no peers and no services.
     pub fn idle(local: Option<PeerId>) -> Self {
-        Self {
-            local,
-            revision: 0,
-            peers: BTreeMap::new(),
-            services: vec![],
-            data_plane_runs: false,
-            features: Features::default(),
-            contested: false,
-            unshaped: BTreeSet::new(),
-            addresses: BTreeMap::new(),
-            own_networks: BTreeSet::new(),
-            paths: Paths::new(),
-            cut_off: CutOff::new(),
-            policy: None,
-            earlier_peers: BTreeSet::new(),
-        }
+        Self { local, ..Self::default() }
     }
 
     /// Builds the desired state of the peer `local` from the stored services and trusted peers.
@@ -90,6 +92,40 @@ impl Desired {
     /// A host that is in no cluster has only the services of its lost database.
     pub(super) fn is_source_of(&self, service: &Service) -> bool {
         self.local.is_none_or(|local| service.body.source_peer_id == local)
+    }
+
+    /// Applies the options of the services, and takes the direct routes out of them.
+    pub(super) fn apply_options(&mut self, local: PeerId, options: OptionsByService) {
+        for Service { id, body, .. } in &mut self.services {
+            let Some(options) = options.get(id) else { continue };
+            let may_go_direct = body.source_peer_id == local && !body.fail_closed;
+            self.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
+            for route in &body.routes {
+                match options.kinds.get(&route.id) {
+                    Some(RouteKind::Direct) if may_go_direct => {
+                        let (source, dest, ports) = (route.source_cidr, route.dest_cidr, route.ports.clone());
+                        let selector = Selector { source, dest, ports, ..Selector::default() };
+                        self.direct_routes.push((selector, Cause::DirectRoute(*id, route.id)));
+                    }
+                    Some(RouteKind::Default) if may_go_direct => _ = self.default_routes.insert((*id, route.id)),
+                    Some(RouteKind::Peer) if body.target_peer_id == local => {
+                        self.public_addresses.extend(route.dest_cidr.map(|net| net.addr()))
+                    }
+                    _ => {}
+                }
+            }
+            options.remove_direct_routes(body);
+        }
+        self.classes = ClassTable::new(self.services.iter().filter(|s| s.body.has_end(local)), options);
+    }
+
+    /// Returns the services that fail open at the moment.
+    pub(super) fn failed_open(&self) -> impl Iterator<Item = &Service> {
+        self.services.iter().filter(|service| {
+            self.fail_open.contains(&service.id)
+                && self.paths.get(&service.body.target_peer_id) == Some(&PathState::Down)
+                && service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route))
+        })
     }
 
     pub(super) fn with_peers(self, trusted: Vec<PeerRow>) -> Self {
@@ -296,6 +332,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let inactive = guarded().filter(|s| !forwarding.services.contains_key(&s.id));
     let captures = with_blocking_routes(&forwarding, inactive, marks).unwrap_or(captures);
     let guards = guards(guarded());
+    forwarding.released_peers.clone_from(&desired.released_peers);
+    forwarding.classes.clone_from(&desired.classes);
     Compiled {
         ruleset: Ruleset {
             mask,

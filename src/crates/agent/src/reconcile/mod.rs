@@ -46,7 +46,7 @@ mod tests;
 
 pub use bindings::bound_to_tunnel;
 pub(crate) use capture::CaptureSetting;
-pub use desired::{Compiled, Desired, Marks, TARGET_UNREACHABLE, compile};
+pub use desired::{Compiled, Desired, Marks, Skipped, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use firewall::{FirewallStep, plan};
 pub(crate) use firewall::{install_guards, remove_routing_lock};

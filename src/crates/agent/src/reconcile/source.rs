@@ -1,11 +1,11 @@
 //! Reads the desired state of this host from the store.
 
-use super::{CaptureSetting, Desired, adaptation::Wishes, held, report::log, status::Reconciler};
+use super::{CaptureSetting, Desired, held, report::log, status::Reconciler};
 use crate::store::{Guards, Revision, Store, StoreError, has_session};
 use arctic_cluster::license::Entitlement;
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
-    routing::{ClassTable, DeliveryLimits, Onward, Paths, SiteMap, is_default_route},
+    routing::{Onward, Paths, SiteMap, is_default_route},
 };
 use arctic_host::{env::CutOff, kernel::BoxFuture};
 use ipnet::IpNet;
@@ -35,27 +35,10 @@ pub trait Source: Send + 'static {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         Ok(SiteMap::default())
     }
-    /// Returns what limits deliveries besides the policy in the last desired state.
-    fn limits(&self) -> DeliveryLimits {
-        DeliveryLimits::default()
-    }
     /// Returns the networks that this host offers, if it keeps the addresses of their clients.
     fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
         Ok(None)
     }
-    /// Returns the peers of the last desired state that have no session.
-    fn released_peers(&self) -> BTreeSet<PeerId> {
-        BTreeSet::new()
-    }
-    /// Returns the classes of the services in the last desired state.
-    fn classes(&self) -> ClassTable {
-        ClassTable::default()
-    }
-    #[doc(hidden)]
-    fn wishes(&self) -> Wishes {
-        Wishes::default()
-    }
-
     /// Returns how this host captures TCP, if that had been decided when the desired state was last read.
     fn tcp_capture(&self) -> Option<TcpCapture> {
         Some(TcpCapture::Input)
@@ -78,10 +61,6 @@ pub struct StoreSource {
     addresses: watch::Receiver<BTreeMap<String, BTreeSet<IpAddr>>>,
     paths: watch::Receiver<Paths>,
     cut_off: watch::Receiver<CutOff>,
-    released_peers: BTreeSet<PeerId>,
-    classes: ClassTable,
-    wishes: Wishes,
-    limits: DeliveryLimits,
     tcp_capture: Option<TcpCapture>,
     capture: Option<Arc<CaptureSetting>>,
     guards: Option<Guards>,
@@ -107,10 +86,6 @@ impl StoreSource {
             addresses,
             paths,
             cut_off,
-            released_peers: BTreeSet::new(),
-            classes: ClassTable::default(),
-            wishes: Wishes::default(),
-            limits: DeliveryLimits::default(),
             tcp_capture: None,
             capture: None,
             guards: None,
@@ -148,26 +123,27 @@ impl Source for StoreSource {
                 ..self.guards.as_ref().map_or(Desired::idle(None), held::without_database)
             });
         };
-        let (services, rows, contested, policy, own_networks) = self.store.read(|v| {
-            let mut services = Onward::concerning(local, &v.services()?);
-            let options = v.service_options()?;
-            self.wishes = Wishes::take(local, &mut services, &options);
-            self.wishes.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
+        let mut desired =
+            Desired { revision, data_plane_runs, features, addresses, paths, cut_off, ..Desired::idle(Some(local)) };
+        let rows = self.store.read(|v| {
+            desired.services = Onward::concerning(local, &v.services()?);
+            desired.apply_options(local, v.service_options()?);
+            desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
             // The kind of a route is only its source's claim.
             let endpoints = v.peer(local)?.map(|own| own.all_endpoints()).unwrap_or_default();
-            self.wishes.public_addresses.retain(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
-            self.classes = ClassTable::new(services.iter().filter(|s| s.body.has_end(local)), options);
-            let (site, policy) = (v.own_site()?, v.policy_in_force(local)?);
-            v.yield_to_wider_offers(local, &mut services, &paths)?;
-            self.limits = v.delivery_limits(policy.as_ref())?;
+            desired.public_addresses.retain(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
+            desired.own_networks = v.own_site()?.left_out;
+            desired.policy = v.policy_in_force(local)?.map(Arc::new);
+            v.yield_to_wider_offers(local, &mut desired.services, &desired.paths)?;
+            desired.limits = v.delivery_limits(desired.policy.as_deref())?;
             self.tcp_capture = v.tcp_capture()?;
-            services.extend(held::service(local, &v.dropped_networks(local)?));
-            Ok::<_, StoreError>((services, v.trusted_peers()?, v.is_contested()?, policy, site.left_out))
+            desired.services.extend(held::service(local, &v.dropped_networks(local)?));
+            desired.contested = v.is_contested()?;
+            v.trusted_peers()
         })?;
         let released = rows.iter().filter(|row| row.peer_id != local && row.body.is_some() && !has_session(row));
-        self.released_peers = released.map(|row| row.peer_id).collect();
-        let said = Desired { services, paths, cut_off, own_networks, ..Desired::idle(Some(local)) }.with_peers(rows);
-        Ok(Desired { revision, data_plane_runs, features, contested, addresses, policy: policy.map(Arc::new), ..said })
+        desired.released_peers = released.map(|row| row.peer_id).collect();
+        Ok(desired.with_peers(rows))
     }
 
     fn changed(&mut self) -> BoxFuture<'_, Change> {
@@ -189,28 +165,12 @@ impl Source for StoreSource {
         self.store.read(|v| arctic_cluster::membership::site_map(v, local))
     }
 
-    fn limits(&self) -> DeliveryLimits {
-        self.limits.clone()
-    }
-
     fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
         let Some(local) = *self.local.borrow() else { return Ok(None) };
         let record = self.store.read(|v| arctic_cluster::membership::site_record(v, local))?;
         let offered =
             record.site.advertise.into_iter().filter(|net| record.site.accept_routes && !is_default_route(*net));
         Ok(record.keep_addresses.then(|| offered.collect()))
-    }
-
-    fn released_peers(&self) -> BTreeSet<PeerId> {
-        self.released_peers.clone()
-    }
-
-    fn classes(&self) -> ClassTable {
-        self.classes.clone()
-    }
-
-    fn wishes(&self) -> Wishes {
-        self.wishes.clone()
     }
 
     fn tcp_capture(&self) -> Option<TcpCapture> {

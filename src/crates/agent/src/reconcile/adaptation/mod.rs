@@ -8,8 +8,8 @@ use super::{
     samples::{Gateway, NETWORKS_MAX, Role, Traffic, passing, stranger},
 };
 use arctic_core::{
-    model::{Finding, OptionsByService, PeerId, RouteId, RouteKind, Service, ServiceId, TcpCapture, shell_word},
-    routing::{PathState, is_default_route},
+    model::{Finding, TcpCapture, shell_word},
+    routing::is_default_route,
 };
 use arctic_host::kernel::{
     Adaptation, Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, Ruleset, Selector, TcpEntry,
@@ -20,64 +20,15 @@ use std::{
     net::IpAddr,
 };
 
-/// What the operator has asked for beyond the released [`Desired`].
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Wishes {
-    direct: Vec<(Selector, Cause)>,
-    defaults: BTreeSet<(ServiceId, RouteId)>,
-    fail_open: BTreeSet<ServiceId>,
-    /// The public addresses of this host that other peers route to it.
-    pub(super) public_addresses: BTreeSet<IpAddr>,
-    pub(super) uplinks: Vec<String>,
-}
-
-impl Wishes {
-    /// Reads the options of the services, and takes the direct routes out of them.
-    pub(super) fn take(local: PeerId, services: &mut [Service], options: &OptionsByService) -> Self {
-        let mut wishes = Self::default();
-        for Service { id, body, .. } in services {
-            let Some(options) = options.get(id) else { continue };
-            let may_go_direct = body.source_peer_id == local && !body.fail_closed;
-            wishes.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
-            for route in &body.routes {
-                match options.kinds.get(&route.id) {
-                    Some(RouteKind::Direct) if may_go_direct => {
-                        let selector = Selector {
-                            source: route.source_cidr,
-                            dest: route.dest_cidr,
-                            ports: route.ports.clone(),
-                            ..Selector::default()
-                        };
-                        wishes.direct.push((selector, Cause::DirectRoute(*id, route.id)));
-                    }
-                    Some(RouteKind::Default) if may_go_direct => _ = wishes.defaults.insert((*id, route.id)),
-                    Some(RouteKind::Peer) if body.target_peer_id == local => {
-                        wishes.public_addresses.extend(route.dest_cidr.map(|net| net.addr()))
-                    }
-                    _ => {}
-                }
-            }
-            options.remove_direct_routes(body);
-        }
-        wishes
-    }
-
-    pub(super) fn failed_services<'a>(&self, desired: &'a Desired) -> impl Iterator<Item = &'a Service> {
-        desired.services.iter().filter(|service| {
-            self.fail_open.contains(&service.id)
-                && desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down)
-                && service.body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route))
-        })
-    }
-
+impl Desired {
     fn is_default(&self, capture: &Capture) -> bool {
-        capture.route.is_some_and(|route| self.defaults.contains(&(capture.service, route)))
+        capture.route.is_some_and(|route| self.default_routes.contains(&(capture.service, route)))
     }
 
     /// Returns whether a direct route covers all of `source` towards every destination.
     fn is_direct(&self, source: IpNet) -> bool {
         let everything = Family::of(source.addr()).everything();
-        self.direct.iter().any(|(direct, _)| {
+        self.direct_routes.iter().any(|(direct, _)| {
             direct.ports.is_any()
                 && direct.source.is_none_or(|net| net.contains(&source))
                 && direct.dest.is_none_or(|net| net == everything)
@@ -95,29 +46,42 @@ pub(super) struct Surroundings {
     has_flowtable: bool,
 }
 
+/// The parts of the desired state that decide which [`Surroundings`] matter.
+#[derive(Default)]
+pub(super) struct SurroundingsQuery {
+    has_default_routes: bool,
+    uplinks: Vec<String>,
+    public_addresses: BTreeSet<IpAddr>,
+}
+
+impl SurroundingsQuery {
+    pub fn of(desired: &Desired) -> Self {
+        let (uplinks, public_addresses) = (desired.uplinks.clone(), desired.public_addresses.clone());
+        Self { has_default_routes: !desired.default_routes.is_empty(), uplinks, public_addresses }
+    }
+}
+
 impl Surroundings {
-    pub async fn read(kernel: &dyn Kernel, wishes: &Wishes) -> Result<Self, KernelError> {
+    pub async fn read(kernel: &dyn Kernel, query: &SurroundingsQuery) -> Result<Self, KernelError> {
         let mut found = Self::default();
         if let Some(control) = kernel.leak_control() {
             found.has_flowtable = control.has_flowtable().await?;
         }
-        if !wishes.defaults.is_empty() {
+        if query.has_default_routes {
             found.routing = kernel.read_host_routing().await?;
         }
-        let rules = if wishes.uplinks.is_empty() { vec![] } else { kernel.read_neighbours().await?.rules };
+        let rules = if query.uplinks.is_empty() { vec![] } else { kernel.read_neighbours().await?.rules };
         found.balancer_mask =
             rules.iter().find_map(|rule| host_first::mwan3_mask(rule.priority, rule.mark, rule.table)).unwrap_or(0);
         if rules.iter().any(|rule| rule.mark.0 != 0) {
-            let named =
-                kernel.read_host().await?.links.into_values().filter(|link| wishes.uplinks.contains(&link.name));
+            let named = kernel.read_host().await?.links.into_values().filter(|link| query.uplinks.contains(&link.name));
             found.uplinks =
                 named.map(|link| (link.name.clone(), link.set_addresses().map(|net| net.addr()).collect())).collect();
         }
-        if !wishes.public_addresses.is_empty() {
+        if !query.public_addresses.is_empty() {
             let (host, way_out) = (kernel.read_host().await?, kernel.default_route().await?);
             let link = way_out.and_then(|route| host.links.get(&route.link));
-            let translated =
-                wishes.public_addresses.iter().filter(|public| host.addresses().all(|own| own != **public));
+            let translated = query.public_addresses.iter().filter(|public| host.addresses().all(|own| own != **public));
             let behind = |public: &IpAddr| {
                 link?.set_addresses().map(|net| net.addr()).find(|own| own.is_ipv4() == public.is_ipv4())
             };
@@ -130,7 +94,6 @@ impl Surroundings {
 pub(super) struct Adapter<'a> {
     pub kernel: &'a dyn Kernel,
     pub desired: &'a Desired,
-    pub wishes: &'a Wishes,
     pub surroundings: &'a Surroundings,
     pub ruleset: &'a Ruleset,
     pub entry: TcpEntry,
@@ -142,12 +105,12 @@ impl Adapter<'_> {
         let Surroundings { routing, balancer_mask, uplinks, public_addresses, .. } = self.surroundings.clone();
         let mut findings = vec![];
         let mut exceptions = Exceptions {
-            list: self.wishes.direct.clone(),
-            defaults: self.wishes.defaults.clone(),
+            list: self.desired.direct_routes.clone(),
+            defaults: self.desired.default_routes.clone(),
             ..Exceptions::default()
         };
         exceptions.fail_closed = self.ruleset.guards.iter().map(|guard| guard.service).collect();
-        for service in self.wishes.failed_services(self.desired) {
+        for service in self.desired.failed_open() {
             exceptions.failed.insert(service.id);
             let cause = format!(
                 "no target of service {} responds, so new connections to the Internet bypass Arctic",
@@ -160,7 +123,7 @@ impl Adapter<'_> {
             ));
         }
         exceptions.list.extend(exceptions.failed.first().map(|_| (Selector::default(), Cause::TargetDown)));
-        if !self.wishes.defaults.is_empty() {
+        if !self.desired.default_routes.is_empty() {
             exceptions.list.extend(host_first::exceptions(self.kernel, &routing, self.desired).await);
             findings.extend(Family::BOTH.into_iter().filter_map(|family| self.bypassing(family)));
             match self.closed_networks().await {
@@ -204,10 +167,10 @@ impl Adapter<'_> {
             .routes
             .iter()
             .any(|route| route.network == everything && route.next_hop.is_some());
-        if !is_online || captures.iter().any(covers) || self.wishes.is_direct(everything) {
+        if !is_online || captures.iter().any(covers) || self.desired.is_direct(everything) {
             return None;
         }
-        let other = captures.iter().find(|capture| self.wishes.is_default(capture) && capture.ports.is_any())?;
+        let other = captures.iter().find(|capture| self.desired.is_default(capture) && capture.ports.is_any())?;
         let name = &self.desired.services.iter().find(|service| service.id == other.service)?.body.name;
         let cause = format!(
             "{} bypasses service {name}, whose route for everything covers only the other address family",
@@ -233,12 +196,12 @@ impl Adapter<'_> {
                 let (traffic, from) =
                     (Traffic::between(network, stranger(Family::of(network.addr()))), vec![attachment.id.clone()]);
                 let covers = |c: &Capture| {
-                    self.wishes.is_default(c)
+                    self.desired.is_default(c)
                         && c.dest.is_some_and(|net| net.contains(&traffic.dest))
                         && c.source.is_none_or(|net| net.contains(&network))
                 };
                 if self.ruleset.captures.iter().any(covers)
-                    && !self.wishes.is_direct(network)
+                    && !self.desired.is_direct(network)
                     && !gateway.is_own(network)
                 {
                     networks.push((attachment.id.1.clone(), network));

@@ -4,7 +4,7 @@ mod leaks;
 mod pass;
 
 use super::{
-    adaptation::{Surroundings, Wishes},
+    adaptation::{Surroundings, SurroundingsQuery},
     bindings,
     capture::CaptureSetting,
     desired::{Desired, Marks, compile},
@@ -116,7 +116,7 @@ pub struct Reconcile<S> {
     sites: SiteMap,
     /// The stored setting that the last pass saw.
     tcp_capture: Option<TcpCapture>,
-    wishes: Wishes,
+    query: SurroundingsQuery,
     surroundings: Surroundings,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
@@ -194,7 +194,7 @@ impl<S: Source> Reconcile<S> {
             kept_marks,
             network: Network::default(),
             tcp_capture: None,
-            wishes: Wishes::default(),
+            query: SurroundingsQuery::default(),
             surroundings: Surroundings::default(),
             exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
@@ -259,10 +259,8 @@ impl<S: Source> Reconcile<S> {
                 // other programs' rules are known.
                 let mut marks = self.marks.clone();
                 let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
-                self.look_around().await;
+                self.look_around(&desired).await;
                 compiled.forwarding.set_sites(self.with_public_addresses(sites));
-                compiled.forwarding.released_peers = self.source.released_peers();
-                compiled.forwarding.classes = self.source.classes();
                 compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
@@ -382,16 +380,15 @@ impl<S: Source> Reconcile<S> {
             arctic_core::model::Finding::new("route.return", cause, fix)
         });
         self.settings.findings.set("kept addresses", idle.collect());
-        let limits = self.source.limits();
         if desired.policy.is_none()
             && keeping.is_none()
-            && limits == Default::default()
+            && desired.limits == Default::default()
             && !desired.peers.keys().any(|peer| peer.is_restricted())
         {
             return Ok((desired, SiteMap::default()));
         }
         let mut sites = self.source.sites()?;
-        sites.limits = limits;
+        sites.limits = desired.limits.clone();
         sites.keep_addresses_in(keeping.unwrap_or_default());
         self.addresses.iter().for_each(|address| sites.insert_address(*address));
         Ok((desired, sites))
@@ -406,10 +403,7 @@ impl<S: Source> Reconcile<S> {
         let own_networks = &self.own_networks | &now.own_networks;
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
-            && self.source.wishes() == self.wishes
-            && self.source.tcp_capture() == self.tcp_capture
-            && self.source.classes() == self.settings.forwarding.borrow().classes
-            && self.source.released_peers() == self.settings.forwarding.borrow().released_peers;
+            && self.source.tcp_capture() == self.tcp_capture;
         if same {
             self.settings.status.send_modify(|s| s.applied_revision = revision);
         }
@@ -505,10 +499,10 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Reads the wishes and the surroundings. After an error, the last surroundings stay until they are polled again.
-    async fn look_around(&mut self) {
-        self.wishes = self.source.wishes();
-        match Surroundings::read(&*self.kernel, &self.wishes).await {
+    /// Reads the surroundings that matter for `desired`. After an error, the last surroundings stay until they are polled again.
+    async fn look_around(&mut self, desired: &Desired) {
+        self.query = SurroundingsQuery::of(desired);
+        match Surroundings::read(&*self.kernel, &self.query).await {
             Ok(found) => self.surroundings = found,
             Err(e) => self.reports.firewall.warn(&e.to_string()),
         }
@@ -521,7 +515,7 @@ impl<S: Source> Reconcile<S> {
     }
 
     async fn fits(&self) -> bool {
-        if Surroundings::read(&*self.kernel, &self.wishes).await.is_ok_and(|found| found != self.surroundings) {
+        if Surroundings::read(&*self.kernel, &self.query).await.is_ok_and(|found| found != self.surroundings) {
             return false;
         }
         let fits = self.firewall.fits(&*self.kernel).await;

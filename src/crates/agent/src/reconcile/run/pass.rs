@@ -64,11 +64,9 @@ impl<S: Source> Reconcile<S> {
         self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
         desired.own_networks.extend(&self.own_networks);
         let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
-        self.look_around().await;
+        self.look_around(&desired).await;
         compiled.forwarding.set_sites(self.with_public_addresses(sites.clone()));
-        compiled.forwarding.released_peers = self.source.released_peers();
-        compiled.forwarding.classes = self.source.classes();
-        compiled.forwarding.failed_open = self.wishes.failed_services(&desired).map(|service| service.id).collect();
+        compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
         self.sites = sites;
         self.keep_marks().await;
         if let EngineState::Failed(reason) = engines {
@@ -105,7 +103,6 @@ impl<S: Source> Reconcile<S> {
         let adapter = Adapter {
             kernel: &*self.kernel,
             desired: &desired,
-            wishes: &self.wishes,
             surroundings: &self.surroundings,
             ruleset: &ruleset,
             entry,
@@ -171,7 +168,7 @@ impl<S: Source> Reconcile<S> {
         let applied = &self.firewall.adaptation().exceptions;
         self.has_stale_bindings |=
             self.exceptions.send_if_modified(|known| std::mem::replace(known, applied.clone()) != *known);
-        if adaptation.exceptions.failed.is_empty() || self.wishes.uplinks.is_empty() {
+        if adaptation.exceptions.failed.is_empty() || desired.uplinks.is_empty() {
             outcome = outcome.and(self.kernel.set_direct_line(None).await);
         }
         outcome = outcome.and(self.kernel.route_aliases(ruleset.tunnel.is_some()).await);
