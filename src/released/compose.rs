@@ -14,7 +14,39 @@ pub fn read(
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
-    own::read(document, rules, variable).map(|(file, warnings)| (ClusterFile::of(file), warnings))
+    let ((file, mut found), place) = (own::read(document, rules, variable)?, document.root.place);
+    found.splice(..0, refusals(&file).into_iter().map(|text| Diagnostic::error(place, text)));
+    if found.iter().any(Diagnostic::is_error) {
+        return Err(found);
+    }
+    let warning =
+        |what| Diagnostic::warning(place, format!("`arctic::compose` leaves out {what}; use `arctic compose`"));
+    found.splice(..0, left_out(&file).into_iter().map(warning));
+    Ok((ClusterFile::of(file), found))
+}
+
+/// Returns an error for each setting without which this model would capture traffic that the file exempts. Every later
+/// option of a service is refused too, except for its class.
+#[inline]
+fn refusals(file: &own::ClusterFile) -> Vec<String> {
+    let mut refused = vec![];
+    for service in &file.services {
+        let options = service.options.keys().filter(|key| *key != "class").map(|key| format!("`{key}`"));
+        let direct = service.routes.iter().filter(|r| r.direct).map(|r| format!("the direct route {}", r.words()));
+        refused.extend(options.chain(direct).map(|what| {
+            format!("`arctic::compose` cannot express {what} of service {}; use `arctic compose`", service.name)
+        }));
+    }
+    refused
+}
+
+/// Describes the other settings that this model lacks. Earlier releases accept a file with them, so they only cause warnings.
+#[inline]
+fn left_out(file: &own::ClusterFile) -> Vec<String> {
+    let policy = file.policy.iter().map(|_| "the policy of the cluster".to_owned());
+    let sites = file.peers.iter().flat_map(|p| p.options.keys().map(|key| format!("`{key}` of peer {}", p.name)));
+    let classes = file.services.iter().filter(|s| !s.options.is_empty() || s.routes.iter().any(|r| r.class.is_some()));
+    policy.chain(sites).chain(classes.map(|service| format!("the classes of service {}", service.name))).collect()
 }
 
 #[inline]
@@ -330,7 +362,8 @@ impl SavedPlan {
     }
     #[inline]
     pub fn parse(text: &str) -> Result<Self, String> {
-        own::SavedPlan::parse(text).map(Self::of)
+        let plan = own::SavedPlan::parse(text)?;
+        refusals(&plan.file).into_iter().next().map_or_else(|| Ok(Self::of(plan)), Err)
     }
     #[inline]
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {

@@ -84,6 +84,29 @@ fn the_released_model_plans_without_the_later_settings() {
 }
 
 #[test]
+fn the_released_model_refuses_a_file_whose_traffic_it_would_send_another_way() {
+    for (key, changed) in [
+        ("direct", FILE.replace("class: realtime", "direct: true")),
+        ("fail_open", FILE.replace("class: background", "fail_open: true")),
+    ] {
+        let document = compose::parse(&changed).unwrap();
+        let found = compose::read(&document, Rules::Full, &|_| None).unwrap_err();
+        assert!(found.iter().any(|found| found.is_error() && found.message.contains(key)), "{found:?}");
+        let (file, _) = own::read(&document, Rules::Full, &|_| None).unwrap();
+        let saved = json!(own::SavedPlan::new("/".into(), &file, &own::Live::default(), &NEW, false));
+        assert!(SavedPlan::parse(&saved.to_string()).unwrap_err().contains(key));
+    }
+}
+
+#[test]
+fn the_released_model_warns_of_the_settings_that_it_leaves_out() {
+    let (_, found) = compose::read(&compose::parse(FILE).unwrap(), Rules::Full, &|_| None).unwrap();
+    for left_out in ["the policy of the cluster", "`fail_closed` of peer a", "the classes of service s"] {
+        assert!(found.iter().any(|found| found.message.contains(left_out)), "{found:?}");
+    }
+}
+
+#[test]
 fn a_saved_plan_keeps_its_format_and_passes_whole_through_the_released_type() {
     let (file, _) = own::read(&own::parse(FILE).unwrap(), Rules::Full, &|_| None).unwrap();
     let saved = json!(own::SavedPlan::new("/".into(), &file, &own::Live::default(), &NEW, false));
