@@ -1,9 +1,8 @@
 //! The compose model of release 0.2.0. It has no classes, no options of sites and no policy of the cluster.
 
+use super::model::ServiceSettings;
 use arctic_cli::compose::{self as own, *};
-use arctic_core::model::{
-    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, SiteSettings, Transport,
-};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, SiteSettings, Transport};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -15,7 +14,39 @@ pub fn read(
     rules: Rules,
     variable: &dyn Fn(&str) -> Option<String>,
 ) -> Result<(ClusterFile, Vec<Diagnostic>), Vec<Diagnostic>> {
-    own::read(document, rules, variable).map(|(file, warnings)| (ClusterFile::of(file), warnings))
+    let ((file, mut found), place) = (own::read(document, rules, variable)?, document.root.place);
+    found.splice(..0, refusals(&file).into_iter().map(|text| Diagnostic::error(place, text)));
+    if found.iter().any(Diagnostic::is_error) {
+        return Err(found);
+    }
+    let warning =
+        |what| Diagnostic::warning(place, format!("`arctic::compose` leaves out {what}; use `arctic compose`"));
+    found.splice(..0, left_out(&file).into_iter().map(warning));
+    Ok((ClusterFile::of(file), found))
+}
+
+/// Returns an error for each setting without which this model would capture traffic that the file exempts. Every later
+/// option of a service is refused too, except for its class.
+#[inline]
+fn refusals(file: &own::ClusterFile) -> Vec<String> {
+    let mut refused = vec![];
+    for service in &file.services {
+        let options = service.options.keys().filter(|key| *key != "class").map(|key| format!("`{key}`"));
+        let direct = service.routes.iter().filter(|r| r.direct).map(|r| format!("the direct route {}", r.words()));
+        refused.extend(options.chain(direct).map(|what| {
+            format!("`arctic::compose` cannot express {what} of service {}; use `arctic compose`", service.name)
+        }));
+    }
+    refused
+}
+
+/// Describes the other settings that this model lacks. Earlier releases accept a file with them, so they only cause warnings.
+#[inline]
+fn left_out(file: &own::ClusterFile) -> Vec<String> {
+    let policy = file.policy.iter().map(|_| "the policy of the cluster".to_owned());
+    let sites = file.peers.iter().flat_map(|p| p.options.keys().map(|key| format!("`{key}` of peer {}", p.name)));
+    let classes = file.services.iter().filter(|s| !s.options.is_empty() || s.routes.iter().any(|r| r.class.is_some()));
+    policy.chain(sites).chain(classes.map(|service| format!("the classes of service {}", service.name))).collect()
 }
 
 #[inline]
@@ -121,7 +152,7 @@ impl Service {
     }
     #[inline]
     pub fn settings(&self) -> ServiceSettings {
-        self.own().settings()
+        ServiceSettings::from_own(&self.own().settings())
     }
 }
 
@@ -206,7 +237,7 @@ impl LiveService {
     }
     #[inline]
     pub fn settings(&self) -> ServiceSettings {
-        self.own().settings()
+        ServiceSettings::from_own(&self.own().settings())
     }
 }
 
@@ -331,7 +362,8 @@ impl SavedPlan {
     }
     #[inline]
     pub fn parse(text: &str) -> Result<Self, String> {
-        own::SavedPlan::parse(text).map(Self::of)
+        let plan = own::SavedPlan::parse(text)?;
+        refusals(&plan.file).into_iter().next().map_or_else(|| Ok(Self::of(plan)), Err)
     }
     #[inline]
     pub fn moved(&self, live: &Live, contacts: &[Contact]) -> Vec<String> {
@@ -394,12 +426,12 @@ structs! {
     ClusterFile [license] [peers services] [policy]
     Peer [name endpoints qos_enabled api_access uplinks site] [] [options]
     Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
-        bandwidth_limit_mbps] [routes] [class fail_open]
+        bandwidth_limit_mbps] [routes] [options]
     Route [source dest ports priority] [] [class direct]
     Live [cluster_id] [peers services] [policy rules_with_ids policy_version]
     LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
     LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
-        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [class fail_open]
+        requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [options]
     LiveRoute [id version source dest ports priority is_applied] [] [class direct]
     Plan [warnings] [changes] []
     Change [symbol kind name about fields peers cuts_flows command] [routes steps] []
