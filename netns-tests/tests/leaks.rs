@@ -285,12 +285,13 @@ fn a_stream_from_the_tunnel_does_not_become_a_plain_flow_at_a_stop() {
     let (_, listener) = server.recv_from(&mut [0; 8]).unwrap();
     server.send_to(b"sound", listener).unwrap();
     client.recv(&mut [0; 8]).unwrap();
+    client.set_read_timeout(Some(std::time::Duration::from_millis(1))).unwrap();
     std::thread::scope(|scope| {
         let stopping = scope.spawn(|| cluster.london.stop().unwrap());
         while !stopping.is_finished() {
             server.send_to(b"sound", listener).unwrap();
-            // This pause only limits the rate of the stream.
-            std::thread::sleep(std::time::Duration::from_millis(1));
+            // The wait only limits the rate of the stream, so a timeout is no error.
+            drop(client.recv(&mut [0; 8]));
         }
     });
     let reversed = sites.london.sh(&format!("conntrack -L -p udp --orig-port-src {OWN_PORT}")).unwrap();
