@@ -26,7 +26,7 @@ const BE_LIBERAL: u8 = 0x08;
 const TCP_ESTABLISHED: u8 = 3;
 /// The states `TIME_WAIT` and `CLOSE`.
 const TCP_CLOSED: [u8; 2] = [7, 8];
-/// The bits of an entry's status: seen a reply, assured and confirmed; assured alone; source or destination NAT; offloaded.
+/// The status bits that a replaced entry keeps: `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
 const STATUS_KEPT: u32 = 0x0e;
 const STATUS_ASSURED: u32 = 0x04;
 const STATUS_NAT: u32 = 0x30;
@@ -119,9 +119,10 @@ fn status(message: &Message) -> u32 {
     status.and_then(|status| status.try_into().ok()).map_or(0, u32::from_be_bytes)
 }
 
-/// Returns an entry's flow from the client to the server. If conntrack may have missed the flow's beginning, the lower port is
-/// taken for the server's. For TCP, the flags show a missed handshake. A UDP flow is assured once it has lasted two seconds, so
-/// one that is not may have appeared only after the repair of the rules.
+/// Returns an entry's flow from the client to the server. If conntrack has missed the flow's beginning, it may have swapped the
+/// two, so the lower port is then taken for the server's. A TCP entry has missed the handshake if both directions have the flag
+/// `BE_LIBERAL`. A UDP entry becomes assured after two seconds, so one that is not assured may belong to an older flow that
+/// conntrack first saw when the rules were repaired.
 fn parse_from_client(message: &Message) -> Option<OpenFlow> {
     let flow = parse(message)?;
     let is_liberal = |kind: &u16| tcp_info(message, *kind).is_some_and(|flags| flags & BE_LIBERAL != 0);
@@ -152,7 +153,7 @@ pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<V
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
     let selected = |message: &Message| {
         let OpenFlow { flow, is_reversed } = parse_from_client(message)?;
-        // Only this mark makes the rules apply to both directions.
+        // In a reversed entry the client's packets count as replies, and the rules capture those only with the mark `carried`.
         new_mark(&flow).map(|mark| (flow, if is_reversed { mask.carried() } else { mark }))
     };
     for message in list(netlink, |message| selected(message).is_some())? {

@@ -18,7 +18,8 @@ const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
 /// The largest send buffer that autotuning gives a TCP socket, and the kernel's default for it.
 const SEND_BUFFER_MAX: &str = "net/ipv4/tcp_wmem:max";
 const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
-/// With early demultiplexing, the kernel refuses to forward a segment that matches a local socket, even one in TIME-WAIT.
+/// The agent turns this off while it forwards captured SYNs. With early demultiplexing, the kernel refuses to forward a segment
+/// that matches a local socket, even one in TIME-WAIT.
 const EARLY_DEMUX: &str = "net/ipv4/tcp_early_demux";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// This socket option comes from `linux/socket.h`. The libc crate lacks it.
@@ -256,7 +257,7 @@ impl Sysctls {
             wanted.extend(links_in(V4_LINKS).map(|link| HostSetting::LooseReversePath { link }));
         }
         if self.needed.get(&NeededBy::Tunnel).is_some_and(|needed| !needed.is_empty()) {
-            // Replies leave the tunnel from sources that the main table routes elsewhere.
+            // Replies come out of the tunnel with sources that the main table routes elsewhere, so a strict filter drops them.
             wanted.extend(tunnel_devices().map(|link| HostSetting::LooseReversePath { link }));
         }
         wanted

@@ -56,8 +56,8 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the API server pauses after `accept` fails, which usually means that the process has run out of file
 /// descriptors.
 const ACCEPT_RETRY: Duration = Duration::from_millis(100);
-/// The limits on concurrent requests and on buffered request bodies for one channel. A caller that is not trusted needs
-/// only to learn that.
+/// The limits on concurrent requests and on buffered request bodies for one channel. Those of an untrusted caller are small,
+/// because it only needs to receive a refusal.
 const REQUESTS_MAX: u32 = 1024;
 const WINDOW_BYTES: u32 = 2 << 20;
 const UNTRUSTED_REQUESTS_MAX: u32 = 4;

@@ -9,10 +9,10 @@ use arctic_core::{model::Destination, routing::Forwarding, wire::ip::TCP};
 use arctic_host::kernel::{Family, FlowFilter, MarkMask, TrackedFlow, alias_network};
 use std::{net::IpAddr, sync::Arc};
 
-/// Returns a filter that selects the conntrack entries to delete after a route change. It selects three kinds of non-TCP
-/// flow. The first uses the IP tunnel although no route in `tunnelled` matches it any more. The second is still
-/// masqueraded although a route now matches it and should send it through the tunnel. The third comes from an alias
-/// and is not masqueraded, because it began while the rules were missing.
+/// Returns a filter that selects the conntrack entries to delete after a route change. It selects a non-TCP flow that uses the IP
+/// tunnel although no route in `tunnelled` matches it any more, or that is still masqueraded although a route should now send it
+/// through the tunnel. It also selects a flow from an alias that is not masqueraded, because it began while the rules were
+/// missing.
 pub(super) fn stale(
     mask: MarkMask,
     tunnelled: Arc<Forwarding>,

@@ -45,7 +45,7 @@ pub(super) struct Situation<'a> {
     pub desired: &'a Desired,
     pub tunnel: &'a TunnelState,
     pub has_device: bool,
-    /// Whether the agent was a member when it started. Without a stored value, an earlier release has set it up.
+    /// Whether the agent was a cluster member when it started. A member without a stored mode was set up by an earlier release.
     pub was_member: bool,
 }
 

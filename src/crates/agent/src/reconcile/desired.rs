@@ -89,7 +89,7 @@ impl Desired {
         Self { services, paths, ..Self::idle(Some(local)) }.with_peers(trusted)
     }
 
-    /// A host that is in no cluster has only the services of its lost database.
+    /// A host that is in no cluster is the source of every service here, because it has only those saved in `guards.json`.
     pub(super) fn is_source_of(&self, service: &Service) -> bool {
         self.local.is_none_or(|local| service.body.source_peer_id == local)
     }

@@ -125,7 +125,8 @@ impl Firewall {
         let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
         let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports));
         let has_changed = control.set_routing_lock(&lock).await?;
-        // The route to the tunnel's device goes with that device, whose loss is reported by itself.
+        // Without locked destinations, the lock has only the route to the tunnel's device. The kernel deletes that route with the
+        // device, whose loss is reported separately, so restoring it does not count as a repair.
         let is_repair = has_changed && before.as_ref() == Some(&lock) && !lock.destinations.is_empty();
         self.lock = Some(lock);
         ports.map(|_| is_repair)

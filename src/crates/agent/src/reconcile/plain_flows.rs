@@ -52,7 +52,7 @@ impl Coverage {
         self.guarded.route_for(flow.source, destination(flow), None).is_some()
     }
 
-    /// Returns whether a flow may take plain routing against a route.
+    /// Returns whether a flow may be taking plain routing although one of Arctic's routes covers it.
     fn is_bypassed_by(&self, flow: &TrackedFlow) -> bool {
         let to = destination(flow);
         let is_to_peer = |port| self.ruleset.peers.contains(&PeerSocket { ip: to.ip, protocol: to.protocol, port });
@@ -102,7 +102,8 @@ impl PlainFlows {
         let (reclaimed, older): (Vec<_>, Vec<_>) = (bypassing(kernel, &coverage).await?.into_iter())
             .partition(|flow| flow.protocol != TCP || coverage.is_guarded(flow));
         reclaim(kernel, &coverage, &reclaimed).await?;
-        // A connection that the earlier rules should have captured has escaped in a gap whose report is still to come.
+        // A connection that the previous rules should have captured opened while they were damaged. It is kept out of `older`, so
+        // that `end_escaped` still ends and counts it.
         let has_escaped = |flow: &TrackedFlow| {
             before.as_ref().is_some_and(|before| before.is_bypassed_by(flow)) && !self.older.contains(&id(flow))
         };
@@ -122,7 +123,7 @@ impl PlainFlows {
     }
 }
 
-/// Returns the open flows that this host sends or forwards by plain routing against a route.
+/// Returns the open flows that this host sends or forwards by plain routing although one of Arctic's routes covers them.
 async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<TrackedFlow>, KernelError> {
     let ruleset = &coverage.ruleset;
     let has_routes = !ruleset.captures.is_empty() || !ruleset.guards.is_empty();
@@ -155,7 +156,7 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
         _ if own.contains(&flow.dest) => false,
         _ if !own.contains(&flow.source) => !may_be_bridged(flow) || coverage.is_guarded(flow),
         Some((port, _)) if flow.protocol == TCP => sockets.contains(&SocketAddr::new(flow.source, port)),
-        // The host's own flows are never offloaded.
+        // This host's own datagrams are never offloaded, so they bypass the rules only if conntrack takes them for replies.
         _ => *is_reversed,
     });
     Ok(flows.into_iter().map(|open| open.flow).collect())

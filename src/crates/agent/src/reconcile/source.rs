@@ -97,7 +97,7 @@ impl StoreSource {
         Self { capture: Some(capture), ..self }
     }
 
-    /// Keeps up the guards of a lost database until this host is a member again.
+    /// Applies the guards that were saved before the database was lost, until this host is a cluster member again.
     pub(crate) fn with_guards(self, guards: Option<Guards>) -> Self {
         Self { guards, ..self }
     }
@@ -129,7 +129,7 @@ impl Source for StoreSource {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
-            // The kind of a route is only its source's claim.
+            // Only the source peer says that a route leads to a public address of this host, so the endpoints must confirm it.
             let endpoints = v.peer(local)?.map(|own| own.all_endpoints()).unwrap_or_default();
             desired.public_addresses.retain(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
             desired.own_networks = v.own_site()?.left_out;

@@ -249,7 +249,7 @@ impl Tx<'_> {
             return self.store_cluster_policy(author.peer_id);
         }
         match self.publish_cluster_policy(author) {
-            // That must not prevent the removal. The next attempt to publish the policy reports it.
+            // A policy that is too large to publish must not prevent the removal. The next attempt to publish it reports that.
             Err(StoreError::Record(RecordError::TooLarge { .. })) => Ok(()),
             published => published,
         }

@@ -14,8 +14,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// own services.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Onward {
-    /// The destination network of each route through which this peer can forward traffic from other peers. The flag is
-    /// set if following the routes for that network from peer to peer would loop back to this peer.
+    /// Maps the destination network of each route through which this peer can forward traffic from other peers to whether
+    /// following the routes for that network from peer to peer would loop back to this peer.
     destinations: BTreeMap<IpNet, bool>,
     prefix_lengths: BTreeSet<u8>,
 }

@@ -108,7 +108,7 @@ impl Processes {
 
     /// Passes on a datagram that belongs to no session here. Returns whether it may belong to another process.
     pub fn pass_to_predecessors(&self, arrival: Path, datagram: &[u8]) -> bool {
-        // The newest process is connected to all others.
+        // Only the newest process passes datagrams on, because it has a connection to each of the older ones.
         for (_, process) in self.predecessors.iter().filter(|_| self.successors.is_empty()) {
             process.push(|out| {
                 put_path(out, arrival);

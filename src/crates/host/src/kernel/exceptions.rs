@@ -56,7 +56,8 @@ impl Selector {
         let mut all = Vec::from_iter(self.interface.clone().map(Match::EnteredBy));
         all.extend(self.mark.map(|(value, mask)| Match::Mark { value, mask }));
         if !all.is_empty() {
-            // Conntrack has neither field, so the NAT binding of a flow in the tunnel could not be renewed for plain routing.
+            // A flow that is already in the tunnel stays there. Moving it to plain routing means deleting its NAT binding, and
+            // conntrack records neither the interface nor the fwmark by which the agent could find that entry.
             all.push(Match::ConnectionMarkIsNot { value: mask.carried(), mask: mask.bits() });
         }
         all.extend(self.source.map(Match::Source).into_iter().chain(self.dest.map(Match::Dest)));

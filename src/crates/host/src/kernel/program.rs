@@ -174,7 +174,7 @@ pub enum Match {
     DestPortIn(&'static str),
     /// Matches a packet whose destination is an address of this host, a broadcast address or a multicast address.
     DestNotForwarded,
-    /// Matches every other destination.
+    /// Matches a packet that `DestNotForwarded` does not match, which is a unicast packet for another host.
     DestForwarded,
     /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address
     /// family.

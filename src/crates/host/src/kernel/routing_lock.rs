@@ -96,7 +96,8 @@ pub struct RoutingLock {
     pub exempt_mark: u32,
     /// Arctic's bits of the fwmark.
     pub mark_bits: u32,
-    /// The networks that stay outside the lock. A lookup of one of their addresses says nothing about a wider network.
+    /// The host's own networks, which stay outside the lock. Their addresses are avoided when the plain route of a wider locked
+    /// network is looked up, because they have routes of their own.
     pub own_networks: BTreeSet<IpNet>,
 }
 
@@ -189,8 +190,9 @@ impl Builder<'_> {
 
     fn lead_into_tunnel(&mut self, device: &str) {
         let (ruleset, lookup) = (self.ruleset, LockAction::Lookup(TABLE_INTO_TUNNEL));
-        // To offload a flow at a reply from the tunnel, the kernel looks up the route of the requests. It names the tunnel's
-        // device, but not the fwmark. IPv4 then assumes that the destination is on that device, whereas IPv6 ignores it.
+        // When a reply from the tunnel causes a flow to be offloaded, the kernel looks up the route for the other direction, with
+        // the tunnel as the output device but without the fwmark. IPv4 then assumes that the destination is on that device. IPv6
+        // ignores the device, so it needs this rule.
         if self.family == Family::V6 {
             self.add(0, LockSelector { leaves_by: Some(device.to_owned()), ..LockSelector::default() }, lookup);
         }
@@ -211,8 +213,9 @@ impl Builder<'_> {
     fn exempt(&mut self, guards: &[&Capture], server_ports: &BTreeSet<u16>) {
         let (ruleset, family) = (self.ruleset, self.family);
         let any = LockSelector::default;
-        // The kernel reads a packet's ports for a reverse-path check or a second lookup only if some rule without `iif lo` names
-        // a protocol or a port. The rules for the host's servers need that, and the condition makes no difference here.
+        // This rule looks up an empty table, so its protocol changes no route. But the kernel reads a packet's ports for a
+        // reverse-path check or a second lookup only if some rule without `iif lo` names a protocol or a port, and the rules for
+        // the host's servers depend on those ports.
         self.add(END, LockSelector { protocol: Some(TCP), ..any() }, LockAction::Lookup(TABLE_EMPTY));
         let marked = |value| LockSelector { mark: Some((value, ruleset.mask.bits())), ..any() };
         self.skip(SKIP_MARKED, marked(exempt_mark(ruleset)));
@@ -240,7 +243,7 @@ impl Builder<'_> {
             SKIP_EXCLUDED,
             LockSelector { dest_ports: Some((dhcp_server, dhcp_server)), ..from_host(UDP, dhcp_client) },
         );
-        // At boot, the lock is installed before the SSH server listens.
+        // The SSH port is always exempt, because at boot the lock is installed before the SSH server listens.
         for port in server_ports.iter().copied().chain([SSH_PORT]).filter(|port| RULE_PORTS.contains(port)) {
             self.skip(SKIP_EXCLUDED, from_host(TCP, port));
         }

@@ -26,9 +26,9 @@ use std::{
     time::Duration,
 };
 
-/// More routes to public networks than this are a table of the Internet, which stands in for a default route.
+/// A host with more routes to public networks than this has a full Internet table, which counts as a default route.
 const PUBLIC_ROUTES_MAX: u64 = 10_000;
-/// The number of routes divided by this is the lifetime of a reading in seconds.
+/// The routes are cached for one second per this many public routes, so that a large table is read less often.
 const ROUTES_PER_SECOND: u64 = 3_000;
 
 #[derive(Default)]
@@ -45,9 +45,10 @@ struct Origin {
 }
 
 impl Origin {
-    /// Not every DHCP client labels its routes. OpenWrt calls them static but gives them a source, and the script of dhclient
-    /// leaves only the lease of the interface's address as a trace. BusyBox leaves none, so an unlabelled route into the
-    /// Internet by an uplink does not count either.
+    /// Returns whether the route may have come from the network, as by DHCP or a router advertisement. Not every DHCP client
+    /// labels its routes. OpenWrt labels them static, but gives them a source address. Those of dhclient and BusyBox have no
+    /// label, so the caller sets `is_suspect` if the interface has a leased address, or if the route leads to a public network
+    /// through the gateway of an uplink.
     fn may_be_the_network(self, is_uplink: bool, is_suspect: bool) -> bool {
         match self.protocol {
             RouteProtocol::Dhcp | RouteProtocol::Ra | RouteProtocol::IcmpRedirect => true,
@@ -95,7 +96,7 @@ impl Reader {
                 .filter(|(route, _)| !route.is_throw && is_default_route(route.network))
                 .map(|(route, _)| link(route)),
         );
-        // A DHCP server that sends routes can leave out the default one.
+        // A DHCP server that sends routes can leave out the default one, so a route to a public network also marks an uplink.
         let is_uplink = |route: &HostRoute| uplinks.contains(&link(route)) || is_public(route);
         let is_suspect = |route: &HostRoute| {
             leased.contains(&link(route))

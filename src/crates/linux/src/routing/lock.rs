@@ -22,8 +22,9 @@ use std::{
     net::IpAddr,
 };
 
-/// Each destination has up to three routes. The first gives the host's own sockets the source address and the MTU that plain
-/// routing would. The kernel deletes it with that address, and the second with the device.
+/// Each destination has up to three routes, in the order of these metrics. The first leads to the dead-end device with the source
+/// address and the MTU of plain routing, for the host's own sockets. If that address goes, the kernel deletes the route, and the
+/// second leads to the device without them. If the device goes too, a `blackhole` route remains.
 const METRIC_LIKE_PLAIN: u32 = 1;
 const METRIC_DEVICE: u32 = 2;
 const METRIC_LAST: u32 = 3;
@@ -63,14 +64,16 @@ pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome,
     let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
     // Without a device, the blackhole routes still lock. The error is returned at the end.
     let device = if lock.destinations.is_empty() { Ok(None) } else { writer.create_device().map(Some) };
-    // The lookups of plain routes need the rules that skip the lock, and a rule that locks needs its routes.
+    // The order matters. The rules that skip the lock come first, because `wanted_routes` uses them to look up plain routes. The
+    // rules that lock come last, when their tables have been filled.
     let mut rules = lock.rules.clone();
     writer.add_rules(rules.iter().filter(|rule| !rule.locks()))?;
     let routes = writer.wanted_routes(device.clone().unwrap_or_default(), routed)?;
     let found = writer.add_routes(&routes)?;
     writer.add_rules(rules.iter().filter(|rule| rule.locks()))?;
     let has_changed = writer.outcome.has_changed;
-    // These rules follow the host's addresses and other programs' rules, so a change of them is no repair.
+    // These rules are derived from the host's addresses and other programs' rules. They change without any damage to the lock, so
+    // `has_changed` was read before them.
     let mut derived = writer.rules_for_unbound_sockets()?;
     if !lock.destinations.is_empty() {
         derived.extend(rule::read_copyable(rtnl)?.iter().filter_map(|foreign| foreign.for_exempt_packets(lock)));
@@ -272,7 +275,7 @@ impl Writer<'_> {
     }
 }
 
-/// How many routes of the main table within the locked networks lend their source address. The widest ones are chosen.
+/// The most routes of the main table within the locked networks whose source address the lock copies. The widest are chosen.
 const SPECIFICS_MAX: usize = 256;
 /// The kernel stores no larger MTU in a route.
 const MTU_MAX: u32 = 65_520;

@@ -253,7 +253,8 @@ impl Listed {
             ports: ports.parse().ok()?,
             interface: self.interface(FRA_IIFNAME),
             mark: self.mark().filter(|(_, mask)| *mask != 0),
-            // An unbound socket has the address of an uplink only because the default route leads there.
+            // A rule with a source makes no exception for this host's own packets. An unbound socket has the address of an uplink
+            // only because the default route leads there, and not because it has chosen that uplink.
             is_only_forwarded: self.source().is_some(),
         })
     }

@@ -29,7 +29,8 @@ pub fn set_direct_line(rtnl: &Rtnl, link: Option<u32>) -> Result<(), KernelError
 }
 
 pub fn route_aliases(rtnl: &Rtnl, on: bool, exempt_mark: u32) -> Result<(), KernelError> {
-    // Unlike a plain lookup, a socket tries again with a source address. Nothing is sent.
+    // The aliases need the route if a socket can connect although a route lookup without a source fails. A socket retries with a
+    // source address, so it also finds the routes for a source prefix. Connecting a UDP socket sends nothing.
     let [_, far] = FAR_AWAY;
     let connects = || UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).and_then(|socket| socket.connect((far, 9))).is_ok();
     let is_needed = on && connects() && next_hop(rtnl, far, exempt_mark)?.is_none();

@@ -160,7 +160,7 @@ fn warnings(requests: &[RouteRequest], networks: &BTreeSet<IpNet>) -> Vec<String
         let found = networks.iter().filter(|net| requests.iter().any(|request| !request.is_direct && is(request, net)));
         found.map(IpNet::to_string).collect::<Vec<_>>().join(", ")
     };
-    // Nobody expects a default route to take the traffic to a local network.
+    // A default route gets no warning, because nobody expects it to capture the traffic to a local network.
     let left = some(&|request, net| {
         !request.dest.is_some_and(is_default_route) && covers_among_others(request.source, request.dest, *net)
     });

@@ -47,7 +47,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
     let editable = r.node().check_editable(|id| id == author.peer_id.to_string()).await;
     if options.forget.is_some() {
-        // The network may have lost its route only a moment ago.
+        // The offers are applied first, because the network to forget may have lost its route only a moment ago.
         r.node().sites().follow_offers().await?;
     }
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;

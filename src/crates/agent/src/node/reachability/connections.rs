@@ -128,7 +128,7 @@ impl Reachability {
         let chosen = link.channel(Need::Tcp).await.map_err(RequestError::Io)?;
         match chosen.path {
             ChannelPath::Relay(relay) => {
-                // Requests may be taking the session, and then nothing else would notice that the relay has failed.
+                // The link probes the relay, because requests may all be using the session, and would not notice its failure.
                 link.update(|state, now| state.machine.request_probe(now));
                 Ok(Connection::to(peer, self.connect_via(relay, peer, purpose).await?))
             }

@@ -111,7 +111,7 @@ impl Links {
     fn note_proof(&self, peer: PeerId, at: Option<IpAddr>) {
         self.proven.send_if_modified(|proven| {
             let at = at.map(|ip| ip.to_canonical()).or(proven.get(&peer).copied().flatten());
-            // A peer without an address is no news to the watchers, which would plan all sites again.
+            // The watchers are woken only if the address has changed, because they then plan all sites again.
             proven.insert(peer, at).flatten() != at
         });
     }

@@ -61,7 +61,7 @@ impl Courier {
             let recipient = known.unwrap_or(Recipient { instance: heard.instance, ..Recipient::default() });
             let recipient = self.recipients.entry(peer).or_insert(recipient);
             let is_due = recipient.sent != Some(version) && !recipient.is_too_old && recipient.retry_at <= now;
-            // Without a link the request would be in plain HTTP.
+            // A report is sent only over a link, because any other request would travel in unencrypted HTTP.
             if is_due
                 && self.requests.len() < IN_FLIGHT_MAX
                 && let Some(link) = self.reachability.link(peer)

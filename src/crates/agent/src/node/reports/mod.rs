@@ -260,7 +260,7 @@ impl Reports {
 
     async fn examine(&self, rounds: &mut Rounds, others: &[PeerRow]) -> Result<Report, Refused> {
         let (revision, now) = (*self.store.revision().borrow(), self.clock.mono());
-        // While a fleet grows, its records change all the time.
+        // The records of a growing cluster change all the time, so the configuration is checked again only after a pause.
         let pause = BATCHES_PER_CHECK * self.member.batch_time();
         if rounds
             .configuration_at

@@ -128,7 +128,7 @@ impl Report {
             clean(&mut problem.id, WORD_MAX_BYTES);
             clean(&mut problem.cause, TEXT_MAX_BYTES);
             if problem.fix.len() > TEXT_MAX_BYTES {
-                // Half of a command could do harm.
+                // A long fix is replaced instead of truncated, because running half of a command could do harm.
                 problem.fix = "Run `arctic doctor` on that host for the steps.".to_owned();
             }
             clean(&mut problem.fix, TEXT_MAX_BYTES);

@@ -23,7 +23,7 @@ impl Uplinks {
             uplinks.sort_by_key(|uplink| (uplink.cost(), Some(uplink.index()) != current.or(usual)));
             let lines = Vec::from_iter(uplinks.iter().map(|uplink| uplink.index()));
             let found = race::first(lines, HEAD_START, |line| self.clone().try_line(line)).await.and_then(Result::ok);
-            // Another line would end the connections on this one, so it stays until another is known to work.
+            // Changing the uplink ends the connections that use it, so the current one stays until another is known to work.
             current = found.or(current).filter(|_| !exceptions.borrow().failed.is_empty());
             if let Err(e) = self.env.kernel.set_direct_line(current).await {
                 tracing::warn!("the routing table chooses the line for direct traffic: {e}");

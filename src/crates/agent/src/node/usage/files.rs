@@ -58,18 +58,19 @@ impl Files {
                 _ => count = count * 4 / 5,
             }
         };
-        // A clock that is ahead for less than a day makes nothing expire, and neither does one that is months ahead.
+        // Two rules keep a wrong clock from deleting the record. Ages count from the 24th newest file at the latest, in case the
+        // clock is ahead for less than a day. A file older than twice `KEPT_HOURS` does not expire, in case it is months ahead.
         let latest = hours.iter().rev().take(24).next_back().map_or(hour, |latest| hour.min(*latest));
         let has_expired = |old: u64| (KEPT_HOURS + 1..2 * KEPT_HOURS).contains(&latest.saturating_sub(old));
         let mut hours = Vec::from_iter(hours);
         hours.sort_by_key(|other| other.abs_diff(hour));
-        // Once the present has a whole record, the hours of other times go too.
+        // The number of files is limited too, and those farthest from the current hour are deleted first.
         let is_dropped = |(nearer, other): &(usize, u64)| *nearer as u64 > KEPT_HOURS + 24 || has_expired(*other);
         hours.into_iter().enumerate().filter(is_dropped).try_for_each(|(_, old)| fs::remove_file(self.path(old)))?;
         self.replace(self.path(hour), &bytes)
     }
 
-    /// Without this file, only the bytes of the time without an agent are missed.
+    /// Returns the saved counters of the uplinks. If the file is lost, only the bytes sent while no agent ran go uncounted.
     pub fn tallies(&self) -> BTreeMap<String, Tally> {
         fs::read(self.0.join(TALLIES)).ok().and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default()
     }

@@ -48,7 +48,7 @@ pub struct Group {
     pub time: Option<UnixTime>,
     pub kind: RowKind,
     pub account: Account,
-    /// The bytes that the clients have sent and received. Overhead and bypassing traffic have only a sum, which is the first.
+    /// The bytes that the clients have sent and received. The kinds `Overhead` and `Bypass` have only a total, in `bytes[0]`.
     pub bytes: [u64; 2],
 }
 
@@ -133,7 +133,8 @@ impl<'a> Summary<'a> {
         all
     }
 
-    /// The rest keeps its time and its uplink, so that the sums of those stay whole.
+    /// Keeps the `count` largest groups, and merges the others into groups of the kind `Other`. Those are still separated by time
+    /// and uplink, so that the totals for each stay correct.
     fn keep_largest(&mut self, mut count: usize) {
         for group in self.take_by_size() {
             let rest = Account { uplink: group.account.uplink.clone(), ..Account::default() };

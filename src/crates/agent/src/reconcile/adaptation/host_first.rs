@@ -11,8 +11,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 const TABLE_MAIN: u32 = 254;
 
-/// Returns the mask of a rule of mwan3, which gives its line n the table n, the mark n and the priority 2000 + n. It marks all
-/// traffic, so its rules are the host's default route and no exception.
+/// Returns the fwmark mask of a policy rule if the rule is mwan3's, which gives its uplink n the table n, the mark n and the
+/// priority 2000 + n. mwan3 marks all traffic, so its rules count as the host's default route and create no exception.
 pub(super) fn mwan3_mask(priority: u32, (value, mask): (u32, u32), table: Option<u32>) -> Option<u32> {
     let line = value.checked_shr(mask.trailing_zeros()).filter(|line| *line != 0)?;
     (priority.checked_sub(2000) == Some(line) && table.is_none_or(|table| table == line)).then_some(mask)
@@ -25,7 +25,8 @@ pub(super) async fn exceptions(
 ) -> Vec<(Selector, Cause)> {
     let peers = BTreeSet::from_iter(peer_addresses(desired).map(|(ip, _)| ip));
     let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN && !route.is_throw);
-    // A route through a peer is the way that Arctic replaces. So is the way to the peers on a host without a default route.
+    // A route whose gateway is a peer creates no exception, because Arctic is meant to carry that traffic. Neither does a route
+    // through a gateway on an interface in `ways_out`, by which a host without a default route reaches its peers.
     let mut ways_out = BTreeSet::new();
     for ip in
         peers.iter().filter(|ip| !main().any(|route| is_default_route(route.network) && route.network.contains(*ip)))
@@ -36,7 +37,7 @@ pub(super) async fn exceptions(
     let specific = main().filter(|route| !is_default_route(route.network) && !route.next_hop.is_some_and(is_way_out));
     let mut found = Vec::from_iter(specific.map(|route| (Selector::to(route.network), Cause::HostRoute)));
     found.extend(peer_addresses(desired).map(|(ip, endpoint)| {
-        // A name server could name any address, so a name exempts only SSH and the agent's own port.
+        // A forged DNS response could hold any address, so an endpoint with a host name exempts only SSH and the agent's port.
         let ports =
             if endpoint.ip().is_some() { "any".to_owned() } else { format!("tcp/22,tcp/{}", endpoint.port().max(1)) };
         (
@@ -67,7 +68,8 @@ pub(super) async fn exceptions(
     found
 }
 
-/// Returns the addresses at which the administrators' hosts are reached. Further private ones belong to their sites.
+/// Returns the addresses of the administrators' endpoints. A private address counts only for a peer's first endpoint, because any
+/// other is taken to be within that peer's site.
 fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)> {
     let endpoints = desired
         .peers

@@ -255,7 +255,8 @@ impl Sizing {
     /// refusing new flows is not enough.
     pub fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
         let overdraft = if is_established { ESTABLISHED_OVERDRAFT } else { OVERDRAFT };
-        // When an advance is returned, the same bytes exceed the flow's share by more, but they take no new memory.
+        // A charge that does not grow takes no new memory, so it is always granted. It could otherwise fail when the flow's share
+        // has shrunk, as it does when the flow returns an advance to the memory budget.
         let used_max = if bytes <= self.charged { f64::INFINITY } else { overdraft };
         let is_granted = self.share.try_set_backlog(bytes, used_max);
         if is_granted {

@@ -61,8 +61,8 @@ impl Ruleset {
         Match::Mark { value: self.mask.own(), mask: self.mask.bits() }
     }
 
-    /// No rule can see that a socket is bound to an interface. It shows afterwards, because the SYN leaves by that interface
-    /// despite its fwmark.
+    /// Adds the chain that leaves the connections of sockets that are bound to an interface to plain routing. No rule can see
+    /// that binding, but it shows after routing, because the SYN leaves by that interface despite its fwmark.
     fn release_bound_sockets(&self, table: &mut Table, exceptions: &Exceptions, shape: Shape) {
         let Some(kept) = exceptions.for_bound_sockets(&self.captures) else { return };
         let mask = self.mask.bits();
@@ -83,8 +83,9 @@ impl Ruleset {
         table.sets.extend(kept.maps);
     }
 
-    /// Linux routes a packet again when a route chain changes its fwmark, and then forgets the uplink that the agent has named.
-    /// mwan3 leaves a packet alone that has all of its bits, and a filter chain can set them without that effect.
+    /// Returns the rules that keep mwan3 from choosing the uplink of the agent's packets. When mwan3 changes an fwmark, Linux
+    /// routes the packet again and forgets the agent's choice. mwan3 skips a packet in which all bits of its `mask` are set, so
+    /// these rules set them first, in a filter chain, where a new fwmark causes no second route lookup.
     fn evade(&self, mask: u32) -> Vec<Rule> {
         let to_peers = [Match::Protocol(UDP), Match::PeerSocket(Family::V4), Match::PeerSocket(Family::V6)];
         let rule = |to_peer| {
@@ -101,7 +102,8 @@ impl Ruleset {
         Match::Mark { value: self.mask.tunnel_bit(), mask: self.mask.tunnel_bit() }
     }
 
-    /// An uplink whose packets another program sends elsewhere must not pass for a working one.
+    /// Returns the rules that drop the agent's UDP packets if they leave by one uplink with the address of another. If such a
+    /// rerouted packet arrived, the uplink for which it was meant would appear to work.
     fn drop_diverted(&self, uplinks: &BTreeMap<String, Vec<IpAddr>>) -> Vec<Rule> {
         let mut rules = vec![];
         for (name, own) in uplinks {

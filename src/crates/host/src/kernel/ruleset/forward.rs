@@ -105,7 +105,8 @@ impl Ruleset {
             Action::Jump(FORWARDED_TCP.into()),
             "record the service of a new TCP connection",
         );
-        // Any earlier, a reverse-path check that uses the fwmark would find the local route and drop the segment.
+        // The tunnel bit is cleared only at the end of the forward hook. Without that bit the fwmark selects the local route to
+        // the proxy, so a reverse-path check that uses the fwmark would drop the segment.
         let judged = Rule {
             action: Action::SetMark { value: 0, mask: self.mask.tunnel_bit() },
             comment: "give the segment the fwmark of its service".to_owned(),
@@ -158,7 +159,8 @@ impl Ruleset {
             Rule::new([Match::NotOpening, Match::Captured { mask }], Action::Accept, "keep the mark of the connection"),
             Rule::new([], Action::MarkConnection { value: 0, mask }, "clear the mark of the connection"),
         ];
-        // On older kernels, one rule cannot combine some bits of the fwmark with the other bits of the connection mark.
+        // The fwmark is copied with one rule per bit, because on older kernels a single rule cannot combine some bits of the
+        // fwmark with the other bits of the connection mark.
         let bits = (0..u32::BITS - self.last_mark().leading_zeros()).map(|n| self.mask.service(1 << n));
         rules.extend(bits.map(|bit| {
             Rule::new(

@@ -32,15 +32,16 @@ impl Ruleset {
         let skip =
             |link: &str| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "skip a packet for the agent");
         let mut postrouting = Vec::from_iter(self.tunnel.iter().map(|tunnel| skip(&tunnel.device)));
-        // On a target peer, a server's reply is addressed to the client's alias. Conntrack keeps translating it after the
-        // service and its policy rules have gone.
+        // On a target peer, conntrack translates the destination of a server's reply to the client's alias, even after the
+        // service and its policy rules have gone. Such a reply would take plain routing, so it is dropped.
         postrouting
             .extend(Family::BOTH.map(|family| discard([Match::Dest(alias_network(family)), Match::DestForwarded])));
         if !self.guards.is_empty() {
             let exempt = Match::Mark { value: exempt_mark(self), mask: self.mask.bits() };
             let comment = "remove the fwmark that has led a packet past the routing lock";
             let clear = Rule::new([exempt], self.clear_mark(), comment);
-            // A firewall may accept whatever arrives with one of Arctic's marks, as earlier guides recommended.
+            // The exempt mark is cleared before the host's input chains see it. Their rules may accept any packet with one of
+            // Arctic's marks, as earlier guides recommended.
             table.chains.push(Chain::base(
                 "arrived",
                 ChainKind::Filter,
@@ -166,7 +167,8 @@ impl Ruleset {
                 "remove the fwmark before the flow can be offloaded",
             ));
             if adaptation.has_flowtable {
-                // Such a reply would offload its flow with the plain route, and the requests would then skip all rules.
+                // A reply of a tunnelled flow is dropped if it arrives outside the tunnel. The kernel would otherwise offload the
+                // flow with the plain route, and the client's packets would then skip all rules.
                 let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
                 rules.extend([
                     Rule::new([leaves()], Action::Accept, "skip a packet that enters the IP tunnel"),
@@ -196,12 +198,13 @@ impl Ruleset {
             [exempt.clone(), Action::SetPriority(0), self.clear_mark()]
                 .map(|action| Rule::new(matches.clone(), action, "let a frame cross its bridge"))
         });
-        // The dead end may be a bridge too.
+        // The routing lock's device may itself be a bridge, so its packets are dropped before bridged frames are let through.
         [discard([Match::LeavesBy(DEAD_END.to_owned())])].into_iter().chain(bridged).chain([discard([])]).collect()
     }
 
-    /// A socket that is bound to an interface leaves by it despite the fwmark, which a route for everything allows. No rule
-    /// can tell the first packet of such a socket from a misrouted one, so that packet is dropped only for a narrower route.
+    /// Adds the chain that drops this host's own misrouted packets. A socket that is bound to an interface leaves by it despite
+    /// the fwmark, which a route for everything allows. No rule can tell the first packet of such a socket from a misrouted one,
+    /// so a first packet is dropped only if a narrower route matches it.
     fn add_misrouted_own(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
         if adaptation.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
             return table.chains.push(Chain::regular(MISROUTED_OWN, vec![discard([])]));
@@ -209,7 +212,7 @@ impl Ruleset {
         let narrow = self.captures.iter().filter(|capture| capture.interface.is_none() && !capture.is_for_everything());
         let drops = compile("misrouted_", narrow, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
-        // A client's SYN that the agent reinjects has that client's address.
+        // The last rule drops a misrouted SYN that the agent has reinjected, whose source is the client's address.
         let rules =
             [discard([Match::Protocol(TCP), Match::NotOpening]), discard([carried]), discard([Match::SourceNotLocal])];
         let rules = rules.into_iter().chain(drops.rules).collect();

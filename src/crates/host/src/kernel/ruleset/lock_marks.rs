@@ -30,7 +30,8 @@ impl Ruleset {
         if self.guards.is_empty() {
             return;
         }
-        // In these cases the lock is wider than the routes, because a policy rule cannot express them exactly.
+        // A policy rule cannot express every route exactly, so the lock also stops some packets that match no fail-closed route.
+        // These rules exempt them.
         let mut wider = vec![self.exempt([Match::LeavesBy(DEAD_END.to_owned())])];
         if self.guards.iter().any(|guard| !guard.ports.is_any()) {
             wider.push(self.exempt([Match::DestPortFrom(RULE_PORTS.end() + 1)]));
@@ -86,7 +87,7 @@ impl Ruleset {
         rules
     }
 
-    /// Returns the rules for a packet of a fail-closed route. They exempt what the chains named `guard` do.
+    /// Returns the rules for a packet of a fail-closed route. They exempt the same packets as the chains named `guard`.
     fn lock_verdict(&self) -> Vec<Rule> {
         // A new fwmark would make the kernel route these packets again, and forget the interface that their sender chose.
         let unrouted = special_networks().map(|(net, _)| Match::Dest(net)).chain([Match::NeighbourDiscovery]);
@@ -124,7 +125,8 @@ impl Ruleset {
             .into_iter()
             .map(|is| Rule::new([is], Action::Accept, "skip a packet whose way back is open"))
             .collect();
-        // Such a reply has bypassed the tunnel. With the mark, it could offload its flow with the plain route.
+        // A reply of a carried flow that gets here has bypassed the tunnel. It must not get the exempt mark, with which the
+        // kernel could offload the flow with the plain route.
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
         rules.push(Rule::new([carried, Match::Reply], Action::Accept, "skip a reply of a carried flow"));
         let reverse =

@@ -32,13 +32,15 @@ impl Ruleset {
             note(Match::Captured { mask }),
             note(Match::ConnectionMark { value: self.mask.carried(), mask }),
         ];
-        // A reply is repaired only in postrouting. The output chain would deliver it to this host if its fwmark is gone too.
+        // This rule covers only the original direction, and replies are repaired in postrouting. If a reply had its connection
+        // mark back here but had also lost its fwmark, the output chain would deliver it to this host.
         let mut request = self.restore_erased_mark();
         request.matches.push(Match::Original);
         if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
             output.rules.insert(1, request);
-            // The rules cannot read the mark of a socket that the proxy has not accepted yet. Its segment would be delivered to
-            // this host. A reset that the kernel sends from the client's address is no reply, and must not get the agent's mark.
+            // The rules cannot read the mark of a socket that the proxy has not accepted yet, so they would deliver its segments
+            // to this host. This rule recognises them as replies instead. That leaves out a reset that the kernel sends from the
+            // client's address, which must not get the agent's mark.
             let to_client = Rule::new(
                 [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::Reply, Match::SourceNotLocal],
                 Action::SetMark { value: self.mask.own(), mask },
@@ -47,12 +49,14 @@ impl Ruleset {
             let delivering = output.rules.iter().position(|rule| *rule == midstream::deliver_adopted(self.mask));
             output.rules.insert(delivering.unwrap_or(output.rules.len()), to_client);
         }
-        // A shaper may also replace the priority. A connection that crosses loopback for another host is captured too.
+        // A traffic shaper may also overwrite the packet priority in which the mark was noted. These rules therefore also take a
+        // connection for captured if it crosses loopback with another host's address.
         let restoring = |by_loopback: Match| {
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
             let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
                 let entering = restore(&[Match::LeavesBy(tunnel.device.clone()), Match::Original]);
-                // These chains follow NAT, which has replaced an alias with an address of this host.
+                // These chains run after source NAT, when a packet from an alias has an address of this host. `SourceNotLocal`
+                // leaves such packets out.
                 let with_real_source = self.carry_from(tunnel).map(|mut rule| {
                     rule.matches.push(Match::SourceNotLocal);
                     rule
@@ -119,9 +123,9 @@ impl Ruleset {
         Chain::base("captured", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CONNTRACK, rules.into())
     }
 
-    /// Without this rule, a segment that finds no socket would take plain routing. The ACK of a SYN cookie has none, and
-    /// neither has a segment that arrives while the kernel completes the handshake or after the connection has closed.
-    /// The replies of a flow that began in the IP tunnel would take it too.
+    /// Returns the rule that restores an erased connection mark. Without it, a segment that matches no socket would take plain
+    /// routing: the ACK of a SYN cookie, or one that arrives while the kernel completes the handshake or after the connection has
+    /// closed. So would the replies of a flow that began in the IP tunnel.
     pub(super) fn restore_erased_mark(&self) -> Rule {
         let mask = self.mask.bits();
         Rule::new(
@@ -131,7 +135,8 @@ impl Ruleset {
         )
     }
 
-    /// Returns the rule for a packet to a client to which the firewall has given the service's fwmark.
+    /// Returns the rule for a reply onto which the firewall has copied its connection's mark. That fwmark would route the reply
+    /// to the proxy instead of the client, so the rule replaces it with the agent's own.
     pub(super) fn undo_restored_mark(&self) -> Rule {
         let mask = self.mask.bits();
         Rule::new(
@@ -141,7 +146,8 @@ impl Ruleset {
         )
     }
 
-    /// Returns the rule for a client's segment that was given the agent's fwmark, just before that was repaired.
+    /// Returns the rule that diverts a client's segment to its socket although it has the agent's fwmark. The firewall copies
+    /// that mark from the connection until [`Self::repair_saved_marks`] has replaced it there.
     pub(super) fn divert_restored(&self) -> Rule {
         let mut rule = self.divert();
         let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };

@@ -32,7 +32,7 @@ impl Ruleset {
         let for_tcp = self.device_for_tcp(entry);
         if for_tcp.is_some() {
             marking[from_tunnel] = self.restore_erased_mark();
-            // This is for the ICMP errors about a SYN.
+            // An ICMP error about a forwarded SYN must reach the client, even if the firewall gives it the connection's mark.
             output.insert(1, self.undo_restored_mark());
         }
         let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
@@ -70,8 +70,9 @@ impl Ruleset {
             carry.matches.extend(for_tcp.map(|_| Match::ProtocolIsNot(TCP)));
             keeping.push(carry);
             for family in Family::BOTH {
-                // The kernel deletes these entries with the device, while the next peer still sends to their ports. If
-                // ports were preserved, the first client to send afterwards would receive the stream of another.
+                // The source port is random because the kernel deletes these conntrack entries with the tunnel's device, while
+                // the next peer still sends to their ports. If ports were preserved, a client could then take over the port of
+                // another and receive its datagrams.
                 postrouting.push(Rule::new(
                     [entered.clone(), leaves.clone(), Match::Source(onward_network(family))],
                     Action::Masquerade,

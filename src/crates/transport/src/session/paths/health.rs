@@ -181,7 +181,8 @@ impl Paths {
             let interval = if has_choice || known.silence.is_some() { PING_INTERVAL } else { SOLE_PING_INTERVAL };
             let due = match known.silence {
                 _ if !known.is_open => continue,
-                // From here on, the probe timeout repeats the ping.
+                // A path that counts as failed needs no ping from here, because its probe timeout keeps retransmitting the last
+                // one.
                 Some(_) if !known.works(cx.now) => continue,
                 Some(_) => known.pinged_at + interval,
                 None if is_tested && !known.quality.is_full => known.pinged_at + interval,

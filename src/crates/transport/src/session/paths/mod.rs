@@ -148,7 +148,7 @@ impl Paths {
         if !self.messages.is_empty() || !self.initiations.is_empty() {
             return Some(Mono::default());
         }
-        // Packets have been sent since the last check.
+        // `check_at` does not cover the packets sent since the last check, so the time at which they are overdue is added here.
         let working = self.all.iter().filter(|known| known.silence.is_none());
         let overdue = working.filter_map(|known| health::overdue_at(&multiplexer.figures(known.id)?));
         overdue.chain([self.check_at, self.review_at]).min()

@@ -83,7 +83,7 @@ impl Edit {
         }
         let new = parse(view, &lines, &old)?;
         let digest = rule_digest(&if adds { &new } else { &old }.rules[place.unwrap_or(old.rules.len())]);
-        // A file may have had the rule twice, and one of the two then stays.
+        // The intent follows the result, because a policy file may have had the rule twice, and a deletion then leaves one.
         let intent =
             if Intent::Add(digest).is_met_by(Some(&new)) { Intent::Add(digest) } else { Intent::Delete(digest) };
         let summary = format!("{} the rule {}", if adds { "added" } else { "deleted" }, alone.text_of(rule));

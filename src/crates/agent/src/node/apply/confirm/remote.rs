@@ -15,15 +15,15 @@ use tokio::{
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
 /// The least time that an agent gets to reach an administrator after its start, or after it has undone a later change.
 const RECONNECT: Duration = Duration::from_secs(20);
-/// A response proves nothing until the change has taken effect.
+/// The delay before the first probe, because a response proves nothing until the change has taken effect.
 const SETTLE: Duration = Duration::from_secs(1);
-/// Connections take longer to leave an uplink.
+/// The same delay after a change of the uplinks. It is longer, because connections need time to move to another uplink.
 const SETTLE_UPLINKS: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 /// The first round asks only this many administrators, and later ones ask all.
 const FIRST_PROBES: usize = 4;
 
-/// Returns the members whose response confirms a change. The only administrator relies on the restricted members.
+/// Returns the members whose response confirms a change: the other administrators or, without any, the restricted members.
 pub(crate) fn confirming_peers(view: &View<'_>, own: PeerId) -> Result<Vec<PeerId>, StoreError> {
     let others = view.trusted_peers()?.into_iter().map(|peer| peer.peer_id).filter(|peer| *peer != own);
     let (restricted, administrators): (Vec<_>, Vec<_>) = others.partition(|peer| peer.is_restricted());
@@ -47,7 +47,8 @@ impl ConfirmTimer {
         }
     }
 
-    /// Returns whether there was a change. `is_cut_off` says that undoing a later one has not helped so far.
+    /// Confirms the latest remote change if an administrator responds in time, and undoes it otherwise. Returns whether there was
+    /// such a change. `is_cut_off` says that a later change has already been undone without restoring contact.
     async fn judge_latest_change(&self, is_cut_off: &mut bool) -> Result<bool, StoreError> {
         let author = self.local.identity().ok_or(StoreError::NotAMember)?;
         let mut changes = self.store.read(|v| v.remote_changes())?;
@@ -77,10 +78,11 @@ impl ConfirmTimer {
         Ok(true)
     }
 
-    /// Also returns if this host has no peers any more, because it has then been removed and not cut off.
+    /// Returns once a confirming peer responds. It also returns if there is none, because this host has then been removed from
+    /// the cluster and not cut off.
     async fn hear_administrator(&self, own: PeerId, of_uplinks: bool) -> Result<(), StoreError> {
         sleep(if of_uplinks { SETTLE_UPLINKS } else { SETTLE }).await;
-        // A probe outlasts its round, because a congested line can take many seconds.
+        // A probe keeps running when the next round starts, because a response on a congested line can take many seconds.
         let (mut probes, mut count) = (JoinSet::new(), FIRST_PROBES);
         loop {
             let confirming_peers = self.store.read(|v| confirming_peers(v, own))?;

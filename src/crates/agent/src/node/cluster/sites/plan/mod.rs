@@ -50,7 +50,7 @@ pub(super) struct SiteState {
 struct Stored<'a> {
     /// The record of every member, including those that never wrote one.
     records: BTreeMap<PeerId, SiteRecord>,
-    /// The members without a record. It may only be on its way, so they have withdrawn nothing.
+    /// The members whose record this host lacks. It may still be on its way, so their offers do not count as withdrawn.
     silent: BTreeSet<PeerId>,
     was_downgraded: bool,
     grants: Grants,

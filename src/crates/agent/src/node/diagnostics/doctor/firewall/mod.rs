@@ -26,9 +26,9 @@ const DROP_CHECKS: [&str; 2] = ["fw.input_drop", "fw.forward_drop"];
 /// A sample on the interfaces that its traffic most likely uses, and the same sample on the other possible ones.
 struct Expectation {
     likely: Need,
-    /// If this passes, the firewall is taken to know better where the hosts are.
+    /// The sample on the less likely interfaces. If the firewall passes it, the hosts are assumed to be behind those.
     other: Option<Need>,
-    /// If this passes, containers or the clients of a VPN can use the route.
+    /// The sample on the interfaces of containers and VPNs. If the firewall passes it, their clients can use the route.
     of_virtual: Option<Need>,
 }
 
