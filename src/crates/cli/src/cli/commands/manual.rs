@@ -48,7 +48,7 @@ fn page_name(command: &Command) -> String {
 
 fn page(command: &Command, is_root: bool) -> String {
     // Only the main page lists the global options.
-    let shown = command.clone().mut_args(|arg| if arg.is_global_set() && !is_root { arg.hide(true) } else { arg });
+    let shown = command.clone().mut_args(|arg| if arg.is_global_set() { arg.hide(!is_root) } else { arg });
     let man = Man::new(shown.display_name(page_name(command)));
     let title = page_name(command).to_uppercase();
     let mut out = format!(".TH {title} 1 \"\" \"arctic {VERSION}\" \"Arctic\"\n").into_bytes();
