@@ -34,7 +34,7 @@ struct Source {
 impl Source {
     /// Returns the text of the file without its test module.
     fn product(&self) -> &str {
-        self.text.split("#[cfg(test)]\nmod tests").next().unwrap_or_default()
+        self.text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default()
     }
     fn is_test(&self) -> bool {
         self.name.contains("/test") || self.name.starts_with("fuzz/")
@@ -302,7 +302,7 @@ fn the_library_exports_items_by_name_and_no_whole_module() {
     };
     let mut modules: Vec<String> = sources("src/crates").into_iter().flat_map(declared).collect();
     // These are also the names of exported functions.
-    modules.retain(|name| !["lock", "recent", "sites"].contains(&name.as_str()));
+    modules.retain(|name| !["congestion", "lock", "recent", "sites"].contains(&name.as_str()));
     for file in ["src/lib.rs", "src/license.rs"] {
         let text = fs::read_to_string(root().join(file)).unwrap();
         for export in text.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
