@@ -141,6 +141,10 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Capture {
             return;
         }
         let mut text = Text(String::new());
+        // A span without a parent hides the span of its host, so it repeats the host's name, which is that span's first field.
+        if let Some(host) = ctx.lookup_current().filter(|_| attrs.is_root()).and_then(|span| span.scope().last()) {
+            text.0.extend(host.extensions().get::<Text>().and_then(|fields| fields.0.split_inclusive(' ').next()));
+        }
         attrs.record(&mut text);
         if let Some(span) = ctx.span(id) {
             span.extensions_mut().insert(text);

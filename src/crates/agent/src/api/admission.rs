@@ -85,7 +85,7 @@ pub(super) async fn serve(
         audit::note(&api, &endpoint, audit_context, &caller, &outcome);
     }
     let refused = outcome.as_ref().err().map(|r| r.code.text());
-    tracing::debug!(method = %endpoint.method, path = endpoint.path, %source, %caller, refused, "api request");
+    tracing::debug!(%request_id, method = %endpoint.method, path = endpoint.path, %source, %caller, refused, "api request");
     let mut response = match outcome {
         Ok(answer) => answer.into_response(),
         Err(refused) if has_token => with_token_error(refusal(&refused, request_id), refused.code),

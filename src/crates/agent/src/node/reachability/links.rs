@@ -459,7 +459,7 @@ impl Running {
                 self.carry(pump, secured).await;
             }
             Some(Err(e)) => {
-                tracing::debug!(?path, error = %e, "cannot open a channel to the peer");
+                tracing::debug!(peer = %link.peer, ?path, error = %e, "cannot open a channel to the peer");
                 link.update(|state, now| state.fail(*id, path, &e, now));
             }
             None => {}
@@ -468,7 +468,7 @@ impl Running {
 
     async fn carry(self, pump: Pump, secured: BoxStream) {
         let Self { link, id, path, abort, .. } = &self;
-        tracing::debug!(?path, "opened a channel to the peer");
+        tracing::debug!(peer = %link.peer, ?path, "opened a channel to the peer");
         self.offer_address();
         self.report_relay();
         let overdue = async {
@@ -483,7 +483,7 @@ impl Running {
             ended = pump.run(secured, |frame| self.observe(frame)) => ended,
         };
         let error = outcome.err().map(|e| e.to_string());
-        tracing::debug!(?path, error, "a channel to the peer has ended");
+        tracing::debug!(peer = %link.peer, ?path, error, "a channel to the peer has ended");
         link.update(|state, now| state.close(*id, now));
         self.report_relay();
     }

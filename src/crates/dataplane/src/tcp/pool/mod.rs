@@ -611,7 +611,7 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
             Some(dialled) = dials.join_next() => match dialled {
                 Ok(Ok(stream)) => {
                     if down {
-                        tracing::info!("the target peer is reachable again");
+                        tracing::info!(peer = %target.peer, "the target peer is reachable again");
                     }
                     down = false;
                     backoff.until = None;
@@ -620,12 +620,12 @@ async fn keep_ready(target: Arc<Target>, stop: CancellationToken, rng: Rng) {
                 Ok(Err(DialError::NoPort { .. })) => backoff.pause(Instant::now()),
                 Ok(Err(e)) => {
                     if !down {
-                        tracing::warn!("cannot connect to the target peer: {e}");
+                        tracing::warn!(peer = %target.peer, "cannot connect to the target peer: {e}");
                     }
                     down = true;
                     backoff.fail(Instant::now());
                 }
-                Err(e) => tracing::error!("the task that connects to the target peer failed: {e}"),
+                Err(e) => tracing::error!(peer = %target.peer, "the task that connects to the target peer failed: {e}"),
             },
             () = target.alarm.0.notified() => match target.drop_dead() {
                 Some(true) => backoff.fail(Instant::now()),
