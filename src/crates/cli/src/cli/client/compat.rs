@@ -14,7 +14,7 @@ use arctic_agent::api::responses::{Admission, Identity, Service, ServiceTraffic}
 use arctic_core::model::Finding;
 use futures_util::{StreamExt, stream};
 use serde_json::json;
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 /// The number of services that are fetched concurrently from an older agent whose service list lacks the routes.
 const REQUESTS_AT_ONCE: usize = 16;
@@ -34,8 +34,9 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
         Some(_) => Ok(Some(service)),
         None => session.find(format!("/v1/services/{}", service.id)).await,
     });
-    let found: Vec<_> = stream::iter(whole).buffered(REQUESTS_AT_ONCE).collect().await;
-    found.into_iter().filter_map(Result::transpose).collect()
+    let numbered = whole.enumerate().map(async |(at, service)| (at, service.await));
+    let found: BTreeMap<_, _> = stream::iter(numbered).buffer_unordered(REQUESTS_AT_ONCE).collect().await;
+    found.into_values().filter_map(Result::transpose).collect()
 }
 
 /// Creates a service whose target peer is `target`. Uses the transport `auto`, or `tcp` if the agent rejects `auto`.
