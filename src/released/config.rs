@@ -2,17 +2,18 @@
 
 use super::conversions;
 use arctic_agent::{
-    CertifiedKey, Level,
     api::tls::{self, CertificateError},
     node::{self as own, ConfigError, LogFormat, OnStop, Sources},
 };
 use arctic_core::model::{ApiAccess, DataPorts, Endpoint};
 use arctic_host::kernel::MarkMask;
+use rustls::sign::CertifiedKey;
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
 };
+use tracing::Level;
 
 pub const SETTINGS: [(&str, &str, &str); 20] = *own::SETTINGS.first_chunk().unwrap();
 

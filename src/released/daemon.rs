@@ -5,10 +5,7 @@ use arctic_agent::{
     api::tls::CertificateError,
     node::{ConfigError, DataDirError, RunError, StartError, handover::State},
 };
-use arctic_cli::{
-    daemon::{self as own, ports, preflight},
-    getrandom,
-};
+use arctic_cli::daemon::{self as own, ports, preflight};
 use arctic_cluster::license::TrustRoots;
 use arctic_host::kernel::KernelError;
 use arctic_linux::HostClaim;

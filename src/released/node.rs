@@ -2,7 +2,7 @@
 
 use super::config::Config;
 use arctic_agent::{
-    Bytes, CancellationToken, api,
+    api,
     node::{
         self as own,
         handover::{Handover, NewProcess},
@@ -31,6 +31,7 @@ use arctic_core::{
     },
 };
 use arctic_host::env::{BoxListener, Choice, Dialled, Env, FlowFilter, Flows, Traffic};
+use bytes::Bytes;
 use serde_json::Value;
 use std::{
     collections::BTreeMap,
@@ -39,6 +40,7 @@ use std::{
     time::Duration,
 };
 use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
 
 pub const EVENT_TYPES: [&str; 26] = *own::EVENT_TYPES.first_chunk().unwrap();
 

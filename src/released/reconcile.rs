@@ -2,7 +2,6 @@
 
 use super::conversions;
 use arctic_agent::{
-    CancellationToken,
     reconcile::{self as own, Change, Compiled, EngineState, InterfaceSpec, Marks, Settings, Skipped},
     store::{PeerRow, Store, StoreError},
 };
@@ -22,6 +21,7 @@ use std::{
     sync::Arc,
 };
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Desired {

@@ -11,6 +11,3 @@ pub mod node;
 pub mod reconcile;
 pub mod store;
 pub mod ui;
-
-// These types of other libraries appear in released signatures, which the adapters in `src/released` repeat.
-pub use {bytes::Bytes, rustls::sign::CertifiedKey, tokio_util::sync::CancellationToken, tracing::Level};

@@ -5,6 +5,3 @@
 pub mod cli;
 pub mod compose;
 pub mod daemon;
-
-// A released error names a type of this library, and its adapter in `src/released` repeats that.
-pub use getrandom;
