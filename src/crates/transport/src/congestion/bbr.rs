@@ -33,7 +33,7 @@ const MAX_WINDOW: f64 = (64 << 20) as f64;
 /// Startup goes on while the rate grows by this factor, and for `FULL_BW_ROUNDS` rounds without that growth.
 const FULL_BW_GROWTH: f64 = 1.25;
 const FULL_BW_ROUNDS: u32 = 3;
-/// For this many rounds, every probe makes up for all loss that may be random.
+/// For this many rounds, every probe raises the sending rate to compensate for all loss that may be random, even if unproven.
 const CLIMBING_ROUNDS: u64 = 24;
 /// The most RTTs that Drain lasts, because a queue that others fill never drains.
 const DRAIN_RTTS: u32 = 3;
@@ -51,8 +51,8 @@ const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
 /// ProbeBwDown is below the path's rate only if the last round delivered this share of `max_bw`.
 const BELOW_RATE_SHARE: f64 = 0.8;
-/// A host that was kept from running catches up at once, for a tenth of the RTT within these bounds. A short path often
-/// has a short queue, which a longer burst would overflow.
+/// After a scheduling delay, the sender may send the data of a tenth of the RTT in one burst. These are the bounds of that
+/// time. A short path often has a short queue, which a longer burst would overflow.
 const CATCH_UP_MIN: Duration = Duration::from_millis(2);
 const CATCH_UP_MAX: Duration = Duration::from_millis(4);
 /// The resolution of the hosts' timers.
@@ -171,7 +171,8 @@ impl Bbr {
 
     /// Returns the rate at which the sender must send so that `delivery_rate` arrives despite random loss.
     fn send_rate_for(&self, delivery_rate: f64) -> f64 {
-        // A sender that loss holds below the path's rate would never find out whether the queue has room.
+        // While searching for bandwidth, compensate for unproven random loss too. Otherwise that loss could keep the sender
+        // below the path's rate, where it cannot learn whether the queue has room.
         let is_climbing = match self.state {
             State::Startup { .. } => true,
             State::ProbeBwUp { .. } => self.probing.is_growing() || self.max_bw.rounds() < CLIMBING_ROUNDS,
@@ -297,7 +298,8 @@ impl Bbr {
         let has_queue = mean_rtt > self.rtt().mul_f64(QUEUE_FACTOR);
         self.random_loss.on_round(round.below_rate, round.at_rate);
         self.random_loss.on_queue(self.queue.take_with_room(), self.queue.is_standing());
-        // Light traffic builds no queue, so it cannot prove that its loss is random. A bound would stifle the next transfer.
+        // Light traffic builds no queue, so it cannot prove that its loss is random. It must not start a bound on the data in
+        // flight, which would slow the next transfer.
         if !is_app_limited || self.is_bounded() {
             self.overflow.on_round(now, &round, &self.queue, &self.random_loss, self.send_rate(), self.bdp());
         }
@@ -350,8 +352,8 @@ impl Bbr {
 
     /// Lowers `max_bw` after loss that the sender has caused.
     ///
-    /// Loss without a queue comes from a policer. Its rate is the mean delivery rate, and the maximum came from its
-    /// bucket. A full queue belongs to a link that has slowed down, and such a link is often fast again soon.
+    /// Loss without a queue comes from a policer. Its rate is the mean delivery rate, because the maximum only shows a burst
+    /// that its token bucket allowed. A full queue means that the link has slowed down, often only briefly.
     fn on_congestion(&mut self, now: Mono, mean_bw: f64, mean_rtt: Duration) {
         let is_policed = mean_rtt <= self.rtt().mul_f64(POLICER_RTT_FACTOR);
         if !is_policed && self.max_bw() <= FULL_QUEUE_BW_FACTOR * mean_bw {

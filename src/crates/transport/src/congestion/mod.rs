@@ -59,10 +59,12 @@ pub(crate) struct SentPacket {
     /// Whether the packet exceeds the confirmed MTU. Its loss then says nothing about congestion (RFC 9000 §14.4).
     pub is_mtu_probe: bool,
     pub dscp: u8,
-    /// Whether the packet may take another queue than most, so that its time in flight says nothing about theirs.
+    /// Whether the packet's DSCP differs from that of most traffic. A router may queue it separately, so its RTT says nothing
+    /// about the queue of the other packets.
     pub is_aside: bool,
     delivery: DeliveryState,
-    /// Whether the packet left regardless of the controller, and the size of all packets so far that did not.
+    /// Whether the packet bypassed the window and the pacer. `paced_bytes` is the total size of all packets so far that did
+    /// not.
     is_exempt: bool,
     paced_bytes: u64,
     /// Whether the sender was well below the path's rate, so that it cannot have caused the packet's loss.
@@ -101,7 +103,8 @@ pub(crate) struct CongestionController {
     is_exempt: bool,
     /// The packets of the ACK frame that is being processed: the one that was sent last, and the size of all of them.
     newly_acked: Option<(SentPacket, u64)>,
-    /// The acknowledged bytes of other classes, which count with the next ones of the leading class.
+    /// The acknowledged bytes of packets with a minority DSCP. They are added to the next delivery rate sample of the main
+    /// DSCP.
     acked_aside: u64,
 }
 
@@ -205,8 +208,8 @@ impl CongestionController {
         self.exempt_in_flight -= if packet.is_exempt { packet.bytes } else { 0 };
     }
 
-    /// Sets whether the next packets leave regardless of the controller. They do not use up its pacing rate, and their rate
-    /// is the application's.
+    /// Sets whether the next packets bypass the window and the pacer. They do not use up the pacing rate, and their delivery
+    /// rate samples count as application-limited.
     pub fn set_exempt(&mut self, is_exempt: bool) {
         self.is_exempt = is_exempt;
         if is_exempt {

@@ -15,8 +15,8 @@ use std::time::Duration;
 const CROWDED_AFTER: f64 = 2.0;
 /// A queue that exceeds its tolerance by this many seconds shows the link's rate before BBR has found it.
 const STARTUP_QUEUE: f64 = 0.02;
-/// BBR competes for a contested link until the clock's microseconds are a multiple of 2 to the power of one of these. That
-/// is about 4 s at first, and 17 s if the link is contested again within the time below.
+/// BBR competes for a contested link until the shared clock, in microseconds, is a multiple of 2 to the power of one of
+/// these. The period is about 4 s at first, and 17 s if the link is contested again within `RECURS_WITHIN`.
 const PERIOD_BITS: [u32; 2] = [22, 24];
 const RECURS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -31,7 +31,8 @@ pub(super) struct Mode {
     pub finds_crowd: bool,
     pub arrived_us: Option<u32>,
     has_reading: bool,
-    /// The clock of the host with the most peers. They all stop competing at once, or they would keep each other at it.
+    /// The clock of the host with the most peers. By it, all peers leave BBR at the same moment. Otherwise each would find
+    /// the link contested by those that still use BBR, and return to it.
     shared_clock_us: u32,
     /// When the last period of competition ends or has ended.
     competes_until: Option<Mono>,
@@ -46,7 +47,7 @@ enum Regime {
     LowDelay(Box<LowDelay>),
     /// BBR has taken over, because other traffic takes whatever the low-delay loop gives up.
     Contested,
-    /// BBR has taken over to fill the link, which matters less than a call.
+    /// BBR has taken over because the low-delay loop left much of the link unused. A call ends this state at once.
     Underused,
 }
 

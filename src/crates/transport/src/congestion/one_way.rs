@@ -23,12 +23,12 @@ const DRIFT_NOISES: f64 = 0.15;
 /// The numbers of values over which the noise and the RTT are averaged.
 const NOISE_READINGS: f64 = 32.0;
 const RTT_SAMPLES: f64 = 16.0;
-/// Jitter makes closely spaced packets wait for each other. That looks like a queue, and calms the delay, so the noise is
-/// at least this multiple of the idle path's.
+/// Jitter makes closely spaced packets wait for each other. That looks like a queue and also lowers the measured noise, so
+/// the noise counts as at least this multiple of what was measured on the idle path.
 const IDLE_NOISES: f64 = 1.3;
 /// The idle path's noise fades within this time while it is in doubt.
 const IDLE_NOISE_FADING: f64 = 3.0;
-/// A delay of up to this time and this multiple of the noise is no queue.
+/// A delay of up to `TOLERANCE` plus `TOLERANCE_NOISES` times the noise does not count as a queue.
 const TOLERANCE: f64 = 0.004;
 const TOLERANCE_NOISES: f64 = 3.0;
 
@@ -169,7 +169,7 @@ impl OneWay {
         self.span.push_back(lowest);
         let (time, bytes) = since(&self.span[0]);
 
-        // A queue that grows or drains evenly is no noise.
+        // The noise is the second difference of the delay, so a queue that grows or drains evenly does not add to it.
         let bend = (lowest.delay - 2.0 * self.recent[0] + self.recent[1]).abs() / 2.0;
         self.noise.add_noise(bend);
         if is_app_limited && bytes < SPAN_BYTES {

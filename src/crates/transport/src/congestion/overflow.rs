@@ -28,7 +28,7 @@ const FULL_ROOM_SHARE: f64 = 0.3;
 const FREE_ROOM_SHARE: f64 = 0.4;
 /// A round lowers the bound if it loses this share in addition to the random loss.
 const LOSS_THRESH: f64 = 0.02;
-/// A cut takes the sender's part of the queue out of flight, but leaves a share within these limits.
+/// A cut multiplies the data in flight by the ratio of the empty queue's RTT to the current RTT, kept within these limits.
 const BETA_MIN: f64 = 0.7;
 const BETA_MAX: f64 = 0.85;
 const BOUND_MIN: f64 = 3.1 * PACKET_BYTES;
@@ -36,14 +36,15 @@ const BOUND_MIN: f64 = 3.1 * PACKET_BYTES;
 /// bandwidth-delay products in flight, so it overflows a shallow queue without yielding, but rarely a deep one.
 const DEEP_RTT_FACTOR: f64 = 2.1;
 const DEEP_RTT: Duration = Duration::from_millis(800);
-/// The bound stays above a multiple of the bandwidth-delay product at the drained RTT. At a deep queue, that lets a single
-/// sender fill its link. At a shallow one, it also defends the sender's share beside BBR, until it falls.
+/// The bound stays above a floor, which is a multiple of the bandwidth-delay product at the drained RTT. With a deep queue,
+/// that lets a single sender fill its link. With a shallow one, it also defends the sender's share against BBR flows. The
+/// floor falls as the excess loss grows.
 const DEEP_FLOOR: Floor = Floor { bdps: 1.5, falls_from: 0.0, ends_at: 0.06 };
 const SHALLOW_FLOOR: Floor = Floor { bdps: 2.5, falls_from: 0.08, ends_at: 0.18 };
 /// A sender that joins a full link takes a deep queue for a long path. Above this RTT, loss therefore lowers the floor of a
 /// shallow queue in proportion to the RTT.
 const DOUBTFUL_RTT: Duration = Duration::from_millis(180);
-/// In that product, the drained RTT is at most this multiple of the RTT with an empty queue.
+/// When the floor is computed, the drained RTT counts as at most this multiple of the RTT with an empty queue.
 const DRAINED_RTT_FACTOR_MAX: f64 = 1.5;
 /// Delay that remains after this many cuts belongs to the path, or to traffic that does not yield.
 const DRAINING_CUTS: u32 = 4;

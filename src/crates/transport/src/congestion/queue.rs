@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// The lowest RTT is remembered for one to two of these periods, so that it follows a path that has become longer.
 const FLOOR_PERIOD: Duration = Duration::from_secs(60);
-/// A slice lasts for this share of the lowest RTT, and for at least this many packets.
+/// The RTT is evaluated in short intervals (slices). Each lasts for this share of the lowest RTT and at least this many
+/// packets.
 const SLICE_RTT_SHARE: f64 = 0.125;
 const SLICE_PACKETS: f64 = 4.0;
 /// The weight of one slice in the shares of recent slices.
@@ -41,7 +42,7 @@ pub(super) struct Queue {
     /// The lowest RTT of the current period and of the one before.
     floors: [Duration; 2],
     period_start: Mono,
-    /// The highest RTT that has lasted for two slices, which the stall of a host does not.
+    /// The highest RTT that has lasted for two slices. A scheduling delay on a host is too brief to raise it.
     top: Duration,
     /// The packets of the slices in which the queue had room, until they are taken.
     with_room: Tally,

@@ -12,9 +12,9 @@ use arctic_core::model::Mono;
 
 /// A higher loss than this is taken for an outage or for congestion, whatever the sending rate was.
 const RANDOM_LOSS_MAX: f64 = 0.45;
-/// So is a loss that exceeds the proven random loss by this much while a queue stands.
+/// While there is a standing queue, a loss that exceeds the proven random loss by this much is not taken for random either.
 const QUEUED_LOSS_MAX: f64 = 0.22;
-/// The fewest packets that can show either.
+/// The fewest packets from which the loss is judged against the two limits above.
 const EXTREME_FROM: f64 = 48.0;
 /// If the RTT shows neither a queue nor room in one, the path may have a policer, or a queue that has always been full. The
 /// background loss then counts as random up to this value.
@@ -106,8 +106,8 @@ impl RandomLoss {
             self.below_rate.add(below_rate);
         }
         self.fade_from(REMEMBERED_MAX);
-        // The slow packets are few, so their loss is only a bound, with one standard deviation to spare. All packets
-        // together give the more exact figure whenever the sender causes no loss.
+        // Few packets are sent below the path's rate, so their loss plus one standard deviation is only an upper bound. The
+        // loss of all packets is more exact whenever the sender causes none of it.
         let lost = self.below_rate.lost.max(0.0);
         let bound = (lost + lost.sqrt() + 0.5) / (self.below_rate.packets + ASSUMED_PACKETS);
         self.background = self.all.loss().min(bound).min(RANDOM_LOSS_MAX);

@@ -77,8 +77,8 @@ impl Resume {
         self.trains_left > 0
     }
 
-    /// Returns whether the sender should send nothing but trains. It gets several chances in one round that way, and no
-    /// single packet follows a train, shares its last ACK and spoils the measurement again.
+    /// Returns whether the sender should send nothing but trains. It then gets several measurements in one round, and no
+    /// single packet can follow a train and spoil its timing by sharing its last ACK.
     pub fn wants_only_trains(&self) -> bool {
         self.has_missed_train && self.estimate.is_none()
     }
@@ -148,7 +148,8 @@ impl Resume {
         let stamped = ack.reached_us.zip(train.first_reached_us).map(|(last, first)| last.wrapping_sub(first));
         let took = stamped.map_or(ack.arrived - train.first_arrival, |us| Duration::from_micros(us.into()));
         let is_timed = took >= TRAIN_CLOCK;
-        // A stall or a radio can squeeze a train, but the bottleneck cannot have needed longer than the train was late.
+        // A stalled host or a radio can deliver a train in one burst, which overstates the rate. The time from sending to the
+        // last ACK, minus the minimum RTT, gives a rate that the bottleneck has at least.
         let proven = rate_in((ack.arrived - train.sent_at).saturating_sub(ack.min_rtt));
         let bytes_per_second = if is_timed && self.full_rate().is_none() {
             rate_in(took)

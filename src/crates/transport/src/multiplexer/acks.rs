@@ -33,14 +33,15 @@ pub(crate) struct Acks {
     received: RangeSet,
     /// The highest packet number received, and when it arrived.
     largest: Option<(u64, Mono)>,
-    /// The same for the ack-eliciting packet that has arrived last, while packets may overtake each other.
+    /// The number and arrival time of the latest ack-eliciting packet. It is set only while DSCP priorities may reorder
+    /// packets.
     latest: Option<(u64, Mono)>,
     overtaking_until: Mono,
     /// The number of ack-eliciting packets since the last ACK.
     unacked: u32,
     due: Option<Mono>,
     sent_at: Mono,
-    /// The lowest packet number that is new in the next ACK, followed by those of the ACKs before it.
+    /// For the next ACK frame and each of the frames before it, the lowest packet number that the frame newly acknowledges.
     lowest: [u64; REPEATS],
 }
 
@@ -75,7 +76,8 @@ impl Acks {
         self.overtaking_until = now + OVERTAKING_LASTS;
     }
 
-    /// Records a received packet. If it opens a gap, this returns the length of an older gap, which is a loss burst.
+    /// Records a received packet. If it opens a gap in the packet numbers, returns the length of an earlier gap that is too
+    /// old for reordered packets to fill, and therefore was a loss burst.
     pub fn on_packet(&mut self, now: Mono, number: u64, is_ack_eliciting: bool, rtt: Duration) -> Option<u64> {
         self.received.insert(number, number + 1);
         self.lowest[0] = self.lowest[0].min(number);
@@ -92,7 +94,7 @@ impl Acks {
             let due = match self.unacked {
                 ACK_EVERY.. => self.sent_at + (rtt / 16).min(ACK_PAUSE),
                 _ if number != expected => self.sent_at + (rtt / 16).min(ACK_DELAY),
-                // A slow sender's next packets share this ACK.
+                // The last ACK was sent only just now, so wait longer and let the next few packets share this one.
                 _ if now - self.sent_at < ACK_DELAY => now + (rtt / 4).clamp(ACK_DELAY, RUN_DELAY),
                 _ => now + ACK_DELAY,
             };
@@ -117,7 +119,8 @@ impl Acks {
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
         let left_out = recent().len().saturating_sub(ACK_RANGES_MAX);
-        // A radio's burst can bring many new ranges at once, and the sender would take those left out for lost.
+        // List all new ranges if they fit. A radio's burst can bring many at once, and the sender would declare omitted ones
+        // lost.
         let new = Some(self.received.descending_to(self.lowest[0]).len()).filter(|new| *new <= ACK_RANGES_MAX);
         let highest = new.unwrap_or(0).max(HIGHEST_RANGES);
         let listed = recent().take(highest).chain(recent().skip(highest + left_out));

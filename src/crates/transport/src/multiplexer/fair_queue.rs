@@ -3,7 +3,8 @@
 use arctic_core::model::TrafficClass;
 use std::collections::VecDeque;
 
-/// Returns how much a byte of a class counts. Beside one other class, real-time traffic thus gets at most 75 or 96 %.
+/// Returns the virtual time that a class is charged for its traffic, which is the inverse of its weight. Real-time traffic
+/// thus gets 75 % of a path against normal traffic, and 96 % against background traffic.
 pub(crate) fn cost(class: TrafficClass) -> u64 {
     match class {
         TrafficClass::Realtime => 1,

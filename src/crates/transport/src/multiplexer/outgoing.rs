@@ -144,7 +144,7 @@ impl Multiplexer {
         let work = (may_send || joins_ack) && self.has_work(&self.spaces[path]);
         if !work && !is_ack_due {
             if self.spaces[path].poll_stall_ping(now) {
-                // It is not counted as in flight, so it neither postpones the probe timeout nor adds to the loss.
+                // This PING is not counted as in flight, so it neither postpones the probe timeout nor adds to the loss.
                 Frame::Ping.encode(out);
                 return Some(self.send(now, path, None, Urgency::Low, out));
             }
@@ -342,7 +342,8 @@ impl Multiplexer {
     ) -> u64 {
         let space = &mut self.spaces[path];
         space.mtu.is_needed |= payload.len() > LARGE_BYTES;
-        // Parity is as long as the longest packet of its group, so a datagram stays out of a short message's.
+        // Parity is as long as the longest packet of its group, so close the group if it holds a short message or if this
+        // payload is too long for parity.
         if space.encoder.is_open()
             && (payload.len() > space.mtu.source_max() || space.group_urgency == Urgency::Message)
         {

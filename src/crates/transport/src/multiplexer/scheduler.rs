@@ -50,7 +50,8 @@ impl Space {
 }
 
 impl Spaces {
-    /// Works out how far each active path is behind the others. A path never waits for one that costs more.
+    /// Computes each active path's lead: the bytes that quicker paths deliver before its own packet would arrive. Paths that
+    /// cost more than it are left out.
     pub(super) fn update_leads(&mut self) {
         for index in 0..self.all.len() {
             let space = &self.all[index];

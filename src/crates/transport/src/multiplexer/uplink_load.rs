@@ -19,8 +19,8 @@ const CALL_PERIODS: u64 = 10;
 const CROWDED_PERIODS: u64 = 4;
 /// A peer has a transfer only if its streams carry at least this much in a period.
 const TRANSFER_MIN_BYTES: u64 = 4000;
-/// It must also carry the mean of the peers with transfers, divided by this. A trickle beside one transfer thus makes
-/// no crowd.
+/// To count as having a transfer, a peer must also carry the mean of such peers divided by this number. Light traffic beside
+/// one transfer thus does not count as a second sender.
 const TRICKLE_DIVISOR: u64 = 10;
 /// A sum holds its period, the number of peers and their kilobytes, from the highest bits to the lowest.
 const PERIOD_SHIFT: u32 = 40;
@@ -115,7 +115,7 @@ impl Presence {
 
     /// Tells the uplink about calls and overloads, and reads its cross traffic.
     fn exchange(&mut self) {
-        // Reading first keeps the cores from taking the cache line from each other.
+        // Write only if the value changes, so that the cores do not contend for the cache line.
         let extend = |until: &AtomicU64, periods: u64| {
             if until.load(Relaxed) < self.period + periods {
                 until.store(self.period + periods, Relaxed);

@@ -17,7 +17,7 @@ pub(crate) struct Class {
     /// The packet number at which loss detection resumes. Every earlier packet has been acknowledged or declared lost.
     pub cursor: u64,
     pub largest_acked: u64,
-    /// What that was before the present ACK frame.
+    /// The value of `largest_acked` before the current ACK frame.
     pub largest_before: u64,
     pub last_sent: u64,
     /// The times in flight of the packets that the controller did not measure.

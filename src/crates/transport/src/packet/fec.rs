@@ -251,7 +251,8 @@ pub(crate) struct ParityDecoder {
     newest_parity: u64,
     /// The number of packets that were lost and rebuilt from parity, which ACK frames report.
     pub rebuilt: u64,
-    /// The number of rebuilt packets that were only late. `rebuilt` cannot fall, so it skips as many later ones.
+    /// The number of rebuilt packets whose originals arrived after all. `rebuilt` must never decrease, so the next `late`
+    /// rebuilt packets are not added to it instead.
     late: u64,
 }
 

@@ -53,7 +53,8 @@ impl Packet {
     /// Returns when the packet at a class's cursor is lost by the time threshold.
     fn lost_at(&self, class: &Class, congestion: &CongestionController, lateness: Duration) -> Mono {
         let rtt = class.rtt.as_ref().filter(|_| self.sent.is_aside).unwrap_or(&congestion.rtt);
-        // If only other classes have overtaken the packet, its own queue may have grown.
+        // If only packets with another DSCP have overtaken this one, it may just be in a longer queue, so wait two probe
+        // timeouts.
         self.sent.at
             + if class.cursor < class.largest_acked { rtt.loss_delay(lateness) } else { 2 * rtt.probe_timeout() }
     }
@@ -178,7 +179,8 @@ impl SentPackets {
         let newly_largest = self.largest_acked.is_none_or(|largest| highest > largest);
         let timed = latest.or(newly_largest.then_some(highest));
         self.classes.all.iter_mut().for_each(|class| class.largest_before = class.largest_acked);
-        // While all packets have one class, those that elicit no acknowledgement show losses too.
+        // If no packet has a DSCP, all share one queue, so the ACK of a packet that is not ack-eliciting reveals earlier
+        // losses too.
         if let [only @ Class { dscp: 0, .. }] = &mut self.classes.all[..] {
             only.largest_acked = only.largest_acked.max(highest);
         }

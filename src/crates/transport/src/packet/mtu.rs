@@ -282,8 +282,8 @@ impl MtuDiscovery {
         }
     }
 
-    /// Handles a probe timeout with nothing to retransmit. It would take long to lose enough occasional datagrams, so
-    /// they count for more.
+    /// Handles a probe timeout with nothing to retransmit. Sparse datagrams would take long to reach `LOST_IN_A_ROW_MAX`, so
+    /// after a large one was lost, the timeout counts as several more losses.
     pub fn on_datagram_timeout(&mut self) {
         if self.lost > 0 && !self.is_released {
             self.lost += LOST_IN_A_ROW_MAX / 2 - 1;

@@ -84,8 +84,8 @@ impl Facts {
         }
     }
 
-    /// Returns the path on which to reply to a datagram. Its destination address names the uplink unless two have that
-    /// address, because Linux answers ARP for all of its addresses on each interface.
+    /// Returns the path on which to reply to a datagram. The uplink is chosen by the datagram's destination address, because
+    /// Linux answers ARP for all its addresses on each interface. The arrival interface decides only if the address does not.
     pub fn path_back(&self, arrival: Path) -> Result<Path, Reject> {
         let Path::Udp { uplink, local, port, remote } = arrival else { return Ok(arrival) };
         if self.follows_routing_table(remote.ip()) {

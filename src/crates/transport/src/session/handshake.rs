@@ -186,7 +186,8 @@ impl Responder {
         if self.ephemerals.contains(&ephemeral) {
             return Err(Reject::Repeated);
         }
-        // A relay and a TLS connection belong to a member, so each gets the share of a peer's address.
+        // Relayed and TLS initiations come through a cluster member. Each relay or connection gets a made-up address, which
+        // is rate-limited like that of a peer.
         let from = match arrival {
             Path::Udp { remote, .. } => remote.ip(),
             Path::Relayed { relay } => relay.to_bytes().into(),

@@ -5,7 +5,7 @@ use crate::multiplexer::PathId;
 use arctic_core::model::{Degradation, PeerId, UPLINKS_MAX, Uplink, UplinkRole};
 use std::net::{IpAddr, SocketAddr};
 
-/// The slot of a path's end that is not a named uplink.
+/// The slot number (uplink index) for the end of a path that uses none of the named uplinks.
 pub(super) const UNNAMED: u8 = UPLINKS_MAX as u8;
 pub(super) const RELAYS_MAX: usize = 2;
 /// The bytes that a relay's session adds to a datagram: a header, the message's type, a peer's ID and a tag.

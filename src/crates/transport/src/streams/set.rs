@@ -207,7 +207,7 @@ impl Streams {
         if space.lead == 0 && !space.duty.is_metered {
             return Some(0);
         }
-        // The streams of a queue take turns on the quicker paths.
+        // The queued streams share the quicker paths, so each can count on only its part of what those deliver (the lead).
         let lead = |stream: &Stream| space.lead_for(stream) / queue.len() as u64;
         let suits = |stream: &Stream| {
             !(space.duty.is_metered && stream.avoids_metered) && stream.sending.has_backlog(lead(stream))

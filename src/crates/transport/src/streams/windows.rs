@@ -18,11 +18,12 @@ const UNSENT_TIME: Duration = Duration::from_millis(50);
 impl Spaces {
     /// Returns the RTT by which receive windows are sized, which is the longest among the paths that may carry data.
     pub(crate) fn window_round_trip(&self, now: Mono) -> Duration {
-        // The peer decides by itself when an overflow path joins. Other packets do not count, because a path that
-        // opened during an outage has an RTT of seconds, and a window grows only once in each.
+        // Include paths on which stream data arrives, because the peer alone decides when it uses an overflow path. Ignore
+        // other idle paths: one that opened during an outage has an RTT of seconds, and a window grows only once per RTT.
         let brings_data = |space: &Space| space.last_stream_data.is_some_and(|at| now - at < space.round_trip());
         let used = self.all.iter().filter(|space| space.takes_streams() || brings_data(space));
-        // A receiver has few samples, so one that has measured an outage stays in the mean for long.
+        // Cap the smoothed RTT at twice the latest. A receiver has few samples, so one taken in an outage inflates it for
+        // long.
         used.map(|space| space.round_trip().min(2 * space.congestion.rtt.latest())).max().unwrap_or_default()
     }
 }

@@ -9,7 +9,7 @@ const BACKGROUND_MAX: f64 = 0.2;
 const ASSUMED_LOSS: f64 = 0.01;
 const ASSUMED_PACKETS: f64 = 30.0;
 const REMEMBERED_PACKETS: f64 = 2000.0;
-/// The share of the background that remains whenever loss has shown a real bottleneck.
+/// The factor by which the estimate of the background loss is lowered when that loss may have come from the bottleneck.
 const FORGETTING: f64 = 0.85;
 /// A background of up to this share is too low to let a sender displace its peers.
 const HARMLESS_LOSS: f64 = 0.05;
@@ -80,7 +80,8 @@ impl LossSignal {
         }
     }
 
-    /// Tests the packets of a reading. If they show an overload, this returns the share that the bottleneck has passed.
+    /// Tests the packets of one measurement interval for excess loss. If the bottleneck is overloaded, returns the share of
+    /// the packets that it has let through.
     pub(super) fn test(&mut self, has_queue: bool, packets_per_rtt: f64) -> Option<f64> {
         let (latest, expected) = (std::mem::take(&mut self.latest), self.share_of(self.background.events));
         if !has_queue {
@@ -97,7 +98,7 @@ impl LossSignal {
         self.excess = 0.0;
         let (Counts { lost, events, .. }, delivered) = (self.run, self.run.delivered.max(1.0));
         self.run = Counts::default();
-        // One long burst among few events says little about the rate.
+        // Cap the number of lost packets by the number of loss events, so that one long burst does not cause a deep rate cut.
         let lost = (lost - lost.sqrt()).min(events * (1.0 + 2.0 * BURST_GAP as f64 * events / delivered));
         Some(((1.0 + self.share_of(self.background.lost)) / (1.0 + lost / delivered)).min(1.0))
     }

@@ -22,8 +22,8 @@ use std::time::Duration;
 const RATE_MIN: f64 = 6.0 * PACKET_BYTES;
 /// The rate is at least this share of that of the session's calls, so that they cannot starve its other traffic.
 const BESIDE_CALLS: f64 = 0.25;
-/// The loop begins at this share of the rate that BBR has found. That rate may be wrong, so below this RTT, where the
-/// loop catches up quickly, it begins at up to half as much.
+/// The loop begins at the share `START` of the rate that BBR has found. That rate may be too high, so below `START_RTT`,
+/// where the rate grows back quickly, the share is reduced by up to half.
 const START: f64 = 0.7;
 const START_RTT: f64 = 0.16;
 /// An application-limited sender is idle while it uses less than this share of its rate.
@@ -33,16 +33,17 @@ const USED_ABOVE: f64 = 0.5;
 /// The window allows for this much queue, which bounds the harm when the link suddenly slows down.
 const WINDOW_QUEUE: f64 = 0.02;
 const WINDOW_GAIN: f64 = 1.1;
-/// A host that was kept from running catches up for this long.
+/// After a scheduling delay, the sender may send this much time's worth of data in one burst.
 const CATCH_UP: f64 = 0.003;
-/// The tolerance includes the time of one packet, up to this.
+/// The queueing delay that is tolerated includes the time to send one packet, but at most this much of it.
 const PACKET_TIME_MAX: f64 = 0.004;
 
 /// A cut lowers the rate to this share of the rate that has arrived.
 const BETA: f64 = 0.89;
 /// In a cut, the rate that has arrived counts as at least this share of the old rate.
 const CUT_MIN: f64 = 0.4;
-/// Above this stretch the queue grows quickly, so the window may have held the sender below its rate.
+/// If packets take this many times longer to arrive than to leave (`Reading::stretch`), the queue grows so quickly that the
+/// window may have held the sender below its pacing rate.
 const STEEP: f64 = 1.1;
 /// After a cut, the sender drains the share `DRAINED` of the queue. It does so by sending at `DRAIN_GAIN` times its
 /// rate, for at most one RTT plus `DRAIN_MAX`.
@@ -82,7 +83,7 @@ const GROWTH_BIAS: f64 = 1.2;
 /// Below this bias, the sender may be ahead because it tolerates a longer queue than its peers.
 const AHEAD_BELOW: f64 = 0.85;
 
-/// The path has become longer if this many cuts in a row leave this share of the queue.
+/// If `FUTILE_CUTS` rate cuts in a row leave the share `QUEUE_STAYS` of the delay, it is a longer path and not a queue.
 const FUTILE_CUTS: f64 = 3.0;
 const QUEUE_STAYS: f64 = 0.6;
 /// Loss is random if it causes this many cuts in a row. A cut counts only if the rate that arrives has fallen to at
@@ -92,11 +93,11 @@ const FALLING: f64 = 0.97;
 const RANDOM_PASSES: f64 = 0.75;
 /// Beside a call, this much growth between two such cuts shows that the loss had ended, and so has a bottleneck as its cause.
 const LOSSLESS_GROWTH: f64 = 0.04;
-/// A higher tolerance than this can hide a whole queue, which other peers keep overflowing.
+/// If the tolerated queueing delay is higher than this, a short queue that other peers keep overflowing can go unnoticed.
 const CLEAR_TOLERANCE: f64 = 0.01;
-/// Without a call, a short queue is not worth more than this share of the peers' best recent rate.
+/// Without a call, BBR takes over if keeping the queue short costs more than this share of the peers' best recent total rate.
 const SACRIFICE_MAX: f64 = 0.5;
-/// After futile cuts, the rate returns by at most this factor.
+/// When rate cuts turn out not to have helped, the earlier rate is restored, up to this multiple of the current one.
 const RESTORED: f64 = 3.0;
 /// Other traffic contests the link once this many cuts have lowered the rate to `CONTESTED_FALL` times its earlier
 /// value. Each unit of growth takes `GROWTH_FORGIVES` cuts off the count.
@@ -132,7 +133,7 @@ pub(super) struct LowDelay {
     last_cut: Option<Cut>,
 }
 
-/// A cut that may still prove needless.
+/// A rate cut, with the state that is needed to undo it if its cause turns out to have been temporary.
 struct Cut {
     at: Mono,
     rate_before: f64,
@@ -149,9 +150,10 @@ impl LowDelay {
         Self { rate, starting_among, capacity: rate, settled_at: now, grown: 2.5 * CYCLE, ..Self::default() }
     }
 
-    /// Makes room for peers that begin at the same time, each of which has measured the whole link.
+    /// Divides the initial rate among peers that start at the same time, because each has measured the whole link for itself.
     pub fn on_cross_traffic(&mut self, cross_traffic: CrossTraffic) {
-        // The rate of a peer that has finished is not wasted.
+        // The total rate falls when a peer finishes. Forget its peak, so that `wastes_link` does not take that for an unused
+        // link.
         if cross_traffic.peers < std::mem::replace(&mut self.peers, cross_traffic.peers) {
             self.total_peak = 0.0;
         }
@@ -181,7 +183,8 @@ impl LowDelay {
         self.contest.cuts >= cuts && has_yielded
     }
 
-    /// Returns whether a crowd leaves most of its link unused, because the path's own delay keeps changing.
+    /// Returns whether the peers together have cut their rates to a fraction of their recent peak while there is no call.
+    /// That happens if the path's own delay keeps changing and is mistaken for a queue.
     pub fn wastes_link(&self, cross_traffic: CrossTraffic) -> bool {
         let has_fallen = cross_traffic.total().max(self.rate) < (1.0 - SACRIFICE_MAX) * self.total_peak;
         !cross_traffic.has_call && self.episode.cuts > 0.0 && has_fallen
@@ -200,7 +203,8 @@ impl LowDelay {
         if self.bias(cross_traffic) < AHEAD_BELOW {
             one_way.fade_idle_noise();
         }
-        // A sender that is this far ahead of a crowd may have taken the overflow of their queue for random loss.
+        // A sender that is much faster than the other peers may have mistaken the overflow of the shared queue for random
+        // loss.
         if cross_traffic.is_crowded && self.bias(cross_traffic) <= 1.0 / BIAS_MAX {
             loss.doubt_background();
         }
@@ -261,7 +265,8 @@ impl LowDelay {
         }
     }
 
-    /// A sender's rate also changes when it takes from its peers. If that counted, the fastest would grow fastest.
+    /// Updates the estimate of how much the link's rate varies. A change counts only as far as the total of all peers changed
+    /// too. Otherwise taking bandwidth from other peers would count as variation, which speeds up growth further.
     fn measure_variation(&mut self, capacity: f64, total: f64) {
         let change = |from: f64, to: f64| if from > 0.0 { (to / from).ln().abs() } else { f64::INFINITY };
         let most = if self.starting_among.is_some() { 0.0 } else { 0.5 };
@@ -320,12 +325,14 @@ impl LowDelay {
         self.last_cut = Some(Cut { at: now, rate_before: self.rate, grown_before: self.grown, is_for_loss });
         let bias = self.bias(cross_traffic);
         let kept = capacity / self.rate * (BETA * bias.powf(CUT_BIAS)).min(1.0);
-        // A queue that faster peers keep full drops a slow sender's packets however far it yields.
+        // Faster peers can keep the queue overflowing however far a slow sender backs off, so loss cuts a slow sender's rate
+        // less.
         self.rate *= if is_for_loss && !cross_traffic.has_call { kept.powf(1.0 / bias.max(1.0)) } else { kept };
         // The queue has gone on growing while the acknowledgement was under way, until the window was full.
         let queue =
             (reading.queue - reading.tolerance / 2.0).max(0.0) + (reading.stretch - 1.0).clamp(0.0, 0.2) * reading.rtt;
-        // Calls do not slow down, so the queue drains slowly if they have most of the link. It would look like a longer path.
+        // Calls do not slow down, so if they have most of the link, drain for longer. Any delay left would look like a longer
+        // path.
         let slowness =
             if !is_for_loss && reading.exempt_rate > self.rate { 1.0 + reading.exempt_rate / self.rate } else { 1.0 };
         let drain = (slowness * DRAINED * queue / (1.0 - DRAIN_GAIN)).min(DRAIN_MAX + reading.rtt);

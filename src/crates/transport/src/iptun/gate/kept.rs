@@ -11,7 +11,8 @@ use crate::iptun::{
 use arctic_core::model::{Mono, PeerId};
 use std::collections::VecDeque;
 
-/// The kernel sends the fragments of a datagram in order, so only those of other processors come between them.
+/// How many fragmented replies are remembered. Few are needed, because the kernel sends the fragments of a datagram in order,
+/// and only packets from other CPUs come between them.
 const FRAGMENTED_REPLIES_MAX: usize = 64;
 
 #[derive(Default)]
@@ -77,7 +78,8 @@ impl Gate {
             if matches!(checked, Err(Stop::Refused { reason: TunnelRefusal::Policy, .. }))
                 && self.kept.flows.keep_if_active(&key, now)
             {
-                // As a request, this reply would open the flow again that the policy has ended.
+                // Keep the flow and refuse the reply. Without the flow, the reply would pass as a new request and bypass the
+                // policy.
                 self.kept.flows.insert(key, flow, now);
                 return checked.err().map(Err);
             }

@@ -120,7 +120,7 @@ pub struct Gate {
     denied: Flows,
     newly_denied: Option<Denied>,
     fragments: BTreeMap<PeerId, Fragments>,
-    /// The fragments that have waited for the last packet from a peer.
+    /// The fragments that arrived before their first fragment, and were released by the packet that was checked last.
     freed: Vec<Vec<u8>>,
     last: Option<CachedVerdict>,
 }

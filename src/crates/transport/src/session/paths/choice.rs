@@ -54,11 +54,12 @@ impl Paths {
 
     fn rank(&self, known: &Validated, alarm: &mut Alarm) -> DatagramRank {
         let (role, is_metered) = self.cost(known.slots);
-        // What cuts a direct path has probably cut the relayed one on the same uplink, so any other direct path goes first.
+        // A failure of a direct path has probably also hit the relayed path on the same uplink. The relayed path therefore
+        // ranks as a backup while a direct path with an equal or better role is open.
         let is_twin = |other: &Validated| other.is_open && other.slots.is_some() && self.cost(other.slots).0 <= role;
         let role = if known.id == RELAYED && self.all.iter().any(is_twin) { UplinkRole::Backup } else { role };
-        // An idle session can wait to see whether only a keepalive was lost. So can one whose only other path is TCP,
-        // which would wait in the same queue.
+        // Only a busy session leaves an overdue path early. An idle one may just have lost a keepalive, and a path inside TCP
+        // is no alternative, because its packets would wait in the same queue.
         let has_relief = || self.all.iter().any(|other| other.id != TCP && other.id != known.id && other.is_open);
         let yields_at = if self.is_busy && has_relief() {
             known.silence.map(|s| s.since + TAKE_OVER_AFTER)
@@ -104,10 +105,12 @@ impl Paths {
             let helps = |best: Rank| rank.grade == Grade::Degraded && Rank { grade: best.grade, ..rank } <= best;
             joins(rank) || for_streams.is_some_and(|best| rank == best || helps(best))
         };
-        // With nothing better to turn to, suspect paths go on as a single path would.
+        // A suspect path loses its streams only if another chosen path works. Otherwise it keeps sending, as a single path
+        // would.
         let has_working =
             self.all.iter().zip(&ranks).any(|(k, rank)| is_wanted(rank.of_streams) && k.silence.is_none());
-        // Traffic that avoids metered uplinks makes do with a path that the rest has left.
+        // If only metered paths are chosen, the best flapping unmetered path stays in use for the traffic that must avoid
+        // them.
         let unmetered = || usable().filter(|rank| !rank.is_metered && rank.grade == Grade::Flapping);
         let last_resort = unmetered().min().filter(|_| usable().all(|r| r.is_metered || !is_wanted(r.of_streams)));
         let mut relieved = SmallVec::<[_; 4]>::new();
@@ -132,7 +135,7 @@ impl Paths {
         }
         for id in relieved {
             self.warn_peer(id);
-            // Whatever has cut that path may have cut those that take over.
+            // The same failure may have hit the paths that take over, so ping them.
             self.all
                 .iter_mut()
                 .filter(|k| (k.is_active() || k.id == RELAYED) && k.silence.is_none())

@@ -108,7 +108,8 @@ impl Validated {
         let heard = last_heard.max(self.opened_at);
         let idle = loaded_at.filter(|_| self.is_active()).map_or(KEEPALIVE, |at| heard - at);
         let pause = (4 * idle).clamp(KEEPALIVE_MIN, KEEPALIVE);
-        // The ends take turns, so that one keepalive serves both and each measures the RTT.
+        // The end whose packet was acknowledged last waits slightly longer, so the ends take turns at sending the keepalive.
+        // One then serves both, and each measures the RTT.
         let turn = 2 * u32::from(last_acked >= heard) + u32::from(cx.facts.leads());
         heard + pause + pause / 32 * turn
     }
@@ -149,12 +150,12 @@ impl Paths {
             return known.reopen(cx, path, round_trip);
         }
         let Figures { first_unanswered_at, round_trip, last_acked, .. } = known.figures;
-        // A pause of this process says nothing about the path.
+        // Backdate the silence by at most `LATE_MAX`, because this process may have been paused while the path worked.
         let due = (first_unanswered_at.unwrap_or(cx.now) + round_trip).max(last_acked).max(earlier(cx.now, LATE_MAX));
         known.suspect(due.min(cx.now));
     }
 
-    /// Tells the peer that a path has lost its traffic, which saves the peer from finding that out with its own.
+    /// Tells the peer over the working paths that this path is suspect, so that the peer need not lose packets to find out.
     pub(super) fn warn_peer(&mut self, id: PathId) {
         let others = self.all.iter().filter(|other| other.silence.is_none() && other.is_active());
         self.messages.extend(others.map(|other| (other.path.into(), Message::Suspect(id))));
@@ -204,7 +205,8 @@ impl Paths {
         self.working(cx.now).next().is_some()
     }
 
-    /// Returns the path for a datagram of another session. No acknowledgement follows that, so the path gets a ping.
+    /// Returns the path on which to relay a datagram of another session. Relayed datagrams are not acknowledged, so this also
+    /// pings the path to notice a failure.
     pub fn path_for_relaying(&mut self, cx: &mut Context<'_>) -> Option<Path> {
         self.relayed_at = Some(cx.now);
         let known = self.all.iter_mut().find(|known| Some(known.id) == self.preferred && known.slots.is_some())?;

@@ -17,13 +17,15 @@ use std::{
     time::Duration,
 };
 
-/// The pause between two rounds is half the search's age, up to a limit. This one applies while traffic would gain.
+/// The pause between two rounds of challenges is half the search's age, up to a limit. This is the limit while traffic is
+/// waiting for the missing path or would benefit from it.
 const URGENT_PAUSE: Duration = Duration::from_secs(1);
 /// While a transfer has no path, the paths that have gone down within `RESUME_WITHIN` are also challenged between the
 /// rounds, at this interval.
 const RESUME_PAUSE: Duration = Duration::from_millis(100);
 const RESUME_WITHIN: Duration = Duration::from_secs(10);
-/// The limit while no path works and nothing waits, and while traffic would gain from a path that has long been missing.
+/// The longest pause between rounds while no path works but no traffic waits. It also applies while traffic would benefit
+/// from a path that has not been found within `HOPELESS_AFTER`.
 const PATIENT_PAUSE: Duration = Duration::from_secs(5);
 /// From this age on, a search for a path that has never worked slows down further.
 const HOPELESS_AFTER: Duration = Duration::from_secs(300);
@@ -108,7 +110,7 @@ impl Paths {
         let mut steady = self.working(now).filter(|known| known.degradation != Some(Degradation::Flapping));
         let has_pairs = self.own.slots().count() * self.peer.slots().count() > 1;
         match id {
-            // Two NATs may have let the main ports meet, but only a relay can introduce the further uplinks.
+            // Even if a direct path works through both NATs, NAT traversal for the other uplinks still needs the relay.
             RELAYED if has_pairs && !self.own.relays.is_empty() && !self.peer.relays.is_empty() => true,
             RELAYED => !steady.any(|known| matches!(known.path, Path::Udp { port: LocalPort::Main, .. })),
             TCP => !steady.any(|known| known.id != TCP),
@@ -171,13 +173,14 @@ impl Paths {
         }
         candidates.extend(self.better_candidates(cx, alarm));
         candidates.extend(self.relay_candidates(cx, alarm));
-        // A peer that is only overloaded would fall further behind with each handshake.
+        // An idle session waits `PATIENT_PAUSE` before it tries TCP or a handshake. The silent peer may only be overloaded,
+        // and handshakes would add to its load.
         let is_idle =
             self.established.is_some() && !self.is_busy && cx.multiplexer.streams.count() == 0 && !self.all.is_empty();
         let is_patient = is_idle
             && self.silence(now).is_some_and(|silence| !alarm.is_due(now + PATIENT_PAUSE.saturating_sub(silence)));
         candidates.extend(self.tcp_candidate(cx, alarm).filter(|_| !is_patient));
-        // A peer that has restarted can answer only a handshake.
+        // A peer that has restarted has lost the session's keys, so it can answer a handshake but not a challenge.
         let may_be_forgotten = !is_patient
             && self.working(now).next().is_none()
             && self.established.is_none_or(|at| now - at >= URGENT_PAUSE);
@@ -207,7 +210,7 @@ impl Paths {
         }
     }
 
-    /// `since` is the start of a search that has never found its path.
+    /// Returns the limit on the pause between rounds. `since` is the start of a search that has never found its path.
     fn longest_pause(&self, cx: &Context<'_>, since: Option<Mono>, would_gain: bool) -> Duration {
         let is_hopeless = since.is_some_and(|since| cx.now - since >= HOPELESS_AFTER);
         let is_cut_off = self.working(cx.now).next().is_none();
@@ -222,7 +225,8 @@ impl Paths {
         if is_hopeless { hopeless } else { hopeful }
     }
 
-    /// Returns whether traffic would use a missing path. One that costs money must be better than all that work.
+    /// Returns whether traffic would use a missing path through this slot. A backup or metered path counts only if its role
+    /// is better than that of every healthy path.
     fn would_gain(&self, now: Mono, slot: u8) -> bool {
         let sound = || self.working(now).filter(|known| known.id != TCP && known.degradation.is_none());
         let pairs = self.peer.slots().map(|peer| Some((slot, peer)));

@@ -61,7 +61,8 @@ impl Traversal {
 
     /// Returns the spare port of a slot. `failing_for` is the age of the search, if no path through the slot works.
     pub fn spare(&mut self, cx: &mut Context<'_>, slot: u8, failing_for: Option<Duration>) -> LocalPort {
-        // While a relay carries the traffic, each new port costs a further attempt at traversal.
+        // While a relay works, ports are replaced ever more rarely, because each new port starts another attempt at NAT
+        // traversal.
         let longest = if self.relay.is_some() { Duration::MAX } else { SPARE_LIFE_MAX };
         let spare = &mut self.spares[usize::from(slot)];
         let is_spent = |spare: &mut Spare| {
@@ -107,7 +108,8 @@ impl Paths {
         }
     }
 
-    /// Returns what a round of the search tries, and checks that the public address is still the same.
+    /// Returns the paths through NAT that a round of the search should challenge. It also asks the relay again for the spare
+    /// port's public address, which may have changed.
     pub(super) fn candidates_through_nat(&mut self, cx: &mut Context<'_>, slot: u8) -> Vec<Path> {
         self.ask_relay(cx, slot);
         if self.traversal.step == Step::Done { self.paths_through_nat(cx, slot) } else { vec![] }

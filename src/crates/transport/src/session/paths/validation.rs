@@ -73,9 +73,10 @@ pub(super) fn has_restricted_relay(path: Path) -> bool {
 }
 
 impl Validated {
-    /// Goes on between addresses that have just been validated.
+    /// Reopens the path between addresses that have just been validated.
     pub(super) fn reopen(&mut self, cx: &mut Context<'_>, path: Path, round_trip: Duration) {
-        // Some firewalls pass the first packets of a flow and drop the rest, so a second try must prove itself.
+        // Some firewalls pass the first packets of a flow and drop the rest. If a silent path got no acknowledgement since it
+        // was last opened, a response to a challenge is therefore not enough to trust it.
         let doubt = self.silence.filter(|_| self.figures.last_acked <= self.opened_at);
         let saved = cx.facts.saved_rate(self.named_slot(), path);
         cx.multiplexer.open_path(cx.now, self.id, round_trip, !has_same_hosts(self.path, path), saved);

@@ -370,7 +370,8 @@ impl Peer {
         let lacks_session = self.sessions.last().map_or(self.facts.is_needed(now), |last| last.paths.is_left());
         if lacks_session && !self.is_retired {
             if !self.next.paths.has_begun() {
-                // A successor that neither end needed would end at once, and be opened again and again.
+                // Keep the replacement session open for a while. If neither end needed it, it would be closed and reopened
+                // endlessly.
                 if !self.sessions.is_empty() {
                     self.keep(now);
                 }
