@@ -1,5 +1,4 @@
-//! A stream that ends at the target peer's API instead of a server. It lets API calls use the same transports as
-//! services.
+//! A stream that ends at the target peer's API instead of a server. It lets API requests use the same transports as services.
 
 use crate::stream::{Carrier, Received};
 use arctic_linux::sockets::{WAN_BUFFER_BYTES, WAN_UNSENT_BYTES};
@@ -15,26 +14,25 @@ use tokio::{
     net::TcpStream,
 };
 
-/// Either end of an API call over a service transport. The stream is reset if it is dropped before it has ended.
+/// Either end of an API request over a service transport. The stream is reset if it is dropped before it has ended.
 pub struct Called {
     carrier: Box<dyn Carrier>,
-    /// The TCP connection that carries the API call, or `None` over kcp.
+    /// The TCP connection that carries the API request, or `None` over kcp.
     tcp: Option<Arc<TcpStream>>,
     arrived: Vec<u8>,
     taken: usize,
 }
 
 impl Called {
-    /// Creates an API call from a stream to another peer. `arrived` holds the bytes that were already read from the
-    /// stream.
+    /// Wraps a stream to another peer for an API request. `arrived` holds the bytes that were already read from the stream.
     pub(crate) fn new(mut carrier: impl Carrier, tcp: Option<Arc<TcpStream>>, arrived: Vec<u8>) -> Self {
-        // Calls are rare and their reader is the agent itself, so they do not count against the memory budget of flows.
+        // Requests are rare and the agent itself reads them, so they do not count against the memory budget of flows.
         carrier.set_window(WAN_BUFFER_BYTES);
         carrier.set_unsent_max(WAN_UNSENT_BYTES as usize);
         Self { carrier: Box::new(carrier), tcp, arrived, taken: 0 }
     }
 
-    /// Returns a duplicate of the call's TCP socket for reading statistics, or `None` over kcp.
+    /// Returns a duplicate of the request's TCP socket for reading statistics, or `None` over kcp.
     pub fn socket(&self) -> Option<OwnedFd> {
         self.tcp.as_ref()?.as_fd().try_clone_to_owned().ok()
     }

@@ -13,10 +13,10 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// About 2,000 SYNs. A client that loses one sends it again.
+/// The limit on one client's queue, which is about 2,000 SYNs. A client retransmits a SYN that is dropped.
 const CLIENT_BYTES_MAX: usize = 256 << 10;
 const GROUP_BYTES_MAX: usize = 4 * CLIENT_BYTES_MAX;
-/// What a queued segment and a client's queue take besides the packets.
+/// The memory that each queued segment, and each client's queue, is assumed to use in addition to the packets.
 const SEGMENT_OVERHEAD_BYTES: usize = 64;
 const CLIENT_OVERHEAD_BYTES: usize = 256;
 const PROVEN_MAX: usize = 8192;
@@ -34,7 +34,7 @@ pub(crate) struct SynQueue {
 
 struct State {
     proven: Recent<IpAddr>,
-    /// The segments of other clients, and those of proven ones.
+    /// The queues of clients that have never completed a handshake, followed by the queues of those that have.
     groups: [RoundRobin; 2],
     turn: usize,
 }

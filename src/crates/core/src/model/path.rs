@@ -150,14 +150,14 @@ pub struct PathReport {
     pub mtu: usize,
 }
 
-/// What the path machine of one peer knows.
+/// The state of all paths to one peer, as its session reports it.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct SessionReport {
     /// The paths that have been validated, with the preferred one first.
     pub paths: Vec<PathReport>,
     /// How long the peer has not responded on any path. It is `None` while the peer responds or is not needed.
     pub silent_for: Option<Duration>,
-    /// The same without the path inside TCP.
+    /// Like `silent_for`, but a response on the path inside TCP does not count.
     pub udp_silent_for: Option<Duration>,
     /// Whether either end has named uplinks.
     pub is_bonded: bool,

@@ -52,11 +52,13 @@ impl Forwarding {
             addresses.try_for_each(|ip| policy.decide(&sender, Destination { ip, ..to }).map(drop)).map(|()| sender)
         };
         let sender = self.policy.as_deref().map(check).transpose().map_err(Withheld::ByHost)?;
-        // Another site would take this traffic for this host's own, and apply the wrong rules to it.
+        // A restricted member's traffic for another site needs a rule that names the member. That site would see this host as
+        // the sender, and so could not apply its own rules for the member.
         let needs_own_rule =
             from.is_restricted() && (self.sites.is_at_another_site(to.ip) || self.passes_on(from, to.ip));
         if needs_own_rule && !self.policy.as_deref().zip(sender).is_some_and(|(own, sender)| names(own, &sender, to)) {
-            // The member has turned to this host's summary because the site is down, so that is the cause to name.
+            // If the destination's site is down, the member has only fallen back to this host's wider offer. Report the
+            // outage as the cause, and not the policy.
             let is_down = self.select(to.ip, to.ip, None).is_some_and(|route| self.unreachable.contains(&route.target));
             return Err(if is_down { Withheld::SiteDown } else { Withheld::ByHost(Denial::NotAllowed) });
         }

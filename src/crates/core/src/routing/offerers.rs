@@ -26,7 +26,7 @@ impl FromIterator<Offer> for Offerers {
 }
 
 impl Offerers {
-    /// Returns the peers with the longest prefix for `ip`. A server that offers its own address is followed by its gateway.
+    /// Returns the peers that offer exactly the address `ip`, followed by those that offer the smallest network around it.
     pub fn of(&self, ip: IpAddr) -> impl Iterator<Item = PeerId> {
         let networks = self.prefix_lengths.iter().rev().filter_map(|length| IpNet::new(ip, *length).ok());
         let gateways = networks.filter(|net| !is_single_address(*net)).find_map(|net| self.peers.get(&net.trunc()));

@@ -75,7 +75,8 @@ impl OfferFacts {
         judge_alone(offer).filter(|declined| *declined != Declined::Public || !self.is_vetted(offer.peer))
     }
 
-    /// Returns whether an administrator answers for what `peer` offers.
+    /// Returns whether `peer` is an administrator, or a restricted member whose offers an administrator has limited by a
+    /// grant.
     fn is_vetted(&self, peer: PeerId) -> bool {
         !peer.is_restricted() || self.grants.contains_key(&peer)
     }
@@ -104,7 +105,8 @@ impl Judge<'_> {
         self.rivals(offer).find(|other| !yields(*other)).map(Declined::Contested)
     }
 
-    /// Returns the local network whose traffic the offer would draw. A route leaves out the local networks inside it.
+    /// Returns a network of this host whose traffic the offer would divert, if any. A route does not capture the local
+    /// networks inside its prefix, so a wider offer is not always a conflict.
     fn local_rival(&self, offer: Offer) -> Option<IpNet> {
         let Offer { network, peer } = offer;
         let (is_vetted, is_taken) = (self.facts.is_vetted(peer), self.taken.contains(&offer));
@@ -114,7 +116,8 @@ impl Judge<'_> {
             if local.contains(&network) {
                 return *local == network || !is_uplink || !(is_vetted || is_taken);
             }
-            // The other hosts would follow this one's route, and they do not leave its networks out.
+            // If this host offers the local network, a wider offer conflicts even after it was taken. Other hosts would copy
+            // this host's decision, and their routes do not exclude its local networks.
             let is_offered = || !is_uplink && own().any(|own| own.network.contains(local));
             network.contains(local) && !is_vetted && (!is_taken || is_offered())
         };
@@ -126,7 +129,8 @@ impl Judge<'_> {
         self.valid.iter().copied().filter(move |other| other.peer != offer.peer && self.conflict(offer, *other))
     }
 
-    /// A restricted member's offer that is declined in any case must not block the offers inside it.
+    /// Returns whether a restricted member's offer conflicts with a local network or an administrator's offer. It is then
+    /// declined in any case, and must not block the offers inside it.
     fn is_hopeless(&self, offer: Offer) -> bool {
         self.local_rival(offer).is_some() || self.rivals(offer).any(|other| !other.peer.is_restricted())
     }
@@ -144,7 +148,8 @@ impl Judge<'_> {
                 || self.is_ceded(inner, outer))
     }
 
-    /// Only the administrator with the wider offer can tell that a part of it is not at its site. The others follow it.
+    /// Returns whether the administrator that offers `outer` leaves the part `inner` to a restricted member. Only that
+    /// administrator knows whether the part is in use at its site, so other hosts check whether it has a route for `inner`.
     fn is_ceded(&self, inner: Offer, outer: Offer) -> bool {
         let is_owner = |offer: &&Offer| offer.network == outer.network && !offer.peer.is_restricted();
         if self.own.iter().any(|own| is_owner(&own)) {

@@ -27,13 +27,14 @@ impl Onward {
         let own = Vec::from_iter(own);
         let routes = Vec::from_iter(own.iter().copied().flat_map(CompiledRoute::of));
         let precedence = Precedence::new(&routes);
-        // If an operator's route takes the traffic of an automatic one, only its prefix length may count.
+        // If an operator's route overrides an automatic one, chaining must use the prefix length of the operator's route.
         let is_hidden = |net| precedence.hiding(net).any(|route| route.source.is_none_or(|all| all.prefix_len() == 0));
         let destinations = own.iter().flat_map(|Service { body, .. }| {
             open_destinations(body).filter(move |net| !(body.automatic && is_hidden(*net)))
         });
         let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> = destinations.map(|net| (net, vec![])).collect();
-        // A restricted member could claim a loop to stop an administrator's chaining. It ends a real loop itself.
+        // An administrator ignores the services of restricted members here, because one could fake a loop to stop the
+        // chaining. If the loop is real, the restricted member detects it and breaks it.
         let counts = |body: &&ServiceBody| peer.is_restricted() || !body.source_peer_id.is_restricted();
         for body in cluster.iter().map(|service| &service.body).filter(counts) {
             for net in open_destinations(body) {

@@ -84,7 +84,8 @@ impl CompiledRoute {
 pub struct Precedence<'a> {
     /// The written routes that apply on every interface.
     written: Vec<&'a CompiledRoute>,
-    /// The networks that an administrator offers and a written route repeats, unless a wider one hides both.
+    /// The networks that an administrator offers and for which an operator has also written a route, unless the operator has
+    /// written a wider route that takes precedence.
     repeated: BTreeSet<IpNet>,
 }
 
@@ -97,7 +98,7 @@ impl<'a> Precedence<'a> {
         let (mut repeated, others): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
             named.filter(|dest| !is_default_route(*dest)).partition(|dest| offered.contains(dest));
         repeated.retain(|network| !others.iter().any(|wider| is_part_of(*network, *wider)));
-        // Without an offer inside it, such a route keeps its place in the listed order.
+        // Such a route only has to yield to the offers inside its network. If there are none, it is sorted like any other.
         let inner = || routes.iter().filter(|route| route.automatic).filter_map(|route| route.dest);
         repeated.retain(|network| inner().any(|offer| is_part_of(offer, *network)));
         Self { written, repeated }

@@ -147,7 +147,8 @@ impl HostNetworks<'_> {
         let (judged, mut reached): (Vec<IpNet>, Vec<IpNet>) = self.offers.iter().partition(|offer| {
             private_ranges().any(|range| range.contains(*offer)) && used.iter().any(|part| overlap(*part, **offer))
         });
-        // A modem leases a network of a few addresses, which may lie in a summary by chance.
+        // A modem's DHCP lease is a network of a few addresses. It may lie inside a wide offer by chance, so it does not show
+        // that the default route leads into the host's own site.
         let is_lease = |own: IpNet| own.addr().is_ipv4() && (29..32).contains(&own.prefix_len());
         if self.addresses_towards_default().any(|own| self.offers(own.addr()) && !is_lease(own)) {
             return OwnSite { used, ..OwnSite::default() };

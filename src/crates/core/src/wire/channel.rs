@@ -1,4 +1,4 @@
-//! The frames of a channel, which is the TLS connection that carries the calls between two peers (cluster.md §12).
+//! The frames of a channel, which is the TLS connection that carries the requests between two peers (cluster.md §12).
 //!
 //! A frame has a type of one byte, a length of two bytes, and a payload.
 
@@ -13,7 +13,7 @@ pub const HEAD_BYTES: usize = 3;
 pub const PAYLOAD_MAX_BYTES: usize = 16 * 1024 - HEAD_BYTES;
 /// The first byte of a connection that presents a [`Ticket`]. Neither HTTP nor TLS begins with it.
 pub const TICKET_MARK: u8 = 0xa7;
-/// The header with which a call on a channel names the connection that it is about.
+/// The header with which a request on a channel names the connection that it is about.
 pub const HEADER_TICKET: &str = "x-arctic-ticket";
 /// The header of a heartbeat that has no body because nothing has changed (cluster.md §6).
 pub const HEADER_UNCHANGED: &str = "x-arctic-unchanged";
@@ -65,9 +65,9 @@ pub struct Probe {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
-    /// Bytes of the HTTP/2 connection on which the sender makes calls. No bytes mean that it has ended.
+    /// Bytes of the HTTP/2 connection on which the sender makes requests. An empty payload ends that connection.
     Requests(Vec<u8>),
-    /// Bytes of the HTTP/2 connection on which the sender responds to calls. No bytes mean that it has ended.
+    /// Bytes of the HTTP/2 connection on which the sender responds to requests. An empty payload ends that connection.
     Responses(Vec<u8>),
     Hello(Hello),
     Probe(Probe),
@@ -76,7 +76,7 @@ pub enum Frame {
     CallBack(Ticket),
     /// Offers the sender's private address, in case both peers are in one network.
     Address(Endpoint),
-    /// Asks the receiver to begin no more calls on this channel.
+    /// Asks the receiver to begin no more requests on this channel.
     Closing,
 }
 

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 pub const ICMP: u8 = 1;
 pub const TCP: u8 = 6;
 pub const UDP: u8 = 17;
-/// A TFTP server replies from another port than this one (RFC 1350 §4).
+/// The port to which TFTP requests go. The server replies from a different port (RFC 1350 §4).
 pub const TFTP_PORT: u16 = 69;
 pub const ICMP_V6: u8 = 58;
 

@@ -20,25 +20,27 @@ use tokio::{
 const CLIENT_HELD_PER_FREE_MAX: f64 = 8.0;
 /// The same multiple for all clients of one site together.
 const SITE_HELD_PER_FREE_MAX: f64 = 16.0;
-/// Against the limit on flows, no holder counts as larger than this, so that at most 256 places are kept for others.
+/// The most flows that are counted for one client or site when its share is checked. This keeps at most 256 flows in reserve
+/// for others, however high the limit on flows is.
 const COUNTED_FLOWS_MAX: usize = 2048;
-/// Open flows can overdraw the memory budget. Until this multiple of it is used, modest holders are admitted anyway.
+/// Open flows can exceed the memory budget. Until this multiple of it is used, clients with few flows are still admitted.
 const MODEST_OVERDRAFT: f64 = 1.5;
-/// A client with fewer flows than this is modest, unless such clients of its site hold most of all flows.
+/// The number of flows below which a client counts as having few ("modest"). Such clients lose their preference for admission
+/// if those of one site together hold most of all flows.
 const MODEST_FLOWS: usize = 16;
 /// How long new flows are delayed at the start of a shortage, before they are refused.
 const SLOWED_FOR: Duration = Duration::from_millis(2500);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// A stream that waits buffers its first window, so one may wait for each such part of the budget.
+/// One stream may wait for admission for each this many bytes of the memory budget, because it buffers data while it waits.
 const BYTES_PER_WAITER: usize = 1 << 20;
 /// A shortage ends, and is no longer reported, after this time without a flow that lacked room.
 const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
 const CHECK: &str = "flows.budget";
 
-/// The peer at whose site a client is, unless that is this host's site, and the client's address.
+/// Identifies a client by the peer that it is behind (`None` at this host's own site) and by its address.
 pub(super) type Client = (Option<PeerId>, IpAddr);
 
-/// One flow's place, which is freed when it is dropped.
+/// The permits that count one flow against the limits of the host, its site and its client, until they are dropped.
 #[expect(dead_code, reason = "the permits are only held")]
 pub(super) struct Place(OwnedSemaphorePermit, Permit<Option<PeerId>>, Permit<Client>);
 
@@ -76,7 +78,7 @@ impl FlowAdmission {
         })
     }
 
-    /// Does [`Self::take`], but first lets a burst pass.
+    /// Like [`Self::take`], but first waits for room if the shortage has only just begun and may be a short burst.
     pub(super) async fn wait(&self, client: Client) -> Result<Place, String> {
         if let Ok(_waiter) = self.waiters.try_acquire() {
             while self.should_wait(client) {
@@ -101,7 +103,8 @@ impl FlowAdmission {
         }
     }
 
-    /// Returns the age of the burst. A pause begins another.
+    /// Records that a flow found no room, and returns how long the shortage has lasted. After a long gap, a new shortage
+    /// begins.
     fn note_shortage(&self) -> Duration {
         let (mut shortage, now) = (lock(&self.shortage), Instant::now());
         let began = shortage.filter(|(_, last)| now - *last < 2 * SLOWED_FOR).map_or(now, |(began, _)| began);
@@ -139,7 +142,7 @@ impl FlowAdmission {
             && (fits(of_memory, usize::MAX) || (of_memory < MODEST_OVERDRAFT && own < MODEST_FLOWS && is_modest()))
     }
 
-    /// Returns whether a client has so few flows that a crowd's overdraft must not end them.
+    /// Returns whether a client has so few flows that they are among the last to be reset when the memory budget is exceeded.
     pub(super) fn is_modest(&self, client: Client) -> bool {
         self.clients.count(&client) <= MODEST_FLOWS
     }

@@ -79,7 +79,8 @@ impl Guesses {
         if self.debts.len() >= ENTRIES_MAX {
             self.debts.clear();
         }
-        // The margin above the limit keeps the open ports that a scan finds from earning it new guesses.
+        // A debt may grow to twice the limit, so that the few open ports that a scan finds do not bring it back below the
+        // limit.
         self.debts.extend(debts.map(|(debtor, debt)| (debtor, (debt.min(2 * debtor.limit()), now))));
     }
 }

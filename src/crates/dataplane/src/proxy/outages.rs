@@ -14,7 +14,7 @@ use tokio::time::Instant;
 #[derive(Clone, Copy)]
 struct Outage {
     at: Instant,
-    /// The process that has replied since.
+    /// The target peer's process that has replied since the failure, and so is known to be running.
     survivor: Option<Instance>,
 }
 

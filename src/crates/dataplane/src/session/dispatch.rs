@@ -92,7 +92,8 @@ impl Sessions {
     /// Sends datagrams of `size` bytes each, the last of which may be shorter. It never waits, and what cannot be sent
     /// counts as packet loss.
     pub(super) fn send(self: &Arc<Self>, to: PeerId, transmit: Transmit, datagrams: &[u8], size: usize) {
-        // A draining process opens nothing, and its relays have moved on to the new process.
+        // A draining process opens no sockets or connections, and its relays now talk to the new process. So it asks the new
+        // process to send what it cannot send itself.
         let is_delegated = || lock(&self.processes).pass_to_successor(to, transmit, datagrams.chunks(size));
         match transmit.path {
             Path::Udp { uplink, local, port, remote } => {

@@ -43,7 +43,7 @@ use tokio::{
 const BATCH_MAX: usize = 44;
 /// The most batches that one pass sends before other tasks get their turn.
 const BATCHES_PER_PASS: usize = 4;
-/// How often somebody who waits for a peer says so again. It is shorter than the time for which [`Peer::watch`] lasts.
+/// How often a task that waits for a peer calls [`Peer::watch`] again. It is shorter than the effect of one call lasts.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 thread_local! {
@@ -106,7 +106,7 @@ impl Driver {
         Mono::from_duration(self.start.elapsed())
     }
 
-    /// Gives access to the peer. A caller that gives it something to do must see to a pass.
+    /// Runs `work` on the peer's state machine. A caller that gives it something to send must then wake the peer's task.
     pub fn with_peer<T>(&self, work: impl FnOnce(&mut Peer) -> T) -> T {
         work(&mut lock(&self.state).peer)
     }
@@ -116,7 +116,7 @@ impl Driver {
         self.with_peer(|peer| peer.multiplexer(peer.current()?).map(work))
     }
 
-    /// Changes the peer, and has its task make a pass.
+    /// Runs `work` on the peer's state machine, and wakes the peer's task to run its timers and send its datagrams.
     pub(super) fn tell<T>(&self, work: impl FnOnce(&mut Peer, Mono) -> T) -> T {
         let result = self.with_peer(|peer| work(peer, self.now()));
         self.wake();

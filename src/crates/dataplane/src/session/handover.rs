@@ -150,7 +150,8 @@ impl Sessions {
         });
     }
 
-    /// Calls move to the new process at once, while the transfers that must make room for them stay in the old one.
+    /// Keeps telling the old process which uplinks carry voice or video calls. Calls move to the new process at once, but the
+    /// bulk transfers that must slow down for them stay in the old one.
     async fn report_calls(&self, outbox: &Outbox) -> io::Result<Infallible> {
         loop {
             sleep(CALLS_INTERVAL).await;

@@ -114,7 +114,7 @@ impl Sessions {
                 self.add(&mut peers, *id, path);
             }
         }
-        // Datagrams find their peers again while this waits for each driver.
+        // Downgrade to a read lock, so that received datagrams can be dispatched while this waits for each driver's lock.
         let peers = RwLockWriteGuard::downgrade(peers);
         let wanted = self.wanted(&snapshot, &peers);
         for (id, driver) in &peers.by_id {
@@ -126,7 +126,8 @@ impl Sessions {
     }
 
     fn add(self: &Arc<Self>, peers: &mut Peers, id: PeerId, path: &PeerPath) {
-        // A random number is unlikely to be one of a draining process, whose datagrams arrive here too.
+        // Pick the peer's number at random, so that it is unlikely to collide with one that a draining process uses. That
+        // process's datagrams arrive here too.
         let (first, key) = (peers.rng.u64() as u16, path.x25519_key.0);
         let Some(number) = (first..=u16::MAX).chain(0..first).find(|number| !peers.by_number.contains_key(number))
         else {
@@ -142,7 +143,8 @@ impl Sessions {
         self.lifecycle.spawn_session(driver.run(self.clone()));
     }
 
-    /// Returns the peers that the services keep ready, or else those whose paths show which uplinks work.
+    /// Returns the peers with which to keep a session open for the services. If there are none and the host has named
+    /// uplinks, returns a few peers through which to test those uplinks.
     fn wanted(&self, snapshot: &Forwarding, peers: &Peers) -> BTreeSet<PeerId> {
         let ends = snapshot.services.values().flat_map(|service| match service.source == self.local {
             true => service.targets().collect(),
@@ -157,7 +159,8 @@ impl Sessions {
         let mut wanted = Vec::from_iter(peers.by_id.keys().copied().filter(is_wanted));
         if wanted.is_empty() && !peers.uplinks.uplinks.is_empty() {
             wanted.extend(peers.by_id.keys());
-            // A restricted member chooses its own id, and must not win this role with a low one.
+            // The lowest ids are chosen. Restricted members go last, because they choose their own ids and could pick a low
+            // one.
             wanted.sort_by_key(|peer| peer.is_restricted());
             wanted.truncate(WITNESSES_MAX);
         }

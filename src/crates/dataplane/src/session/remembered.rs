@@ -138,7 +138,7 @@ impl Sessions {
                 |(peer, path): &(_, Remembered)| !written.iter().any(|(p, old)| p == peer && old.remote == path.remote);
             let has_changed = match woken {
                 Some(Ok(())) => false,
-                // The paths of an idle agent come and go too, which is not worth a write to flash.
+                // Save only for a new rate. The paths of an idle agent change too, which is not worth a write to flash.
                 Some(Err(_)) => paths.iter().any(|known| known.1.rate.is_some() && !written.contains(known)),
                 None => paths != written,
             };

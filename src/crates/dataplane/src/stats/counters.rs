@@ -39,7 +39,7 @@ impl Counters {
         self.lock().iter().map(|(id, counters)| (*id, counters.traffic())).collect()
     }
 
-    /// Returns the counts, by reason, of refusals that belong to no known service.
+    /// Returns the number of flows that policies have refused, by the text of the rule.
     pub fn denied(&self) -> BTreeMap<String, u64> {
         lock(&self.denied).clone()
     }
@@ -50,7 +50,7 @@ impl Counters {
         self.flows.refuse(ends, reason.into());
         let Some(rule) = rule else { return };
         let mut denied = lock(&self.denied);
-        // Only the rules of earlier policies can fill the map this far.
+        // Clear the map to bound its size. It can grow this large only with rules of policies that have since been replaced.
         if denied.len() > 2 * POLICY_RULES_MAX {
             denied.clear();
         }

@@ -42,7 +42,8 @@ struct Entry {
     /// The flow's description at the time it was opened.
     flow: Flow,
     meter: Meter,
-    /// The other peer of a connection, and the bytes that are in its account. The tunnel keeps the accounts of datagrams.
+    /// The other peer of a TCP flow, and the bytes in each direction that the usage records already include. The IP tunnel
+    /// records the usage of datagrams itself.
     accounted: Mutex<Option<(PeerId, [u64; 2])>>,
     round_trip: RoundTrip,
 }
@@ -145,7 +146,8 @@ impl FlowTable {
         }
     }
 
-    /// Returns the bytes since the last call, including those of the open flows.
+    /// Returns the bytes for the usage records that flows have carried since the last call, including flows that are still
+    /// open.
     pub fn take_accounts(&self) -> Accounts {
         self.lock().open.values().for_each(|entry| self.settle(entry));
         std::mem::take(&mut *lock(&self.accounts))
@@ -199,7 +201,7 @@ pub(crate) struct OpenFlow {
 }
 
 impl OpenFlow {
-    /// Makes a connection count in the accounts.
+    /// Makes a TCP flow's bytes count in the usage records, as traffic with `peer`.
     pub fn with_peer(self, peer: PeerId) -> Self {
         *lock(&self.entry.accounted) = Some((peer, [0; 2]));
         self

@@ -52,7 +52,8 @@ struct Watched {
     local: IpAddr,
     remote: SocketAddr,
     uplink: Option<InterfaceId>,
-    /// The path of the session that has the same uplink and remote address, or else the relayed one that it preferred.
+    /// The session's path that corresponds to this connection: the one with the same uplink and remote address, or else the
+    /// relayed path that the session preferred.
     twin: Option<PathReport>,
     /// Whether the session had replaced that path at the last check.
     is_left_behind: bool,
@@ -165,8 +166,8 @@ impl Watched {
         (self.remote.ip(), self.uplink, self.origin)
     }
 
-    /// Notes whether the session has given up the connection's path, and goes on along another of the same kind or a
-    /// direct one.
+    /// Records whether the session has abandoned this connection's path for a direct path, or for another relay if the
+    /// connection is relayed.
     fn compare_with(&mut self, report: &SessionReport) {
         let working = || report.paths.iter().filter(|known| known.health != PathHealth::Down);
         let same = working().find(|known| {

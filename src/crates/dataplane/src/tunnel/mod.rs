@@ -54,7 +54,8 @@ const TUNNEL_RETRY_FIRST: Duration = Duration::from_secs(1);
 const TUNNEL_RETRY_LONGEST: Duration = Duration::from_secs(60);
 /// How often the IP tunnel checks that its TUN device exists, publishes its state and expires idle flows.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a parked device waits after the next process has begun to serve, and how often that is checked.
+/// The longest time for which a reload keeps the old TUN device after the new process has begun to serve, and how often the
+/// old process checks whether its device has been replaced.
 const PARKED_MAX: Duration = Duration::from_secs(10);
 const PARKED_POLL: Duration = Duration::from_millis(20);
 /// The number of packets that are read from the device before they are sent. The last GSO frame may exceed it.

@@ -51,7 +51,8 @@ pub(super) struct Packets {
     /// no single service, so they count for this one.
     sent_last: BTreeMap<PeerId, ServiceId>,
     exchanges: Exchanges,
-    /// The bytes of the latest consecutive packets of one account.
+    /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to
+    /// it.
     unaccounted: (Account, [u64; 2]),
     /// Takes the packets that their bandwidth limit lets go on.
     admit: mpsc::UnboundedSender<QueuedPacket>,
@@ -215,7 +216,7 @@ impl Packets {
         if out.fitting.is_some_and(|(known, bytes)| known == kind && len <= bytes) {
             return None;
         }
-        // A ping finds the size up to which packets are not split.
+        // ICMP is held to the path's real MTU, so that `ping` can find the largest packet that the session does not split.
         let is_carried = ![ICMP, ICMP_V6].contains(&protocol) && self.protocols.takes_large_packets(peer);
         let mtu = if is_carried { DEVICE_MTU } else { self.protocols.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
         out.fitting = Some((kind, len.min(mtu.into())));
@@ -230,8 +231,8 @@ impl Packets {
         self.note(passed);
     }
 
-    /// Deletes the entry that would keep a client from its server forever. Without ports, NAT has room for one client of
-    /// each server. If the entry were deleted any earlier, the server's next packet would take its place.
+    /// Deletes a leftover conntrack entry that would block this client. For a protocol without ports, NAT can map only one
+    /// client to each server. If the entry were deleted before the client sends, the server's next packet would recreate it.
     fn vacate_for(&mut self, &Header { source, dest, protocol, .. }: &Header) {
         if number_of(source).is_some()
             && let Some(entry) = self.occupied.remove(&(dest, protocol))

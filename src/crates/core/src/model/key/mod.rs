@@ -72,7 +72,8 @@ thread_local! {
 pub struct PublicKey([u8; 32]);
 
 impl PublicKey {
-    /// Marks the entries of a policy that are networks. This text is a valid key, so nobody knows its private key.
+    /// The placeholder key that marks the networks in a policy. It is text that happens to be a valid public key, so nobody
+    /// knows a private key for it.
     pub(super) const OF_NETWORKS: Self = Self(*b"Arctic policy: source network 11");
 
     pub fn from_bytes(bytes: [u8; 32]) -> Result<Self, KeyError> {

@@ -16,8 +16,9 @@ impl Policy {
         }
     }
 
-    /// Decides about the namesakes in a policy that root has written to replace `old`. Root has chosen between two
-    /// members of one name by naming one of them. A rule that names a departed peer keeps denying its replacement.
+    /// Handles members that share a name with a denied peer, in a policy that root has written to replace `old`. If the
+    /// denied peer is still a member, root has chosen between the two, so the other is not denied. If it has left, the rule
+    /// keeps denying the member that took its name.
     pub fn settle_namesakes(&mut self, old: &Policy, members: &BTreeMap<PeerId, PolicyPeer>) {
         let names = self.name_keys();
         let denied: BTreeSet<PeerId> = self.denied_groups().flatten().copied().collect();

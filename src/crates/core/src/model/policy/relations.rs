@@ -20,7 +20,8 @@ pub fn rule_digest(rule: &PolicyRule) -> u64 {
     short_digest(sorted.text(|id| id.to_string()))
 }
 
-/// Returns the number by which a conditional request names the policy that it replaces. A namesake does not change it.
+/// Returns a digest of the policy, by which a conditional request names the version that it replaces. Peers count mainly by
+/// name, so the digest stays the same when a rule is extended to a new peer of the same name.
 pub fn version_of(policy: Option<&Policy>) -> u64 {
     let Some(policy) = policy else { return 0 };
     let names = policy.name_keys();

@@ -69,7 +69,7 @@ pub(super) fn parse_source(item: &str, find: FindPeer<'_>) -> Result<(PeerId, Po
         return Ok(peer);
     }
     let name = parse_network(item)?.to_string();
-    // A peer's id begins with the time of its creation.
+    // A real peer's id begins with its creation time, so an id with the time zero cannot collide with one.
     let mut id = [0; 16];
     id[6..].copy_from_slice(&Sha256::digest(&name)[..10]);
     Ok((PeerId::from_bytes(id), PolicyPeer { name, public_key: PublicKey::OF_NETWORKS }))

@@ -65,7 +65,8 @@ impl Chooser {
         })
     }
 
-    /// Returns `None` while the transports must not be compared. Test data over TCP would harm a call or other peers.
+    /// Returns the bytes that each transport has delivered in one direction. Returns `None` while the transports must not be
+    /// compared, because UDP does not work, or because test data over TCP would harm a call or other peers.
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
         let udp =
             self.protocols.health(peer).filter(|udp| !udp.is_blocked && !self.protocols.keeps_queue_short(peer))?;

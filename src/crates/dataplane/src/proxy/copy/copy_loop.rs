@@ -187,7 +187,7 @@ impl Direction {
         let is_small = unconfirmed < TRANSFER_BYTES as usize;
         self.is_full |= !is_small && self.has_backlog();
         let queued = if is_small { 0 } else { unconfirmed.min(self.sizing.queue_bytes()) };
-        // A sender that has closed may never learn of a reset.
+        // Protect a flow whose sender has closed too, because that sender might never learn that a reset lost its data.
         let is_established = self.is_modest || self.bytes >= ESTABLISHED_BYTES || self.state != State::Open;
         self.sizing.charge(if self.is_full { self.sizing.full_bytes() } else { queued }, is_established)
     }
@@ -285,7 +285,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         self.next_check
     }
 
-    /// The flow of a modest client counts as established from its start.
+    /// Sets whether the client has few flows. If so, this flow is among the last to be reset for lack of memory.
     pub fn set_modest(&mut self, is_modest: bool) {
         self.outward.is_modest = is_modest;
         self.inward.is_modest = is_modest;

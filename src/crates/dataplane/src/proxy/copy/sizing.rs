@@ -198,7 +198,8 @@ impl Sizing {
         self.sizes =
             Sizes { window: before.window.max(affordable.window), unsent: before.unsent.max(affordable.unsent) };
         if self.reads_edge {
-            // A sender on the LAN fills whatever it is offered. Acknowledgements jump after a loss, and reads do not.
+            // A sender on the LAN fills any window, so size it for the lower of the delivery rate and the read rate. The
+            // delivery rate alone jumps when a loss is repaired and much data is acknowledged at once.
             let read_rate = (self.moved - last.moved) as f64 / (now - last.at).as_secs_f64();
             let needed = if keeps_up && source > ROUND_TRIP_MIN {
                 window
@@ -246,7 +247,7 @@ impl Sizing {
         2 * self.sizes.window + self.queue_bytes() + self.read_max()
     }
 
-    /// Returns the part of that which can fill before a write blocks.
+    /// Returns the part of [`Self::full_bytes`] that the outgoing socket can queue before a write blocks.
     pub fn queue_bytes(&self) -> usize {
         self.sizes.unsent + PACKET_MAX_BYTES
     }

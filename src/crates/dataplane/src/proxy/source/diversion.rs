@@ -133,7 +133,7 @@ impl Source {
                 self.release(opened);
                 Outcome::Reached
             }
-            // The server's replies miss that target; see `ReturnRoutes::examine`.
+            // The server's replies to the client's address are not routed through that target; see `ReturnRoutes::examine`.
             Err((NotOpened::Refused { refusal: Refusal::Exit(StreamRefusal::TransparentUnavailable), .. }, _)) => {
                 Outcome::Failed
             }

@@ -118,7 +118,7 @@ impl Source {
         dest: SocketAddr,
         opened: Option<Box<Opened>>,
     ) {
-        // A crowd of clients can be accepted before any of their tasks runs.
+        // Count the flow before spawning its task, because many clients can be accepted before any of their tasks runs.
         let place = match self.copier.admission.take((None, source.ip())) {
             Ok(place) => (place, self.copier.reserve_memory(WINDOW_MIN_BYTES)),
             Err(cause) => return self.counters.refuse(Refusal::Busy, format_args!("{source} to {dest}: {cause}")),

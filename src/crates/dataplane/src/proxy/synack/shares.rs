@@ -4,7 +4,8 @@ use crate::permits::{Permit, Permits};
 use std::{net::IpAddr, sync::Arc};
 
 const PER_CLIENT: usize = 256;
-/// Beyond its share, a client gets this many for each server. A scan that waits for dead hosts then still finds live ones.
+/// The extra streams for each server that a client gets after it has used up `PER_CLIENT`. A scan whose streams all wait for
+/// dead hosts can then still find live ones.
 const PER_SERVER: usize = 2;
 const BEYOND_SHARES_MAX: usize = 1024;
 /// The limit for all clients together whose addresses may be forged.

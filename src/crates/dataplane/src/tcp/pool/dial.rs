@@ -30,7 +30,7 @@ const RESTART_RETRY_INTERVAL: Duration = Duration::from_millis(25);
 pub(super) struct Course {
     remote: Option<IpAddr>,
     uplink: Option<InterfaceId>,
-    /// Counts the changes. A connection of an earlier generation is not used for another flow.
+    /// Counts the renewals of the pool, such as after a change of address. Older connections are not reused.
     pub generation: u64,
 }
 
@@ -44,12 +44,14 @@ impl Target {
             Some(Path::Udp { remote, uplink, .. }) => (Some(remote.ip()), uplink),
             _ => (course.remote, of_host),
         };
-        // The session bridges even a short pause with a backup. That is not worth new connections there.
+        // The session moves to a backup uplink even for a short pause. Keep the TCP connections while the session's path over
+        // their uplink is still up.
         let mut sound = report.paths.iter().filter(|known| known.health == PathHealth::Up);
         if uplink != of_host && course.uplink == of_host && sound.any(|known| matches!(known.path, Path::Udp { uplink, remote, .. } if uplink == of_host && Some(remote.ip()) == course.remote)) {
             return;
         }
-        // Without uplinks, the first path of a session says nothing against the connections that exist.
+        // Without named uplinks, the session's first path may use another address than the existing connections, although the
+        // peer has not moved.
         let before = course.remote.or(self.last_good().map(|addr| addr.ip()).filter(|_| report.is_bonded));
         let has_moved = remote.zip(before).is_some_and(|(now, before)| now != before);
         let has_changed = has_moved || uplink != course.uplink;
@@ -141,7 +143,7 @@ impl Target {
             let target = self.clone();
             async move {
                 let mut stream = target.connect_by(addr, uplink).await?;
-                // One lost handshake must not keep later flows on a backup.
+                // Do not reuse a connection over a less preferred uplink, or one lost handshake would keep later flows there.
                 stream.generation.take_if(|_| rank > 0);
                 Ok(stream)
             }
@@ -178,7 +180,8 @@ impl Target {
         let PeerPath { endpoints, data_ports, .. } = &self.path.borrow().clone();
         let mut found = resolve_by(endpoints, &self.egress).await;
         if let Some(preferred) = lock(&self.course).remote {
-            // A peer without endpoints accepts no connections, and the session has only found its NAT.
+            // Add the session's address only if the peer has endpoints. Otherwise it is that of a NAT, which accepts no
+            // connections.
             found.extend(endpoints.first().map(|endpoint| (preferred, endpoint.port())));
             found.sort_by_key(|(ip, _)| *ip != preferred);
         }

@@ -88,7 +88,7 @@ pub(crate) struct TlsStream {
     ahead: Option<usize>,
     /// The number of bytes sent in the current stream.
     sent: u64,
-    /// The same after framing and encryption.
+    /// The number of bytes sent in the current stream, counted after framing and encryption.
     sealed: usize,
     /// The total bytes that the connection had carried when the current stream began, from which that stream's size is
     /// computed.
