@@ -20,16 +20,17 @@ use std::{
 };
 
 const COPY: &str = "policy_state";
-/// The policy as release 0.3.0 reads and writes it.
+/// The `meta` key of the mirror, which is the same policy in the format that release 0.3.0 reads and writes.
 const MIRROR: &str = "cluster_policy";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct PolicyCopy {
     state: PolicyState,
-    /// Whether this host had the policy before it joined. It then does not publish it, and takes the cluster's instead.
+    /// Whether this copy comes from outside the cluster, because the host wrote it before joining or after its removal. The host
+    /// does not publish such a copy, and drops it if the cluster has an unrelated policy.
     is_foreign: bool,
     is_restricted: bool,
-    /// The process that has last edited this copy, and its number as a writer.
+    /// The process that last edited this copy, and the writer id that the process puts in each [`EditId`].
     writer: Option<(String, u32)>,
 }
 
@@ -38,14 +39,15 @@ pub(crate) struct Editor {
     pub actor: String,
     pub now: UnixTime,
     pub process: String,
-    /// A random number, in case that this process needs one as a writer.
+    /// A random writer id, which is used unless this process was also the last one to edit the copy.
     pub new_writer: u32,
 }
 
 /// The stored copy, brought up to date with the records.
 struct Current {
     copy: PolicyCopy,
-    /// A later policy whose history has not arrived. It is enforced as well, but not merged for good.
+    /// A newer policy in the format of release 0.3.0, whose matching `policy_state` record has not arrived. It is merged into the
+    /// rules that are enforced, but not into the stored copy.
     ahead: Option<ClusterPolicy>,
     is_unpublished: bool,
     /// Whether this host is a restricted member, and has edits that it alone has received from removed administrators.
@@ -83,7 +85,7 @@ impl View<'_> {
         Ok(self.current_policy()?.in_force())
     }
 
-    /// Returns whether this host enforces other rules than the administrators publish, and cannot tell them.
+    /// Returns whether this host's policy differs from what the administrators publish, and it may not publish its own copy.
     pub(crate) fn has_unpublished_policy(&self) -> Result<bool, StoreError> {
         Ok(self.current_policy()?.is_unpublished)
     }
@@ -124,7 +126,8 @@ impl View<'_> {
             }
             copy.is_foreign = false;
         }
-        // A restricted member cannot publish a merge, so it adopts that of the administrators.
+        // A restricted member cannot publish the result of a merge. It therefore takes the administrators' state unchanged,
+        // provided that no edit which still counts is lost.
         let adopts = copy.is_restricted
             && (published.includes(&copy.state) || self.overrules(&published, &copy.state, &records)?);
         copy.state = if adopts { published.clone() } else { copy.state.merged(&published) };
@@ -167,13 +170,14 @@ impl View<'_> {
         Ok(states.into_iter().reduce(|all, state| all.merged(&state)).unwrap_or_default())
     }
 
-    /// Returns whether an administrator has just replaced the policy, and lacks only the edits of removed hosts. Those
-    /// cannot outlast the replacement, so they need not wait for [`Tx::discard_orphaned_policy`].
+    /// Returns whether `published` has replaced the whole policy since `own`, and lacks only edits made by removed hosts. The
+    /// replacement supersedes those edits, so they can be dropped without waiting for [`Tx::discard_orphaned_policy`].
     fn overrules(&self, published: &PolicyState, own: &PolicyState, records: &[RecordKey]) -> Result<bool, StoreError> {
         Ok(published.was_replaced_since(own) && self.were_removed(&own.authors_beyond(published), records)?)
     }
 
-    /// Returns whether none of these hosts will publish its earlier edits. `records` are the published states.
+    /// Returns whether all `authors` have been removed, so that none will publish its earlier edits. A readmitted author counts
+    /// as removed once it has a record among `records`, the keys of the published states.
     fn were_removed(&self, authors: &BTreeSet<PeerId>, records: &[RecordKey]) -> Result<bool, StoreError> {
         let revocations = self.revocations()?;
         for peer in authors {
@@ -194,8 +198,8 @@ impl View<'_> {
         Ok((!is_stored, !self.is_behind()? && !self.publications(own, &current)?.is_empty()))
     }
 
-    /// A `policy_state` record never changes, and its id is its digest. A host that has lost its latest one therefore
-    /// cannot overwrite it, and merges it when a peer returns it.
+    /// Returns the records that this host must write or delete to publish its policy. The id of a `policy_state` record is the
+    /// digest of its body, so a host that has lost its latest record cannot overwrite it, and merges it when a peer returns it.
     fn publications(&self, own: PeerId, current: &Current) -> Result<Vec<Publication>, StoreError> {
         if own.is_restricted() || self.is_contested()? {
             return Ok(vec![]);
@@ -229,7 +233,7 @@ impl Tx<'_> {
         self.store_policy(own, &self.current_policy()?)
     }
 
-    /// Stores the policy before an event takes away a record that this host may only just have received.
+    /// Stores the merged policy before `event` removes a policy record, whose edits may not be in the stored copy yet.
     pub(crate) fn keep_policy_despite(&self, author: &Author, event: &Event) -> Result<(), StoreError> {
         let own = author.peer_id;
         let drops_records = match event {
@@ -308,8 +312,8 @@ impl Tx<'_> {
         self.write_policy(author, &Current::of(copy)).map(|()| id)
     }
 
-    /// Runs [`PolicyState::reverted`], unless the edit belongs to a history that this host has given up. Returns
-    /// whether the rules have changed.
+    /// Reverts an edit with [`PolicyState::reverted`], unless this host's copy no longer includes that edit. Returns whether the
+    /// rules have changed.
     pub(super) fn revert_cluster_policy(
         &self,
         change: Change,
@@ -324,7 +328,8 @@ impl Tx<'_> {
         self.store_policy(own, &current).map(|()| current.copy.state.policy() != old)
     }
 
-    /// Keeps the policy that this host has from the cluster that it is about to join, unless it has other members already.
+    /// Stops publishing this host's policy before it joins a cluster, so that its rules do not spread there. Does nothing if the
+    /// host already has trusted peers.
     pub(crate) fn withhold_cluster_policy(&self, author: &Author) -> Result<(), StoreError> {
         if self.trusted_peers()?.len() > 1 {
             return Ok(());

@@ -1,6 +1,6 @@
-//! `guards.json`, a second copy of what keeps traffic out or keeps it from plain routing. It lets those guards outlast the
-//! database, even while no peer can be reached (docs/internals/guards.md). `guards.json.exclusions` has what the
-//! guards last left open, for the time between a boot and the start of the agent.
+//! `guards.json` is a second copy of this host's guards: its policies and its fail-closed settings. With it they stay in force if
+//! the database is lost, even while no peer can be reached (docs/internals/guards.md). `guards.json.exclusions` lists the traffic
+//! that was last exempt from the guards, for use between a boot and the start of the agent.
 
 use super::{
     Store, StoreError, Tx, View, allowed_to_block,
@@ -28,7 +28,7 @@ use std::{
 };
 
 const FILE_NAME: &str = "guards.json";
-/// Release 0.4.0 ignores this file, and its purge removes it because of the name's beginning.
+/// Release 0.4.0 does not read this file, but its purge still removes it, because the name starts with `guards.json`.
 const EXCLUSIONS_NAME: &str = "guards.json.exclusions";
 const LOSS: &str = "loss";
 
@@ -45,7 +45,8 @@ pub(crate) struct Guards {
     held: Option<Vec<(IpNet, PeerId)>>,
     exempt: Vec<IpNet>,
     pub site: OwnSite,
-    /// The kinds of setting that the host has, and that are in no record.
+    /// Descriptions of the settings that exist only in the database, such as uplinks. They tell the operator what was lost with
+    /// it.
     unsaved: BTreeSet<String>,
 }
 
@@ -268,7 +269,8 @@ impl Tx<'_> {
 
     /// Prepares a restored database for the later versions of its records.
     pub(crate) fn await_own_records(&self, own: PeerId) -> Result<(), StoreError> {
-        // Peers may return the deletion of an automatic service, and no record has the hold that went with it.
+        // Peers may return a record that deletes an automatic service. No record says which networks must be dropped in its
+        // place, so they are derived from the services now, while those still exist.
         if let Some(held) = self.held_networks()? {
             self.set_held_networks(Some(&membership::protected_offers(own, &held, &self.services()?)))?;
         }

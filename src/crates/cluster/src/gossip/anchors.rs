@@ -10,9 +10,10 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, time::Duration};
 
-/// Either anchor may fail.
+/// The number of anchors per agent. With two, one can fail without interrupting the reports.
 const ANCHORS: usize = 2;
-/// How long a heartbeat or an anchor's report counts. The rest of the silence limit is left for contacting the peer itself.
+/// How long a heartbeat or an anchor's report shows that a peer is alive. This is shorter than the silence limit, which leaves
+/// time to contact the peer directly before declaring it dead.
 pub(super) const LATE_AFTER: Duration = Duration::from_secs(20);
 /// The time over which the heartbeats to peers are spread when the reports about them end.
 const LAPSE_SPREAD_MS: u64 = 5000;
@@ -83,7 +84,7 @@ impl Gossip {
         Some((*peer, anchor.roster.as_ref().map_or(0, |roster| roster.version)))
     }
 
-    /// After a failure, the anchor's next heartbeat causes another request.
+    /// Stores a fetched roster. `None` means that the request failed, and the anchor's next heartbeat then causes a retry.
     pub fn handle_roster(&mut self, from: PeerId, fetched: Option<Roster>, now: Mono) {
         self.now = now;
         let Some(anchor) = self.anchors.chosen.get_mut(&from) else { return };
@@ -116,7 +117,7 @@ impl Gossip {
         !anchor.is_restricted() || self.local.peer_id.is_restricted()
     }
 
-    /// Returns the report on a peer if this agent goes by it.
+    /// Returns an anchor's report on a peer, unless this agent hears the peer itself or accepts only the peer's own messages.
     pub(super) fn hearsay(&self, peer: PeerId) -> Option<&Report> {
         self.anchors.reports.get(&peer).filter(|_| !self.hears(peer) && !self.is_judged_directly(peer))
     }
@@ -143,8 +144,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the latest word on each peer. A restricted anchor counts only for restricted members, and only while no
-    /// administrator reports.
+    /// Returns the latest report on each peer from the anchors' rosters. A restricted anchor's reports are used only if they are
+    /// about restricted members, and only while no anchor that is an administrator has a fresh roster.
     fn combine_rosters(&self) -> BTreeMap<PeerId, Option<Report>> {
         let current = || {
             self.anchors
@@ -198,7 +199,8 @@ impl Gossip {
                     self.anchors.reports.insert(peer, report);
                 }
                 None if self.anchors.reports.remove(&peer).is_some() && counts => {
-                    // The reports have overstated when the peer was last alive.
+                    // An anchor keeps listing a peer for a while after it last heard it, so the peer's last-seen time is moved
+                    // back.
                     let lost_at =
                         Mono::from_duration(self.now.since_start().saturating_sub(LATE_AFTER + ANNOUNCE_PAUSE));
                     let at = self.heard_at(peer).unwrap_or_default().max(lost_at);

@@ -21,13 +21,13 @@ const PACED_JOINS_MIN_PEERS: usize = 12;
 const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
 /// The limit on the targets of automatic services that are kept ready for a failover.
 const STANDBYS_MAX: usize = 4;
-/// The number of silent peers that an agent without an administrator for an anchor keeps dialling.
+/// The number of silent peers that an agent keeps dialling while none of its anchors is an administrator.
 const SOUGHT_MAX: usize = 3;
 /// The shortest pause between two requests to silent peers, which applies while there is no anchor.
 const CONTACT_PAUSE_MIN: Duration = Duration::from_secs(2);
 /// The number of peers that are contacted at once if they have not been contacted since the start.
 const FIRST_CONTACTS: usize = 16;
-/// How often a peer is contacted again that an anchor can connect to, although this host could not.
+/// How often this host retries a peer that it failed to dial, if an anchor reports that the peer accepts connections.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(600);
 /// The first version that has anchors.
 const ANCHORS_SINCE: [u64; 2] = [0, 4];
@@ -128,7 +128,8 @@ impl Gossip {
         (self.relies_on_anchors() && self.contacts.size >= PACED_JOINS_MIN_PEERS).then_some(self.contacts.size as u32)
     }
 
-    /// Returns how long the records that joins cause are collected. The work that follows them grows with the fleet.
+    /// Returns how long the records caused by joins are collected before they are sent as one batch. The time grows with the
+    /// cluster, because so does the work that each batch causes.
     pub fn batch_time(&self) -> Duration {
         let usual = (BATCH_TIME_PER_PEER * self.fleet_size().unwrap_or(0)).min(HEARTBEAT_INTERVAL);
         if self.is_meeting_peers() { MEETING_FACTOR * usual } else { usual }
@@ -194,7 +195,8 @@ impl Gossip {
         }
     }
 
-    /// Returns the silent peers that could be anchors. They may be unable to reach this host when they return.
+    /// Returns the silent peers to keep dialling as possible anchors. This host has to dial them, because they may be unable to
+    /// connect to it when they come back.
     fn sought(&self) -> Vec<PeerId> {
         if self.anchors.chosen.keys().any(|anchor| !anchor.is_restricted()) {
             return vec![];
@@ -237,7 +239,7 @@ impl Gossip {
         due.into_iter().for_each(|peer| self.schedule_heartbeat_now(peer, now));
     }
 
-    /// Finds the peers that the records tie to this agent.
+    /// Reads from the records which peers need special treatment: older releases, peers with vouchers, and the ends of services.
     fn read_ties(&mut self) {
         let (contacts, digests, own) = (&mut self.contacts, self.index.digests(), self.local.peer_id);
         let live = |kind| {
@@ -255,7 +257,7 @@ impl Gossip {
         if contacts.read_at[1].replace(digests.services) != Some(digests.services) {
             let (mut partners, mut standbys) = (BTreeSet::new(), BTreeSet::new());
             let entries = self.index.of_registry(Registry::of(kind::SERVICE));
-            // The automatic services of other hosts tie nobody to this one.
+            // Another host's automatic service is no reason for this host to stay connected to it.
             let records = entries.filter(|e| !e.is_automatic || e.record.key.owner == own).map(|e| &e.record);
             for service in records.filter(|record| record.key.kind == kind::SERVICE && !record.deleted) {
                 match (service.key.owner == own, service.body["automatic"] == true) {

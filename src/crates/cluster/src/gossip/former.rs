@@ -38,7 +38,7 @@ impl Gossip {
         }
     }
 
-    /// Takes out of the index what needs trust in the former peers whose time is up.
+    /// Removes from the index the records that require a trusted owner, for each former peer that missed its handshake deadline.
     pub(super) fn forget_former_peers(&mut self, now: Mono) {
         let mut owners: BTreeSet<_> =
             self.rejoins_until.extract_if(.., |_, until| *until <= now).map(|(id, _)| id).collect();
@@ -48,7 +48,8 @@ impl Gossip {
         }
         let mut keys = self.index.keys_of_owners(&owners);
         keys.retain(|key| self.record(key).is_some_and(|record| self.needs_trust(record)));
-        // A withdrawal of trust leaves only revocations. Members that were never readmitted count those, so all must.
+        // If an owner has only revocations left, `forget_untrusted` has dropped the rest. Those revocations stay in the index,
+        // because members that were never readmitted keep them too, and the digests must match.
         let others = keys.iter().filter(|key| Registry::of(&key.kind) != Registry::Revocations);
         let unmet: BTreeSet<PeerId> = others.map(|key| key.owner).collect();
         keys.retain(|key| unmet.contains(&key.owner));

@@ -1,8 +1,9 @@
 //! Shares the cluster's policy with release 0.3.0, which enforces the `cluster_policy` record with the latest time.
 //!
-//! That release gives an edit the present time, or one millisecond more than the policy that it replaces. This one writes
-//! round times in the far future. The time of an old agent's edit then tells which policy it has replaced, and the policy
-//! of an old host that joins never ranks first.
+//! Release 0.3.0 stamps an edit with the current time, or with one millisecond more than the policy that it replaces if that is
+//! later. This release writes "round" timestamps: multiples of `STEP_MS` in the far future. An edit by 0.3.0 thus lands just
+//! after a round timestamp, which identifies the policy that it replaced. A policy that a joining 0.3.0 host brings along has a
+//! real timestamp, so it never outranks the cluster's.
 
 use super::{Change, EditId, PolicyState};
 use crate::membership::LedgerView;
@@ -13,7 +14,7 @@ use arctic_core::{
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The writer of the policies that have a true time. The time is the number of the edit, so the latest one wins.
+/// The writer id of all 0.3.0 policies with a real timestamp. The timestamp serves as the sequence number, so the latest wins.
 pub(super) const WRITER: u32 = 0;
 /// The year 3084.
 const FUTURE_MS: u64 = 1 << 45;
@@ -77,7 +78,7 @@ impl ClusterPolicy {
     }
 }
 
-/// Returns the round time from which `time` descends, unless it is a true time.
+/// Rounds a far-future timestamp down to the round one that this release wrote. Returns `None` for a real timestamp.
 fn round(time: UnixTime) -> Option<u64> {
     (time.as_ms() >= FUTURE_MS).then(|| time.as_ms() / STEP_MS * STEP_MS)
 }
@@ -108,14 +109,14 @@ impl PolicyState {
             .map(|(time, by)| (UnixTime::from_ms(round(time).unwrap_or(FUTURE_MS) + advance), by));
     }
 
-    /// Gives a round time to a policy that release 0.3.0 has left behind.
+    /// Replaces a real timestamp from release 0.3.0 with a round one, so that this policy outranks all that have real timestamps.
     pub fn outrank_true_times(&mut self) {
         if self.base().is_none() {
             self.stamp_after(None);
         }
     }
 
-    /// Returns whether `old` is or follows the mirror of a state that has not arrived yet.
+    /// Returns whether `old` is the 0.3.0 form of a state that this host has not received yet, or an edit of such a state.
     pub fn is_behind(&self, old: &ClusterPolicy) -> bool {
         round(old.set_at) > self.base()
     }

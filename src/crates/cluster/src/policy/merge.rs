@@ -10,8 +10,8 @@ use std::collections::BTreeMap;
 const LEFT_OUT_MAX: usize = 16;
 
 impl PolicyState {
-    /// The order of three merges can decide which `allow` rules are left out. Hosts agree all the same, because they go on
-    /// to merge their results, and that only removes rules.
+    /// Merges two copies. With three or more copies, the order of the merges can affect which `allow` rules are dropped. Hosts
+    /// still converge, because they then merge each other's results, which can only remove rules.
     pub fn merged(&self, other: &Self) -> Self {
         if self == other {
             return self.clone();
@@ -55,14 +55,15 @@ impl PolicyState {
         Self { rules: Some(rules), ..new }
     }
 
-    /// Returns the rules that `other` has not deleted: those that stay, and those that its edits contradict.
+    /// Returns the rules that `other` has not deleted, as `(kept, dropped)`. An `allow` rule is dropped if it conflicts with an
+    /// edit that only `other` has seen.
     fn survivors(&self, other: &Self) -> (Vec<Entry>, Vec<Entry>) {
         let theirs =
             BTreeMap::from_iter(other.entries().flat_map(|entry| entry.tags.iter().map(|tag| (*tag, &entry.rule))));
         let remaining = self.entries().cloned().filter_map(|mut entry| {
             let is_relied_on = !entry.rule.allows && self.has_deleted_denial_of(&entry.rule, other);
             entry.tags.retain(|tag| is_relied_on || theirs.contains_key(tag) || !other.has_seen(tag.0));
-            // Two copies of one rule differ in the namesakes that their hosts have seen.
+            // Each host extends `deny` rules to new peers that have a denied name, so the sources of both copies are combined.
             for peer in entry.tags.iter().filter_map(|tag| theirs.get(tag)).flat_map(|rule| &rule.from) {
                 if !entry.rule.from.contains(peer) {
                     entry.rule.from.push(*peer);
@@ -73,13 +74,16 @@ impl PolicyState {
         remaining.partition(|entry| !entry.rule.allows || !self.is_contradicted(&entry.rule, other))
     }
 
-    /// Of two `deny` rules that overlap, each side may have deleted one because it still had the other.
+    /// Returns whether this copy has deleted a `deny` rule that overlaps `denied`, in an edit that `other` has not seen. `denied`
+    /// must then stay, because each side may have deleted one of the two rules while relying on the other.
     fn has_deleted_denial_of(&self, denied: &PolicyRule, other: &Self) -> bool {
         let mut deleted = self.deletions.iter().filter(|(edit, _)| !other.has_seen(*edit)).flat_map(|(_, rule)| rule);
         deleted.any(|rule| !rule.allows && overlap(rule, &self.without_networks(denied)))
     }
 
-    /// A deleted `deny` rule counts too. Its author may have relied on the absence of this rule, and the reverse.
+    /// Returns whether `other` has concurrently replaced the policy or deleted a rule that overlaps `allowed`, and has no `allow`
+    /// rule that covers it. Deleted `deny` rules count too, because both edits together could allow traffic that neither did
+    /// alone.
     fn is_contradicted(&self, allowed: &PolicyRule, other: &Self) -> bool {
         let mut deleted = other.deletions.iter().filter(|(edit, _)| !self.has_seen(*edit));
         let meets = |rule: &PolicyRule| overlap(rule, &self.without_networks(allowed));

@@ -23,7 +23,8 @@ const LOG_MAX: usize = 16;
 /// The number of deleted rules that are remembered in full.
 const DELETIONS_MAX: usize = 32;
 
-/// A writer and the number of its edit. Each process is a new writer, so that a restored host never repeats a number.
+/// Identifies an edit as `(writer id, sequence number)`. Each agent process picks a new writer id, so that a host restored from a
+/// backup never reuses the id of an edit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct EditId(pub u32, pub u64);
 
@@ -37,7 +38,7 @@ pub struct Change {
     pub summary: String,
 }
 
-/// What an edit means to say about the policy.
+/// The result that an edit is meant to have. It can be checked against the policy after a merge with other edits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Intent {
@@ -59,7 +60,8 @@ impl Intent {
     }
 }
 
-/// Returns the rules of `old` that `new` lacks. A `deny` rule that has only gained namesakes has not been removed.
+/// Returns the rules of `old` that `new` lacks. A `deny` rule does not count as removed if more peers were only appended to its
+/// sources, as happens when a new peer has the name of a denied one.
 pub fn removed_rules<'a>(old: &'a Policy, new: Option<&Policy>) -> Vec<&'a PolicyRule> {
     let rules = new.map_or(&[][..], |new| &new.rules);
     let digests = BTreeSet::from_iter(rules.iter().map(rule_digest));
@@ -81,7 +83,7 @@ pub struct PolicyApplied {
     pub wait_ms: u64,
 }
 
-/// An edit, and a number that tells its rules apart.
+/// The edit that wrote a rule, and a number that distinguishes the rule from others written by the same edit.
 type Tag = (EditId, u64);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -91,7 +93,7 @@ struct Entry {
     tags: BTreeSet<Tag>,
 }
 
-/// Without the names of its fields, a tagged rule takes less room in a record than a plain one.
+/// The serialized form of an [`Entry`]. A tuple omits the field names, which saves more space in a record than the tags take.
 type Row = (bool, Vec<PeerId>, Vec<IpNet>, Ports, BTreeSet<Tag>);
 
 impl From<Row> for Entry {
@@ -117,7 +119,7 @@ pub struct PolicyState {
     peers: BTreeMap<PeerId, PolicyPeer>,
     /// The latest edits that replaced the whole policy.
     replacements: BTreeSet<EditId>,
-    /// The rules that were deleted since, oldest first. `None` stands for any rule.
+    /// The rules deleted since the last replacement, oldest first. `None` conflicts with every simultaneously added `allow` rule.
     deletions: Vec<(EditId, Option<PolicyRule>)>,
     /// The time and the author by which release 0.3.0 ranks this copy.
     stamp: Option<(UnixTime, PeerId)>,
@@ -181,7 +183,7 @@ impl PolicyState {
         short_digest(serde_json::to_vec(self).expect("all keys are numbers or text"))
     }
 
-    /// Runs [`Policy::deny_namesakes`]. That is no edit, because every host does it by itself.
+    /// Runs [`Policy::deny_namesakes`]. This is not recorded as an edit, because every host makes the same change independently.
     pub fn deny_namesakes(&mut self, members: &BTreeMap<PeerId, PolicyPeer>) {
         let Some(mut policy) = self.policy() else { return };
         policy.deny_namesakes(members);
@@ -204,7 +206,7 @@ impl PolicyState {
         let left = BTreeSet::from_iter(new.entries().map(|entry| rule_digest(&entry.rule)));
         let deleted = self.entries().filter(|entry| !left.contains(&rule_digest(&entry.rule)));
         new.deletions.extend(deleted.map(|entry| (id, Some(self.without_networks(&entry.rule)))));
-        // A first rule ends the permission for everything else.
+        // Without a policy everything is allowed, so creating one is recorded as the deletion of a rule that matches everything.
         new.deletions.extend(self.rules.is_none().then_some((id, None)));
         let old = new.deletions.drain(..new.deletions.len().saturating_sub(DELETIONS_MAX)).map(|(id, _)| id);
         let latest = BTreeMap::from_iter(BTreeSet::from_iter(old).into_iter().map(|id| (id.0, (id, None))));
@@ -212,8 +214,8 @@ impl PolicyState {
         new
     }
 
-    /// Takes back the edit that turned the policy `before` into the state `after`, and keeps the edits since. `change` needs
-    /// a writer of its own, because it does not follow those.
+    /// Undoes the edit that turned the policy `before` into the state `after`, and keeps later edits. The undo is merged as if it
+    /// were concurrent with those edits, so `change` must have a writer id that none of them uses.
     pub fn reverted(&self, change: Change, before: Option<Policy>, after: &Self) -> Self {
         if self.was_replaced_since(after) {
             self.clone()

@@ -15,7 +15,7 @@ const BURST: u32 = 40;
 pub struct DialBudget(Mutex<Option<(TokenBucket, Instant)>>);
 
 impl DialBudget {
-    /// Waits for the caller's turn. One that gives up has spent nothing.
+    /// Waits until the bucket has a token, and takes it. A caller that is cancelled while it waits takes no token.
     pub async fn spend(&self) {
         let (mut state, instant) = (self.0.lock().await, Instant::now());
         let (bucket, start) = state.get_or_insert((TokenBucket::default(), instant));

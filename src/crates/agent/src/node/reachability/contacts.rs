@@ -1,4 +1,5 @@
-//! Applies gossip's choice of contacts to the links and the sessions, and derives from it who may relay.
+//! Gossip decides with which peers this host stays in contact. This module tells the links and the sessions which connections to
+//! keep open as a result, and chooses the members that may act as relays.
 
 use super::Reachability;
 use arctic_cluster::{
@@ -9,7 +10,8 @@ use arctic_core::model::{PeerId, lock};
 use arctic_host::env::Upkeep;
 use std::{collections::BTreeMap, time::Duration};
 
-/// A member is asked to relay to silent peers during at most one in this many heartbeat intervals.
+/// To reach a silent peer, the possible relays are tried in rotation, one per heartbeat interval. A rotation lasts at least this
+/// many intervals, so that a few relays are not asked constantly.
 const RELAY_TURNS_MIN: usize = 6;
 
 pub(super) fn upkeep_of(contact: Contact) -> Upkeep {
@@ -31,7 +33,7 @@ impl Reachability {
             && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))
     }
 
-    /// Returns an anchor through which this host would reach a peer, if none of its anchors responds.
+    /// Returns an anchor to blame when `peer` is unreachable. Returns `None` if this host can dial `peer` or any healthy member.
     pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
         let mut dialable = self.links.can_dial();
         dialable.retain(|_, can_dial| *can_dial);
@@ -55,7 +57,7 @@ impl Reachability {
         if has_new_upkeep {
             engines.on_upkeep_changed();
         }
-        // A session that has given up on its peer must not stay silent once that peer is back.
+        // A session may have stopped probing a peer that did not respond. When gossip finds the peer alive, it must probe again.
         let is_missed = |contact| matches!(contact, Contact::Unknown | Contact::Silent);
         let returned = contacts.iter().filter(|(peer, contact)| is_missed(was(peer)) && !is_missed(**contact));
         returned
@@ -63,14 +65,14 @@ impl Reachability {
             .for_each(|(peer, _)| engines.watch_paths(*peer));
     }
 
-    /// Returns the healthy members that may relay to `peer`: the one that does so now, and then the nearest.
+    /// Returns the healthy members that may relay to `peer`. The relay in use comes first, and the rest follow by increasing RTT.
     pub(super) fn possible_relays(&self, peer: PeerId) -> Vec<PeerId> {
         let (contacts, in_use) = (lock(&self.contacts).clone(), self.view(peer).detour);
         let is_missed = matches!(contacts.get(&peer), Some(Contact::Unknown | Contact::Silent));
         let is_idle = self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.is_idle()));
         let fits = |relay: Contact| match contacts.get(&peer) {
             Some(Contact::Reported { .. }) => relay == Contact::Anchor,
-            // An anchor would report the peer if it could reach it.
+            // Anchors report every peer that they can reach, so they are not asked to relay to an idle peer that none reports.
             _ => relay.is_direct() && !(is_missed && is_idle && relay == Contact::Anchor),
         };
         let mut relays: Vec<_> = (contacts.iter())

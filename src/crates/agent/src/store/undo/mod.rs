@@ -1,5 +1,6 @@
-//! What this host needs to undo a change: one that awaits its operator's confirmation (compose.md §5), or a remote one after
-//! which no administrator has been heard yet (operations.md §6). Both are stored in the transaction of the change.
+//! Stores what this host needs to undo two kinds of change: one that awaits its operator's confirmation (compose.md §5), and one
+//! made from another host, until a response from an administrator shows that it has not cut this host off (operations.md §6). The
+//! undo data is written in the same transaction as the change.
 
 mod parts;
 
@@ -18,10 +19,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 const KEPT: &str = "kept_site";
 const UNDONE: &str = "undone";
-/// Selects the rows of the remote changes. Each has its own, so that a long series does not rewrite the earlier ones.
+/// The SQL condition that selects the remote changes. Each change has its own row, so adding one rewrites no earlier one.
 const REMOTE: &str = "key GLOB 'remote_change/*'";
 
-/// Who asks for a change. Operators may share a credential, so the cluster lock tells a run of compose from the rest.
+/// Who asks for a change. Operators may share a credential, so the token of the cluster lock is what distinguishes the requests
+/// of one `compose apply` from other requests.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Requester {
     pub client: String,
@@ -30,7 +32,8 @@ pub(crate) struct Requester {
 }
 
 impl Requester {
-    /// A script may take the lock only after it has prepared its revert.
+    /// Returns whether `later` comes from the same requester. If the first request held no lock, any lock matches, because a
+    /// script may prepare its revert first and take the lock afterwards.
     fn includes(&self, later: &Self) -> bool {
         self.client == later.client && (self.lock.is_none() || self.lock == later.lock)
     }
@@ -42,7 +45,7 @@ impl Requester {
 struct Kept {
     /// The id of the change.
     change: String,
-    /// Release 0.3.0 did not note this.
+    /// Who made the change, or `None` if release 0.3.0 stored it.
     requester: Option<Requester>,
     site: Option<SiteRecord>,
     restores_policy: bool,
@@ -104,7 +107,9 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Runs an operator's change of this host's services, site or uplinks. `remote_at` is the time of a remote one.
+    /// Runs an operator's change of this host's services, site or uplinks. If the change came from another host, `remote_at` is
+    /// its time, and it is recorded so that it can be undone. If somebody else's change awaits confirmation, the parts changed
+    /// here are excluded from that change's revert.
     pub(crate) fn tracked<T>(
         &self,
         author: &Author,
@@ -168,8 +173,8 @@ impl Tx<'_> {
             .map(drop)?)
     }
 
-    /// Undoes the remote change `last` if it still is the latest, with the rest of its run of compose. With `whole_series`,
-    /// that extends to the changes that the same credential made just before.
+    /// Undoes the remote change with the key `last`, unless a newer one exists. The changes directly before it by the same
+    /// requester are undone too if they held the same cluster lock, or if `whole_series` is set.
     pub(crate) fn undo_remote_change(
         &self,
         author: &Author,
@@ -195,7 +200,8 @@ impl Tx<'_> {
         self.set_meta(UNDONE, &undone).map(|()| Some(undone))
     }
 
-    /// Prepares the revert of this host's site, of the cluster's policy or of neither. What was saved earlier stays.
+    /// Saves what the revert of `change` will restore: the site of `site_of` if given, and the cluster's policy if `policy` is
+    /// set. A repeated call does not overwrite what an earlier one saved.
     pub(crate) fn keep_for_revert(
         &self,
         change: &str,
@@ -214,7 +220,8 @@ impl Tx<'_> {
         self.set_meta(KEPT, &kept)
     }
 
-    /// Notes that `requester` has just changed the cluster's policy `old`, in case that this awaits confirmation.
+    /// Records that `requester` has just edited the cluster's policy, which was `old` before, so that a revert can undo the edit.
+    /// Does nothing unless the edit is part of an unconfirmed change.
     pub(crate) fn keep_changed_policy(&self, requester: &Requester, old: Option<Policy>) -> Result<(), StoreError> {
         let Some(mut kept) = self.kept()?.filter(|kept| {
             kept.restores_policy && kept.requester.as_ref().is_some_and(|first| first.includes(requester))
@@ -232,8 +239,8 @@ impl Tx<'_> {
         self.set_meta(KEPT, &None::<Kept>)
     }
 
-    /// Reverts an unconfirmed change, and returns the names of what it has restored. That includes the change's own guards,
-    /// because its operator has asked for the revert.
+    /// Reverts an unconfirmed change, and returns the names of what it has restored. Unlike the undo of a remote change, this
+    /// also removes fail-closed settings that the change added, because its operator has asked for the revert.
     pub(crate) fn revert(
         &self,
         author: &Author,

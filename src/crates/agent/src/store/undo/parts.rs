@@ -32,7 +32,7 @@ pub(super) fn fail_closed() -> Part {
     Part::Named("fail_closed".into())
 }
 
-/// A part that is absent is null.
+/// The JSON value of each part of an object. A part that is missing from the map is treated as null.
 pub(super) type Parts = BTreeMap<Part, Value>;
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -114,8 +114,8 @@ impl Tx<'_> {
         })
     }
 
-    /// Restores each part that still is as the change left it, and returns the names of the objects that it has written.
-    /// Where `keeps_guards` says so, nothing that fails closed starts to take plain routing.
+    /// Restores each part that has not been modified since `change`, and returns the names of the objects written. In objects for
+    /// which `keeps_guards` is true, it skips any part whose restoration would let fail-closed traffic out by plain routing.
     pub(super) fn undo(
         &self,
         author: &Author,
@@ -192,13 +192,15 @@ impl Tx<'_> {
         parts: &Parts,
         now: UnixTime,
     ) -> Result<Option<String>, StoreError> {
-        // The counter of routes never goes back, so it says nothing about who has used the service.
+        // If only the route id counter is left, the undone change created the service, so it is deleted. The counter is ignored
+        // because it never decreases, even when routes are removed again.
         if parts.keys().all(|part| *part == Part::Named("next_route_id".into())) {
             let Some(service) = self.service(id)? else { return Ok(None) };
             self.delete_own(author, kind::SERVICE, &id.to_string())?;
             return Ok(Some(format!("the service {}", service.body.name)));
         }
-        // The parts are incomplete if the service is new but has to stay, or if somebody else has deleted it.
+        // The parts form no complete service if the change created it and only some parts could be undone, or if somebody else
+        // has deleted it. The service is then left as it is.
         let Some((body, options)) = to_service(parts, now) else { return Ok(None) };
         let (name, was) = (format!("the service {}", body.name), KeptService { id, body });
         let is_written = membership::restore_service(self, author, &was, Some(&options), now)?;

@@ -1,13 +1,14 @@
 //! Finds a relayed connection that one of its ends has given up, so that the old process of a reload does not wait for it.
 //!
-//! A reset is lost in an outage, and a NAT then drops the relay's probes. The kernel would keep probing for 15 minutes.
+//! If that end's TCP reset is lost during an outage, the relay still considers the connection open. A NAT that has removed its
+//! mapping then silently drops the relay's probes, and the kernel would keep probing for 15 minutes.
 
 use arctic_core::model::PeerId;
 use std::{collections::BTreeSet, io, time::Duration};
 use tokio::{sync::watch, time::sleep};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// This is twice the time in which a host notices that a peer has stopped responding.
+/// How long a connection must go unacknowledged to count as dead. It is twice the time that a host needs to notice a dead peer.
 const SILENT_FOR: Duration = Duration::from_secs(60);
 const UNANSWERED_MIN: u8 = 2;
 
