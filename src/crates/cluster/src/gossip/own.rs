@@ -31,7 +31,8 @@ impl OwnRecords {
     /// The result is true only once per record, because two agents with one identity would otherwise overwrite each
     /// other forever.
     pub fn should_rewrite(&mut self, back: &Record, held: Option<&Record>) -> bool {
-        // What this process wrote without knowing of a guard must not end it.
+        // A rewrite must not replace a returned policy or fail-closed setting, because this process wrote `held` without knowing
+        // of it.
         let has_guard = |held: &Record| match back.key.kind.as_str() {
             kind::POLICY => true,
             _ => back.body["fail_closed"] == true && held.body["fail_closed"] != true,

@@ -83,7 +83,7 @@ impl FromStr for RosterNote {
 #[derive(Debug, Clone, Default)]
 pub(super) struct OwnRoster {
     pub followers: BTreeSet<PeerId>,
-    /// The versions of each process begin at a random number, so that those of another one are recognized.
+    /// Each process starts its versions at a random number, so that it can tell when a follower names one from before a restart.
     first_version: u64,
     pub version: u64,
     /// Each sighting with the version in which it last changed.
@@ -97,7 +97,8 @@ pub(super) struct OwnRoster {
 }
 
 impl Gossip {
-    /// Returns whether comparisons are left to a peer. Only a follower knows which records it must still refuse.
+    /// Returns whether this anchor waits for its follower `peer` to start gossip comparisons. Only the follower knows which
+    /// records it cannot accept yet.
     pub(super) fn leaves_comparisons_to(&self, peer: PeerId) -> bool {
         self.fleet_size().is_some()
             && self.now >= self.roster.compares_until

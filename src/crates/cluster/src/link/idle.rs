@@ -1,4 +1,4 @@
-//! Lets a link rest while neither gossip nor traffic needs it.
+//! Makes a link idle while neither gossip nor traffic needs it. The health of its peer then comes from the anchors' reports.
 
 use super::{ChannelPath, Deadline, IDLE_LIMIT, Link};
 use crate::gossip::Contact;
@@ -7,7 +7,8 @@ use arctic_core::{model::Mono, routing::PathState};
 impl Link {
     pub fn set_contact(&mut self, contact: Contact, now: Mono) {
         let is_back = matches!((self.contact, contact), (Contact::Unknown | Contact::Silent, Contact::Reported { .. }));
-        // An anchor that returns would otherwise have to relay a waiting heartbeat for every pair of its followers.
+        // Drop a heartbeat that is still waiting for a path. Otherwise an anchor that comes back would have to relay one for
+        // every pair of its followers.
         if is_back && self.needed_at == self.heartbeat_at {
             self.needed_at = None;
         }
@@ -35,7 +36,8 @@ impl Link {
     pub(super) fn judge_idleness(&mut self, deadline: &mut Deadline) {
         let is_idle = !self.contact.is_direct() && self.used_at.is_none_or(|at| deadline.has_passed(at + IDLE_LIMIT));
         if std::mem::replace(&mut self.is_idle, is_idle) && !is_idle && self.chosen.is_none() {
-            // The time of rest was no outage, and a first contact takes longer than a probe.
+            // Restart the search timer, because the idle time was not an outage. Forget the last RTT too, because setting up a
+            // new connection takes longer than a probe on an open one.
             (self.searching_since, self.round_trips.latest) = (Some(deadline.now), None);
         }
     }

@@ -5,7 +5,7 @@ use super::{Host, Severity, report::Problem};
 use arctic_core::model::{PeerId, shell_word};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The fault must be on half of a host's paths, within these bounds.
+/// A fault is summarized once it affects as many paths of one host as half the number of hosts, clamped to these two bounds.
 const PATHS_MIN: usize = 3;
 const PATHS_ENOUGH: usize = 8;
 const FAULTS: [(&str, Severity, &str); 4] = [
@@ -54,7 +54,7 @@ fn list_offers_once(hosts: &mut [Host]) {
     }
 }
 
-/// Returns the most paths of one host that fail a check, and that host.
+/// Finds the host with the most paths that fail `check`, and returns `(number of failing paths, host)`.
 fn commonest_end(hosts: &[Host], check: &str) -> Option<(usize, PeerId)> {
     let mut others = BTreeMap::<PeerId, BTreeSet<PeerId>>::new();
     for host in hosts {

@@ -1,5 +1,5 @@
-//! Finds a working line for plain routing while a service fails open. The routing table prefers a line even if it is dead,
-//! and without their peer the sessions cannot tell.
+//! Finds a working uplink for plain routing while a service fails open. The routing table keeps using its preferred uplink even
+//! if that is dead, and the sessions cannot test the uplinks while their peer is down, so this module probes them.
 
 use super::Uplinks;
 use arctic_core::model::{InterfaceId, lock};
@@ -8,7 +8,7 @@ use std::{io::ErrorKind, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 const INTERVAL: Duration = Duration::from_secs(3);
-/// How long a line is tried alone. It outlasts one retransmitted SYN.
+/// How long an uplink is probed before the next one is tried in parallel. It leaves time for one SYN retransmit.
 const HEAD_START: Duration = Duration::from_millis(1500);
 
 impl Uplinks {
@@ -33,7 +33,8 @@ impl Uplinks {
         std::future::pending().await
     }
 
-    /// Succeeds if a name server responds through the line, or if the host of a stopped agent refuses a connection.
+    /// Succeeds if the uplink works: either a name server responds through it, or the target peer's host refuses a TCP
+    /// connection, as it does while its agent is stopped.
     async fn try_line(self: Arc<Self>, line: InterfaceId) -> Result<InterfaceId, ()> {
         let forwarding = self.engines.forwarding.borrow().clone();
         let endpoint = self
