@@ -5,9 +5,9 @@ use crate::reconcile::{
     Desired, Source, bindings, firewall::LOCK_CHANGED, pace::Rewrite, plain_flows::Coverage, tproxy::EngineState,
 };
 use arctic_core::routing::{CompiledRoute, Forwarding};
-use arctic_host::kernel::{KernelError, PolicyRouting, Ruleset};
+use arctic_host::kernel::{KernelError, LIVENESS_TIMEOUT, PolicyRouting, Ruleset};
 use std::sync::{Arc, atomic::Ordering};
-use tokio::sync::watch;
+use tokio::{sync::watch, time::Instant};
 
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
@@ -27,6 +27,17 @@ impl<S: Source> Reconcile<S> {
         }
         // The count changes while the status is locked, so that a reader sees it together with its repair.
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
+    }
+
+    /// Returns whether the liveness element may have expired before its refresh, which was `due`. Traffic has then taken plain
+    /// routing, where it may have been offloaded or masqueraded. The next pass examines the open flows as after a start.
+    pub(super) fn recover_from_stall(&mut self, due: Instant) -> bool {
+        let has_stalled = self.settings.pace.liveness + due.elapsed() >= LIVENESS_TIMEOUT;
+        if has_stalled {
+            self.plain_flows = Default::default();
+            self.has_stale_bindings = true;
+        }
+        has_stalled
     }
 
     /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.

@@ -281,8 +281,10 @@ impl<S: Source> Reconcile<S> {
             match self.wake(&stop, &mut engines, &mut hints, due).await {
                 Wake::Stop => break,
                 Wake::Liveness => {
-                    next_liveness = Instant::now() + self.settings.pace.liveness;
-                    if self.feed_liveness().await.is_err() || !self.fits().await {
+                    let due_liveness =
+                        std::mem::replace(&mut next_liveness, Instant::now() + self.settings.pace.liveness);
+                    let is_fed = self.feed_liveness().await.is_ok();
+                    if self.recover_from_stall(due_liveness) || !is_fed || !self.fits().await {
                         next_pass = Instant::now();
                     }
                     self.hold_settings().await;

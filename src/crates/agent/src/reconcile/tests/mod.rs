@@ -619,6 +619,19 @@ async fn liveness_is_refreshed_only_while_something_is_captured() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn only_a_stall_that_outlasts_the_liveness_element_causes_a_pass() {
+    let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
+    let mut running = Running::new(first.clone());
+    running.in_sync(&first).await;
+    let passes = running.status.borrow().firewall.passes;
+    for (stall_s, further) in [(8, 0), (9, 1)] {
+        tokio::time::advance(Duration::from_secs(stall_s)).await;
+        sleep(Duration::from_secs(1)).await;
+        assert_eq!(running.status.borrow().firewall.passes, passes + further, "after {stall_s} s");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn any_sequence_of_faults_ends_in_sync() {
     let all = [
         Fault::Exists,
