@@ -69,7 +69,7 @@ fn nothing_leaves_in_clear_whatever_disturbs_the_gateway() {
 #[test]
 fn the_seeds_that_once_showed_a_leak_show_none() {
     require!(PRODUCT);
-    for seed in [310_042, 310_060, 310_064, 310_077, 904_171] {
+    for seed in [310_042, 310_060, 310_064, 310_077, 552_042, 904_171] {
         let witness = Witness::run(seed, Offloading::Off);
         assert!(witness.passed(), "{witness}");
     }

@@ -6,7 +6,7 @@ use super::{
     forward::REINJECTED,
     leaks::{PRIORITY_LAST, WAS_MARKED},
 };
-use crate::kernel::{Action, Chain, ChainKind, Hook, Match, Rule, Table, midstream};
+use crate::kernel::{Action, Chain, ChainKind, Family, Hook, Match, Rule, Table, alias_network, midstream};
 use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
@@ -54,14 +54,21 @@ impl Ruleset {
         let restoring = |by_loopback: Match| {
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
             let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
-                let entering = restore(&[Match::LeavesBy(tunnel.device.clone()), Match::Original]);
+                let into_tunnel = || Match::LeavesBy(tunnel.device.clone());
+                // On a target peer, the flow of an alias has no mark. Any other packet that enters the tunnel is carried, even
+                // if it counts as a reply because conntrack first saw its flow in a server's packet.
+                let to_alias = Family::BOTH.map(|family| Rule {
+                    matches: vec![into_tunnel(), Match::Dest(alias_network(family))],
+                    ..skip(into_tunnel())
+                });
+                let entering = to_alias.into_iter().chain([restore(&[into_tunnel()])]);
                 // These chains run after source NAT, when a packet from an alias has an address of this host. `SourceNotLocal`
                 // leaves such packets out.
                 let with_real_source = self.carry_from(tunnel).map(|mut rule| {
                     rule.matches.push(Match::SourceNotLocal);
                     rule
                 });
-                [entering].into_iter().chain(with_real_source)
+                entering.chain(with_real_source)
             });
             let of_tcp = [
                 skip(Match::ProtocolIsNot(TCP)),
