@@ -60,7 +60,7 @@ struct Waiting {
 /// The log output of this process.
 static OUTPUT: OnceLock<Output> = OnceLock::new();
 
-/// Returns the span of a task that deals with one peer. Like every span of Arctic, it has the level `error`, so that it
+/// Returns the span of a task that deals with one peer. It has the level `error`, so that it
 /// exists whatever the log's level is. It has no parent, because the task may outlive the request that started it.
 pub fn peer_span(peer: PeerId) -> Span {
     tracing::error_span!(parent: None, "peer", %peer)

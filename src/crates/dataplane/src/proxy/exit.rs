@@ -30,10 +30,7 @@ use arctic_core::{
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
-use arctic_host::{
-    env::{Detours, FlowEnds},
-    log::peer_span,
-};
+use arctic_host::env::{Detours, FlowEnds};
 use arctic_linux::{listener::UplinkListener, net::EngineStream, ports, sockets};
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
@@ -328,7 +325,7 @@ impl Exit {
         if header.ticket.is_some_and(|ticket| !lock(&self.admission.seen_tickets).insert(peer, ticket)) {
             return self.refuse(carrier, StreamRefusal::Repeated).await;
         }
-        let span = || peer_span(peer).in_scope(|| flow_span(header.source, header.dest));
+        let span = || tracing::debug_span!("flow", %peer, client = %header.source, destination = %header.dest);
         let delivery = self.copier.deliveries.track(header.source, header.dest);
         let opened = tokio::select! {
             biased;

@@ -44,7 +44,8 @@ pub(crate) use source::Source;
 pub(crate) use synack::SynAckGate;
 
 /// Returns the span for the log lines about one flow. It is entered while the flow opens and when it is reset. The copy
-/// loop runs outside it, so that an open flow spends neither time nor memory on it.
+/// loop runs outside it, so that an open flow spends neither time nor memory on it. It exists only at the level `debug`,
+/// because storing its fields would slow every new connection.
 fn flow_span(client: std::net::SocketAddr, destination: std::net::SocketAddr) -> tracing::Span {
-    tracing::error_span!("flow", %client, %destination)
+    tracing::debug_span!("flow", %client, %destination)
 }
