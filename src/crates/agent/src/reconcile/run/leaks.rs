@@ -29,6 +29,15 @@ impl<S: Source> Reconcile<S> {
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
     }
 
+    /// Refreshes the liveness element in the rules of the previous process. On a slow host, a reload could otherwise outlast the
+    /// element before the first pass, and traffic would take plain routing meanwhile.
+    pub(super) async fn renew_inherited_liveness(&mut self) {
+        let has_inherited_rules = self.kernel.leak_control().is_some() && !self.awaits_tunnel_rules;
+        if has_inherited_rules && let Err(e) = self.kernel.feed_liveness().await {
+            self.reports.firewall.debug(&e.to_string());
+        }
+    }
+
     /// Returns whether the liveness element may have expired before its refresh, which was `due`. Traffic has then taken plain
     /// routing, where it may have been offloaded or masqueraded. The next pass examines the open flows as after a start.
     pub(super) fn recover_from_stall(&mut self, due: Instant) -> bool {

@@ -253,6 +253,7 @@ impl<S: Source> Reconcile<S> {
         if self.settings.awaits_engines {
             let owned = self.kernel.read_owned().await;
             self.awaits_tunnel_rules = owned.is_ok_and(|owned| owned.policy.is_empty() || owned.tables.is_none());
+            self.renew_inherited_liveness().await;
             // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
             if let Ok((desired, sites)) = self.read_source() {
                 // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of
