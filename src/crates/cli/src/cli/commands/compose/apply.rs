@@ -379,5 +379,8 @@ fn verdict(outcome: RunSummary, unreached: &[(String, String)], retry: &str) -> 
     if !unreached.is_empty() {
         return Err(unreached_error(unreached));
     }
-    not_applied.map_or(Ok(()), Err)
+    not_applied.map_or(Ok(()), Err)?;
+    // A step can be skipped although none has failed, as shortly before an automatic revert.
+    let Some((title, reason)) = skipped.first() else { return Ok(()) };
+    Err(CliError::new(Exit::Degraded, "PARTIAL_FAILURE", format!("`{title}` was skipped: {reason}")))
 }
