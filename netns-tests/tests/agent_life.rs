@@ -353,8 +353,9 @@ fn the_next_start_adopts_the_kernel_state_that_on_stop_keep_left() {
     let rules = policy(&sites.london);
     assert!(keeping.stop().unwrap().success());
     assert!(tables(&sites.london).contains("tproxy"), "kept");
-    assert_eq!(policy(&sites.london), rules);
-    // The remaining rules capture nothing, because no socket is listening.
+    // The kernel notes in a rule that its device has gone.
+    assert_eq!(policy(&sites.london).replace(" [detached]", ""), rules);
+    // The remaining rules capture nothing once their liveness element has expired.
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
