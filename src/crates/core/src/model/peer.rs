@@ -4,7 +4,7 @@ use super::text::{json_words, settings};
 use serde::{Deserialize, Serialize};
 
 json_words! {
-    /// Whether remote operators may call a peer's management API (`public`) or are rejected (`internal`). The HTTP
+    /// Whether remote operators may use a peer's management API (`public`) or are rejected (`internal`). The HTTP
     /// routes that agents use among themselves stay open in both cases (cluster.md §10).
     #[derive(Default)]
     pub enum ApiAccess {

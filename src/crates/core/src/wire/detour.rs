@@ -6,16 +6,16 @@ use crate::model::PeerId;
 use serde::{Deserialize, Serialize};
 
 /// The HTTP path that turns a connection into a reverse connection, over which the receiving agent sends its own
-/// requests to the caller.
+/// requests to the agent that opened the connection.
 pub const REVERSE_PATH: &str = "/v1/gossip/reverse";
 /// The HTTP path that opens a reverse connection before the two agents trust each other, so that the responder of a
-/// handshake can call the initiator back.
+/// handshake can send its identity request to the initiator.
 pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
 /// The HTTP path that asks the receiving agent to relay the connection to another peer.
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
 /// The HTTP path that upgrades a connection to carry datagrams to and from the receiving agent's data plane.
 pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
-/// An HTTP response header with which an agent tells the calling peer that it cannot reach that peer's endpoints, and
+/// An HTTP response header with which an agent tells the requesting peer that it cannot reach that peer's endpoints, and
 /// asks the peer to open reverse connections.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
 /// An HTTP header in a request to relay a connection. It says that the connection will carry an API request between two

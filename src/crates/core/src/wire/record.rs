@@ -216,7 +216,7 @@ pub struct PeerBody {
     /// 963e031 and 867fc11 do not, and omit this field.
     #[serde(default)]
     pub enforces_admission: bool,
-    /// Whether the peer accepts channels (cluster.md §12). Other peers then never call it in plain HTTP.
+    /// Whether the peer accepts channels (cluster.md §12). Other peers then never send it a request in plain HTTP.
     #[serde(default)]
     pub accepts_channels: bool,
     /// Whether the peer knows restricted members and delivery policies (sites.md).

@@ -9,8 +9,8 @@ use sha2::{Digest, Sha256};
 use std::time::Duration;
 
 pub const HEADER_PEER: &str = "x-arctic-peer";
-/// The JSON key, in the details of a 401 response, of the revocation records that removed the calling peer from the
-/// cluster. They tell the caller that it was removed.
+/// The JSON key, in the details of a 401 response, of the revocation records that removed the requesting peer from the
+/// cluster. They tell that peer that it was removed.
 pub const REVOCATIONS: &str = "revocations";
 pub const HEADER_TIMESTAMP: &str = "x-arctic-timestamp";
 pub const HEADER_NONCE: &str = "x-arctic-nonce";

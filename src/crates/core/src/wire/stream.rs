@@ -17,7 +17,7 @@ const FLAG_TRANSPARENT: u8 = 1;
 const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
 /// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
-const CALL_PORT: u16 = 1;
+const API_PORT: u16 = 1;
 /// The ALPN protocol name by which a target peer shows that it supports stream tickets, which are IDs that let it
 /// recognize the same stream on two connections. A peer without this support rejects a stream header that has a ticket.
 pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
@@ -74,7 +74,7 @@ impl StreamHeader {
     /// Returns a stream header that asks the target peer to connect the stream to its own API instead of to a client's
     /// destination. Target peers of earlier releases do not know this header and reject it.
     pub fn call() -> Self {
-        let api = SocketAddr::from((Ipv4Addr::LOCALHOST, CALL_PORT));
+        let api = SocketAddr::from((Ipv4Addr::LOCALHOST, API_PORT));
         Self { source: api, dest: api, ..Self::echo(ServiceId::from_bytes([0; 16])) }
     }
 

@@ -1,4 +1,4 @@
-//! Compatibility with release 963e031, whose target peers mistake the header of a probe or an API call for that of an
+//! Compatibility with release 963e031, whose target peers mistake the header of a probe or an API request for that of an
 //! ordinary stream.
 
 use arctic_core::{
@@ -23,6 +23,6 @@ pub(super) fn check_probe_reply(reply: StreamReply) -> Result<(), EchoError> {
 }
 
 /// Fails with `TooOld` if the peer refused a stream to its API, which only old releases do.
-pub(super) fn check_call_reply(reply: StreamReply) -> Result<(), EchoError> {
+pub(super) fn check_api_reply(reply: StreamReply) -> Result<(), EchoError> {
     reply.map_err(|_| EchoError::TooOld)
 }

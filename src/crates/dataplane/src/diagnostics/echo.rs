@@ -1,4 +1,4 @@
-//! Probes a peer or calls its API with the sockets, ports, handshakes and sessions that services use.
+//! Probes a peer, or opens a stream to its API, with the sockets, ports, handshakes and sessions that services use.
 
 use super::compat;
 use crate::{
@@ -34,7 +34,7 @@ pub(crate) struct Prober {
     pub pools: Arc<Pools>,
     pub protocols: Arc<Protocols>,
     pub tunnel: watch::Receiver<TunnelState>,
-    /// How long a probe or an API call waits for a kcp session or the IP tunnel to reach the peer.
+    /// How long a probe or an API request waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
     /// When the last kcp probe of each peer ended, and the session's counts at that time. A loss is often detected only
     /// after its probe has ended, so the next probe of the series reports it.
@@ -70,7 +70,7 @@ impl Prober {
     }
 
     /// Opens a stream to a peer's API over the given transport. `auto` always uses `kcp` here.
-    pub async fn call(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
+    pub async fn open_api_stream(&self, peer: PeerId, by: Transport) -> Result<BoxStream, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;
         match by {
@@ -130,7 +130,7 @@ fn path_to(forwarding: &Forwarding, peer: PeerId) -> Result<&PeerPath, EchoError
 
 async fn lead_to_api<S: Carrier>(mut carrier: S, tcp: Option<Arc<TcpStream>>) -> Result<BoxStream, EchoError> {
     let (reply, arrived) = ask(&mut carrier, &StreamHeader::call().encode()).await?;
-    compat::check_call_reply(reply)?;
+    compat::check_api_reply(reply)?;
     Ok(Box::new(Called::new(carrier, tcp, arrived)))
 }
 

@@ -148,7 +148,7 @@ impl Questions for Queries {
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {
-        Box::pin(async move { self.prober()?.call(peer, by).await })
+        Box::pin(async move { self.prober()?.open_api_stream(peer, by).await })
     }
 
     fn dial(&self, client: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, Option<Dialled>> {
