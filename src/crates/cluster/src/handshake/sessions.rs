@@ -3,12 +3,9 @@
 
 use super::{WaitingHosts, responder::Phase};
 use arctic_core::model::Mono;
+use arctic_core::routing::source_prefix;
 use arctic_core::wire::handshake::{Challenge, Init, SessionId};
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, Ipv6Addr},
-    time::Duration,
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 pub const SESSION_LIFETIME: Duration = Duration::from_secs(30);
 pub const SESSIONS_MAX: usize = 64;
@@ -27,10 +24,7 @@ pub struct SourcePrefix(IpAddr);
 
 impl From<IpAddr> for SourcePrefix {
     fn from(ip: IpAddr) -> Self {
-        Self(match ip.to_canonical() {
-            IpAddr::V6(v6) => IpAddr::V6(Ipv6Addr::from_bits(v6.to_bits() & (u128::MAX << 64))),
-            v4 => v4,
-        })
+        Self(source_prefix(ip))
     }
 }
 

@@ -176,15 +176,13 @@ struct Options {
 
 impl Options {
     fn read(&mut self, mut bytes: &[u8]) -> Result<(), Malformed> {
-        while let Some((&option, rest)) = bytes.split_first() {
+        while let Some(&option) = bytes.split_off_first() {
             match option {
-                OPTION_PAD => bytes = rest,
+                OPTION_PAD => {}
                 OPTION_END => break,
                 _ => {
-                    let (&length, rest) = rest.split_first().ok_or(Malformed::Option)?;
-                    let value = rest.get(..usize::from(length)).ok_or(Malformed::Option)?;
-                    self.note(option, value)?;
-                    bytes = &rest[usize::from(length)..];
+                    let length = usize::from(*bytes.split_off_first().ok_or(Malformed::Option)?);
+                    self.note(option, bytes.split_off(..length).ok_or(Malformed::Option)?)?;
                 }
             }
         }

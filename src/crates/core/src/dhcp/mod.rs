@@ -14,6 +14,7 @@ pub use frame::To;
 pub use message::{Answering, Asking, Malformed, Question, ServerMessage};
 
 use crate::model::{Mono, Rng};
+use crate::routing::is_routable_host;
 use ipnet::Ipv4Net;
 use std::{collections::VecDeque, net::Ipv4Addr, time::Duration};
 
@@ -138,26 +139,21 @@ impl Client {
             return;
         }
         match self.state {
-            State::Released => self.due = now + LEASE_MAX,
+            State::Released => return self.due = now + LEASE_MAX,
             State::Bound(lease) | State::Renewing(lease) | State::Rebinding(lease) if now >= lease.until => {
-                self.begin(now);
-                self.transmit(now, rng);
+                self.begin(now)
             }
             State::Bound(lease) if now < lease.rebind_at => {
                 self.begin(now);
                 self.state = State::Renewing(lease);
-                self.transmit(now, rng);
             }
             State::Bound(lease) | State::Renewing(lease) if now >= lease.rebind_at => {
-                self.state = State::Rebinding(lease);
-                self.transmit(now, rng);
+                self.state = State::Rebinding(lease)
             }
-            State::Requesting { .. } if self.attempts >= REQUESTS_MAX => {
-                self.begin(now);
-                self.transmit(now, rng);
-            }
-            _ => self.transmit(now, rng),
+            State::Requesting { .. } if self.attempts >= REQUESTS_MAX => self.begin(now),
+            _ => {}
         }
+        self.transmit(now, rng);
     }
 
     /// Schedules an early retransmit of a DHCP message that could not be sent because the link was down.
@@ -322,13 +318,7 @@ fn renewal_retry_delay(now: Mono, end: Mono) -> Duration {
 
 fn lease_of(answer: &ServerMessage, server_mac: [u8; 6], now: Mono) -> Result<Lease, Reject> {
     let address = answer.address;
-    let host = !(address.is_unspecified()
-        || address.is_loopback()
-        || address.is_multicast()
-        || address.is_broadcast()
-        || address.is_link_local()
-        || address.octets()[0] == 0);
-    if !host {
+    if !is_routable_host(address.into()) {
         return Err(Reject::Address(address));
     }
     let (Some(prefix), Some(lease_s)) = (answer.prefix, answer.lease_s) else { return Err(Reject::Incomplete) };

@@ -3,7 +3,7 @@
 use super::{
     ClassTable, CompiledRoute, Onward, Owner, Precedence, SiteMap,
     index::{Entered, RouteIndex},
-    is_default_route,
+    is_default_route, is_routable_host,
     own::network_of,
     sort_routes,
 };
@@ -223,7 +223,7 @@ impl Forwarding {
     pub fn keeps_address(&self, from: PeerId, client: IpAddr, server: IpAddr) -> bool {
         self.sites.keeps_addresses_for(server)
             && client.is_ipv4() == server.is_ipv4()
-            && dialable(client)
+            && is_routable_host(client)
             && (self.sites.is_at_another_site(client) || self.is_visitor(from, client, server))
             && (!from.is_restricted() || self.sites.belongs_to(from, client))
             && self.routes_back(from, client, server)
@@ -269,7 +269,7 @@ impl Forwarding {
         if known.source != from {
             return Err(StreamRefusal::NotTheSource);
         }
-        if !dialable(dest) {
+        if !is_routable_host(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
         let covers = |(_, net, ports): Covered<'_>| net.is_none_or(|n| n.contains(&dest)) && ports.matches(to);
@@ -301,7 +301,7 @@ impl Forwarding {
         let covers = |net: Option<IpNet>, ip| net.is_none_or(|n| n.contains(&ip));
         let routed = known.whole_interface || known.all_routes().any(|(s, d, _)| covers(s, source) && covers(d, dest));
         let is_its_own = !known.source.is_restricted() || self.sites.belongs_to(known.source, source);
-        let fit = source.is_ipv4() == dest.is_ipv4() && dialable(source) && routed && is_its_own;
+        let fit = source.is_ipv4() == dest.is_ipv4() && is_routable_host(source) && routed && is_its_own;
         if !known.transparent || fit { Ok(()) } else { Err(StreamRefusal::ForbiddenSource) }
     }
     /// Returns the service of an IP tunnel packet that peer `from` sent to the target peer `local`. That is the service
@@ -339,7 +339,7 @@ impl Forwarding {
         if between().next().is_none() {
             return Err(StreamRefusal::UnknownService);
         }
-        if !dialable(dest) {
+        if !is_routable_host(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
         let covers = |(s, d, ports): &Covered<'_>| {
@@ -358,14 +358,6 @@ impl Forwarding {
 fn specificity((source, dest, ports): Covered<'_>) -> impl Ord + use<> {
     let length = |net: Option<IpNet>| net.map(|n| n.prefix_len());
     (source.is_some() && dest.is_some(), source.is_some(), length(source), length(dest), Reverse(ports.width()))
-}
-
-fn dialable(ip: IpAddr) -> bool {
-    let special = match ip {
-        IpAddr::V4(v4) => v4.is_link_local() || v4.is_broadcast() || v4.octets()[0] == 0,
-        IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    };
-    !(special || ip.is_loopback() || ip.is_multicast() || ip.is_unspecified())
 }
 
 #[cfg(test)]

@@ -25,8 +25,8 @@ pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
 pub use networks::{
-    internet, is_default_route, is_part_of, is_private, is_private_or_link_local, is_single_address, is_site_private,
-    overlap, private_ranges, without,
+    internet, is_default_route, is_link_local, is_part_of, is_private, is_private_or_link_local, is_routable_host,
+    is_single_address, is_site_private, overlap, private_ranges, source_prefix, without,
 };
 pub use offerers::Offerers;
 pub use offers::{Declined, Offer, OfferFacts, is_granted_within, judge_offers};

@@ -23,11 +23,30 @@ pub fn is_private(ip: IpAddr) -> bool {
     private_ranges().any(|range| range.contains(&ip))
 }
 
+pub fn is_link_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(v4) => v4.is_link_local(),
+        IpAddr::V6(v6) => v6.is_unicast_link_local(),
+    }
+}
+
 /// Returns whether an address is private or link-local, so that only nearby hosts can reach it.
 pub fn is_private_or_link_local(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(v4) => v4.is_link_local() || is_private(ip),
-        IpAddr::V6(v6) => v6.is_unicast_link_local() || is_private(ip),
+    is_link_local(ip) || is_private(ip)
+}
+
+/// Returns whether an address can belong to one host that routers can reach. It must not be unspecified, loopback,
+/// link-local, multicast, broadcast or in `0.0.0.0/8`.
+pub fn is_routable_host(ip: IpAddr) -> bool {
+    let is_special = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip);
+    !is_special && !matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0)
+}
+
+/// Returns what a rate limit counts as one sender: an IPv4 address, or the /64 prefix of an IPv6 address.
+pub fn source_prefix(ip: IpAddr) -> IpAddr {
+    match ip.to_canonical() {
+        IpAddr::V6(v6) => IpAddr::V6((v6.to_bits() & (u128::MAX << 64)).into()),
+        v4 => v4,
     }
 }
 

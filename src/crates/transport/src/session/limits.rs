@@ -6,6 +6,7 @@
 
 use crate::recent::Recent;
 use arctic_core::model::{Mono, TokenBucket};
+use arctic_core::routing::source_prefix;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -50,12 +51,12 @@ impl HandshakeLimits {
     }
 
     pub fn set_announced(&mut self, addresses: impl IntoIterator<Item = IpAddr>) {
-        self.announced = addresses.into_iter().map(prefix).collect();
+        self.announced = addresses.into_iter().map(source_prefix).collect();
     }
 
     /// Records an address at which a trusted peer has been shown to receive.
     pub fn add_proven(&mut self, address: IpAddr) {
-        self.proven.insert(prefix(address));
+        self.proven.insert(source_prefix(address));
     }
 
     /// Returns whether an initiation from this address may be decrypted, and counts it if so.
@@ -64,7 +65,7 @@ impl HandshakeLimits {
             self.by_address.retain(|_, bucket| !bucket.debt(now).is_zero());
             self.pruned_at = now;
         }
-        let address = prefix(from);
+        let address = source_prefix(from);
         let is_peer = self.announced.contains(&address) || self.proven.contains(&address);
         let is_modest = self.by_address.get(&address).is_none_or(|bucket| bucket.debt(now) < BURST);
         // Many peers can share one address behind a NAT, so a peer's address is never held to its own rate.
@@ -80,14 +81,6 @@ impl HandshakeLimits {
             self.by_address.entry(address).or_default().take(now, ADDRESS_INTERVAL);
         }
         true
-    }
-}
-
-/// Returns what counts as one address: an IPv4 address, or the /64 prefix of an IPv6 address.
-fn prefix(ip: IpAddr) -> IpAddr {
-    match ip.to_canonical() {
-        IpAddr::V6(v6) => IpAddr::V6((v6.to_bits() & (u128::MAX << 64)).into()),
-        v4 => v4,
     }
 }
 

@@ -44,10 +44,7 @@ impl Gate {
         let known = self.kept.flows.get(&key, now).filter(|flow| flow.peer == peer);
         let service = match known.filter(|flow| flow.snapshot == self.snapshots) {
             Some(flow) => flow.service,
-            None => {
-                let service = self.admit(&self.forwarding, peer, header, role)?;
-                self.check_policy(peer, service, packet, header, now).map(|()| service)?
-            }
+            None => self.admit(peer, packet, header, now)?,
         };
         if !matches!(role, Some(Role::ErrorAbout(_))) {
             let flow = Flow { peer, service, client: key.client, snapshot: self.snapshots };

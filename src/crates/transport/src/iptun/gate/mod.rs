@@ -25,7 +25,7 @@ use super::{
 };
 use arctic_core::{
     model::{Denial, Destination, Mono, PeerId, ServiceId, words},
-    routing::{CompiledRoute, Forwarding},
+    routing::{CompiledRoute, Forwarding, is_link_local, is_routable_host},
     wire::{ip::TCP, stream::StreamRefusal},
 };
 use std::{
@@ -288,7 +288,7 @@ impl Gate {
         if header.protocol == TCP {
             return Err(TunnelRefusal::Tcp.into());
         }
-        if !is_host(header.source) || is_alias(header.source) {
+        if !is_routable_host(header.source) || is_alias(header.source) {
             return Err(TunnelRefusal::ForbiddenSource.into());
         }
         let replied = reply_key(packet, header).ok().and_then(|(key, quote)| {
@@ -362,10 +362,7 @@ impl Gate {
         });
         let service = match known {
             Some(flow) => flow.service,
-            None => {
-                let service = self.admit(&forwarding, peer, header, role)?;
-                self.check_policy(peer, service, packet, header, now).map(|()| service)?
-            }
+            None => self.admit(peer, packet, header, now)?,
         };
         let refused = |reason| Stop::Refused { reason, service: Some((service, peer)) };
         let quote = match role {
@@ -388,35 +385,16 @@ impl Gate {
         Ok(Passed { peer, service, flow: None, to_target: true, len: header.len, was_for: header.dest })
     }
 
-    fn admit(
-        &self,
-        forwarding: &Forwarding,
-        peer: PeerId,
-        header: &Header,
-        role: Option<Role>,
-    ) -> Result<ServiceId, Stop> {
-        let service = forwarding
-            .tunnel_service_for(peer, self.local, header.source, destination(header, role))
-            .map_err(reason_of)?;
-        let own_port = matches!(role, Some(Role::Data { to, .. }) if (self.forbids)((header.dest, to).into()));
-        if is_alias(header.dest) || own_port {
-            let service = Some((service, peer));
-            return Err(Stop::Refused { reason: TunnelRefusal::ForbiddenDestination, service });
-        }
-        Ok(service)
-    }
-
-    /// Checks a remote client's packet against this host's policy. An ICMP error is judged like the flow that it is about.
-    fn check_policy(
-        &mut self,
-        peer: PeerId,
-        service: ServiceId,
-        packet: &[u8],
-        header: &Header,
-        now: Mono,
-    ) -> Result<(), Stop> {
+    /// Finds the service of a remote client's packet, and checks the packet against this host's policy. The policy judges
+    /// an ICMP error like the flow that it is about.
+    fn admit(&mut self, peer: PeerId, packet: &[u8], header: &Header, now: Mono) -> Result<ServiceId, Stop> {
         let role = header.role(packet)?;
         let (mut client, mut to) = (header.source, destination(header, role));
+        let service = self.forwarding.tunnel_service_for(peer, self.local, client, to).map_err(reason_of)?;
+        let own_port = matches!(role, Some(Role::Data { to, .. }) if (self.forbids)((header.dest, to).into()));
+        if is_alias(header.dest) || own_port {
+            return Err(Stop::Refused { reason: TunnelRefusal::ForbiddenDestination, service: Some((service, peer)) });
+        }
         if let Some(Role::ErrorAbout(at)) = role {
             let reply = header.quoted(packet, at)?;
             let flow = key_of(&reply, reply.dest, reply.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
@@ -424,7 +402,7 @@ impl Gate {
             to.protocol = flow.protocol;
             to.port = flow.numbers.map(|(_, port)| port);
         }
-        let Err(why) = self.forwarding.check_delivery(peer, Some(client), to) else { return Ok(()) };
+        let Err(why) = self.forwarding.check_delivery(peer, Some(client), to) else { return Ok(service) };
         let denied = Flow { peer, service, client: header.source, snapshot: self.snapshots };
         let flow = key_of(header, header.source, role, false).filter(|flow| flow.numbers.is_some());
         if let Some(flow) = flow.filter(|flow| self.denied.get(flow, now) != Some(denied)) {
@@ -517,10 +495,7 @@ fn server_of(flow: FlowKey) -> Destination {
 }
 
 fn destination(header: &Header, role: Option<Role>) -> Destination {
-    let port = match role {
-        Some(Role::Data { to, .. }) => Some(to),
-        Some(Role::ErrorAbout(_)) | None => None,
-    };
+    let port = if let Some(Role::Data { to, .. }) = role { Some(to) } else { None };
     Destination { ip: header.dest, protocol: header.protocol, port }
 }
 
@@ -570,18 +545,4 @@ fn remember(flows: &mut Flows, key: FlowKey, flow: Flow, part: Part, now: Mono) 
     if part != Part::Later && flows.get(&key.fragments(), now) != Some(flow) {
         flows.insert(key.fragments(), flow, now);
     }
-}
-
-fn is_link_local(ip: IpAddr) -> bool {
-    match ip {
-        IpAddr::V4(v4) => v4.is_link_local(),
-        IpAddr::V6(v6) => v6.is_unicast_link_local(),
-    }
-}
-
-/// Returns whether an address is a valid source for a tunnel packet. It must not be unspecified, loopback, link-local,
-/// multicast, broadcast or in `0.0.0.0/8`.
-fn is_host(ip: IpAddr) -> bool {
-    let none = ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() || is_link_local(ip);
-    !none && !matches!(ip, IpAddr::V4(v4) if v4.is_broadcast() || v4.octets()[0] == 0)
 }
