@@ -96,7 +96,8 @@ impl CryptoResolver for Primitives {
         Some(Box::new(Seeded(Rng::from_seed(self.0))))
     }
     fn resolve_dh(&self, choice: &DHChoice) -> Option<Box<dyn Dh>> {
-        matches!(choice, DHChoice::Curve25519).then(|| Box::new(X25519::default()) as _)
+        let unset = X25519 { secret: StaticSecret::from([0; 32]), public: [0; 32] };
+        matches!(choice, DHChoice::Curve25519).then(|| Box::new(unset) as _)
     }
     fn resolve_hash(&self, choice: &HashChoice) -> Option<Box<dyn Hash>> {
         DefaultResolver.resolve_hash(choice)
@@ -118,12 +119,6 @@ impl Random for Seeded {
 struct X25519 {
     secret: StaticSecret,
     public: StaticKey,
-}
-
-impl Default for X25519 {
-    fn default() -> Self {
-        Self { secret: StaticSecret::from([0; 32]), public: [0; 32] }
-    }
 }
 
 impl Dh for X25519 {
@@ -175,7 +170,5 @@ fn nonce(number: u64) -> Nonce {
 
 /// Builds an AES-GCM nonce: 32 zero bits, then the number in big-endian (Noise revision 34 §12.4).
 fn nonce_of_aes(number: u64) -> Nonce {
-    let mut bytes = [0; 12];
-    bytes[4..].copy_from_slice(&number.to_be_bytes());
-    Nonce::assume_unique_for_key(bytes)
+    nonce(number.swap_bytes())
 }

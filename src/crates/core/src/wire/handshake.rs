@@ -350,10 +350,7 @@ pub fn heartbeat_answer_transcript(caller: PeerId, request: &[u8], answer: &[u8]
 /// Returns the SHA-256 of the canonical JSON of the first handshake request followed by that of its response. Fields
 /// that this release does not know are not included.
 pub fn exchange_digest(init: &Init, response: &InitResponse) -> [u8; 32] {
-    let mut hash = Sha256::new();
-    hash.update(canonical_bytes(init));
-    hash.update(canonical_bytes(response));
-    hash.finalize().into()
+    Sha256::new_with_prefix(canonical_bytes(init)).chain_update(canonical_bytes(response)).finalize().into()
 }
 
 fn canonical_bytes(message: &impl Serialize) -> Vec<u8> {

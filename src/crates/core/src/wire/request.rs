@@ -61,11 +61,8 @@ impl OnBehalf {
     /// followed by `;proxied` if the operator chose the receiving peer.
     pub fn header(&self) -> String {
         let scopes = self.scopes.to_string().replace(' ', ",");
-        if self.proxied {
-            format!("{};{scopes};{PROXIED}", self.client_id)
-        } else {
-            format!("{};{scopes}", self.client_id)
-        }
+        let header = format!("{};{scopes}", self.client_id);
+        if self.proxied { format!("{header};{PROXIED}") } else { header }
     }
     pub fn parse(text: &str) -> Option<Self> {
         let mut parts = text.split(';');

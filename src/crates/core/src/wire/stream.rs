@@ -130,16 +130,9 @@ impl StreamHeader {
 }
 
 fn put_addr(out: &mut Vec<u8>, addr: SocketAddr) {
-    match addr.ip().to_canonical() {
-        IpAddr::V4(v4) => {
-            out.push(4);
-            out.extend(v4.octets());
-        }
-        IpAddr::V6(v6) => {
-            out.push(6);
-            out.extend(v6.octets());
-        }
-    }
+    let ip = addr.ip().to_canonical();
+    out.push(if ip.is_ipv4() { 4 } else { 6 });
+    out.extend(super::ip::octets(ip));
     out.extend(addr.port().to_be_bytes());
 }
 

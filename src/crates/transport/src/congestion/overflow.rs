@@ -76,6 +76,7 @@ struct Bound {
     drained_rounds: u32,
 }
 
+#[derive(Default)]
 pub(super) struct Overflow {
     excess_loss: f64,
     /// The same mean without [`ROUND_LOSS_MAX`].
@@ -90,15 +91,7 @@ pub(super) struct Overflow {
 
 impl Overflow {
     pub fn new(rtt: Duration) -> Self {
-        Self {
-            excess_loss: 0.0,
-            uncapped_loss: 0.0,
-            last_rtt: rtt,
-            steady_rounds: 0,
-            bound: None,
-            cuts: 0,
-            drained_rtts: [rtt; 2],
-        }
+        Self { last_rtt: rtt, drained_rtts: [rtt; 2], ..Self::default() }
     }
 
     /// Returns the most bytes that may be in flight.

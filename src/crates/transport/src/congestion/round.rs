@@ -9,7 +9,7 @@ const MIN_PACKETS: u32 = 12;
 const MIN_PACKETS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A round ends when a packet that was sent after its start is acknowledged.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Round {
     pub start: Mono,
     delivered: u64,
@@ -23,16 +23,7 @@ pub(super) struct Round {
 
 impl Round {
     pub fn new(start: Mono) -> Self {
-        let (below_rate, at_rate) = Default::default();
-        Self {
-            start,
-            delivered: 0,
-            rtt: MeanRtt::default(),
-            below_rate,
-            at_rate,
-            max_in_flight: 0,
-            has_download: false,
-        }
+        Self { start, ..Self::default() }
     }
 
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {

@@ -46,7 +46,6 @@ use calls::{Calls, Kind, Seen};
 use features::Features;
 use flows::Flows;
 use inbox::{Arrival, Inbox};
-use repair::Repairer;
 use sequences::{Sequences, persistence};
 use std::{sync::Arc, time::Duration};
 
@@ -296,9 +295,9 @@ impl Multiplexer {
             };
             match *frame {
                 Frame::Protected { number, frames } => {
-                    repairer.get_or_insert_with(Repairer::new).on_protected(number, frames, deliver)
+                    repairer.get_or_insert_default().on_protected(number, frames, deliver)
                 }
-                Frame::Repair(parity) => repairer.get_or_insert_with(Repairer::new).on_parity(parity, deliver),
+                Frame::Repair(parity) => repairer.get_or_insert_default().on_parity(parity, deliver),
                 _ => inbox.push(now, frame, arrival(is_rebuilt)),
             }
         }

@@ -178,6 +178,7 @@ impl Protector {
 }
 
 /// The receiving end. It passes the frames of each packet on once, with whether they were repaired.
+#[derive(Default)]
 pub(super) struct Repairer {
     solver: Solver,
     seen: Replay,
@@ -185,10 +186,6 @@ pub(super) struct Repairer {
 }
 
 impl Repairer {
-    pub fn new() -> Self {
-        Self { solver: Solver::default(), seen: Replay::new(), newest: 0 }
-    }
-
     pub fn on_protected(&mut self, number: u32, frames: &[u8], mut deliver: impl FnMut(&[u8], bool)) {
         let ahead = number.wrapping_sub(self.newest as u32) as i32;
         let Some(number) = self.newest.checked_add_signed(ahead.into()).filter(|n| self.seen.is_fresh(*n)) else {

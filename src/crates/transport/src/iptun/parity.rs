@@ -26,10 +26,6 @@ const HEADER_BYTES: usize = 9;
 type Chunk = [u8; 64];
 type Chunks = Vec<Chunk>;
 
-fn chunks_of(bytes: &[u8]) -> Chunks {
-    chunks_in(vec![], bytes)
-}
-
 /// Splits a packet's bytes into the chunks on which parity is computed, reusing the allocation of `chunks`.
 fn chunks_in(mut chunks: Chunks, bytes: &[u8]) -> Chunks {
     chunks.clear();
@@ -54,15 +50,12 @@ fn bytes_of(chunks: &[Chunk]) -> Vec<u8> {
 }
 
 /// Multiplies packets by Galois field coefficients and adds them to a sum.
+#[derive(Default)]
 struct Adder {
     scaled: Chunks,
 }
 
 impl Adder {
-    fn new() -> Self {
-        Self { scaled: vec![] }
-    }
-
     /// Adds `packet` times `factor` to the parity in `sum`, using Galois field arithmetic. `factor` must not be 0.
     fn add(&mut self, sum: &mut Chunks, packet: &[Chunk], factor: GfElement) {
         self.scaled.clear();
@@ -166,7 +159,7 @@ impl Window {
     /// class.
     pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
-        let (mut adder, mut sum, mut covered, mut longest) = (Adder::new(), vec![], 0, 0);
+        let (mut adder, mut sum, mut covered, mut longest) = (Adder::default(), vec![], 0, 0);
         for packet in self.packets.iter().filter(|p| p.number + COVERAGE > latest) {
             adder.add(&mut sum, &packet.chunks, factor(row, packet.number));
             covered |= 1 << (newest - packet.number);
@@ -270,11 +263,11 @@ impl Solver {
             return vec![];
         }
         let factors = parity.numbers().map(|number| (number, factor(parity.row, number))).collect();
-        self.add(Equation { factors, sum: chunks_of(&parity.sum) })
+        self.add(Equation { factors, sum: chunks_in(vec![], &parity.sum) })
     }
 
     fn add(&mut self, mut equation: Equation) -> Vec<(u64, Vec<u8>)> {
-        let mut adder = Adder::new();
+        let mut adder = Adder::default();
         equation.factors.retain(|number, factor| {
             self.arrived.get(*number).map(|known| adder.add(&mut equation.sum, known, *factor)).is_none()
         });

@@ -29,6 +29,7 @@ const GAPS_UNSETTLED: usize = 8;
 /// How long after a datagram with a DSCP a router's priorities may still explain reordering.
 const OVERTAKING_LASTS: Duration = Duration::from_secs(3);
 
+#[derive(Default)]
 pub(crate) struct Acks {
     received: RangeSet,
     /// The highest packet number received, and when it arrived.
@@ -47,17 +48,7 @@ pub(crate) struct Acks {
 
 impl Acks {
     pub fn new(now: Mono) -> Self {
-        let received = RangeSet::default();
-        Self {
-            received,
-            largest: None,
-            latest: None,
-            overtaking_until: now,
-            unacked: 0,
-            due: None,
-            sent_at: now,
-            lowest: [u64::MAX; REPEATS],
-        }
+        Self { overtaking_until: now, sent_at: now, lowest: [u64::MAX; REPEATS], ..Self::default() }
     }
 
     pub fn largest(&self) -> Option<u64> {

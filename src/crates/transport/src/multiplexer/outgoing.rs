@@ -77,6 +77,40 @@ impl Space {
         self.mtu.probe_at()?;
         self.mtu.poll_probe(now, self.congestion.rtt.probe_timeout(), self.loss.random.unwrap_or(0.0))
     }
+
+    /// Schedules repeats of a short message's first parity packet, if the path loses packets in bursts.
+    fn schedule_copies(&mut self, now: Mono, packets: u64, parity: &[Parity]) {
+        let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
+        let waiting: u64 = self.copies.iter().map(|c| c.parity.shard.len() as u64 * u64::from(c.left)).sum();
+        let most = match self.congestion.saved_rate() {
+            Some(_) => self.congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
+            None => COPIES_FIRST_BYTES,
+        };
+        // When many messages are waiting, each gets fewer copies.
+        let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
+        if self.loss.comes_in_bursts() && !self.congestion.rtt.shows_queue() && left > 0 {
+            self.copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
+        }
+    }
+
+    /// Returns the next repeat of a parity packet that is due to be sent, and skips parity groups that are fully
+    /// acknowledged.
+    fn poll_copy(&mut self, now: Mono) -> Option<Parity> {
+        while let Some(mut copies) = self.copies.pop_front_if(|copies| copies.next <= now) {
+            let Parity { base, data, .. } = copies.parity;
+            if self.sent_packets.all_acked(base, data.into()) {
+                continue;
+            }
+            let parity = copies.parity.clone();
+            copies.left -= 1;
+            if copies.left > 0 {
+                copies.next = now + COPY_PAUSE;
+                self.copies.push_back(copies);
+            }
+            return Some(parity);
+        }
+        None
+    }
 }
 
 impl Multiplexer {
@@ -120,7 +154,7 @@ impl Multiplexer {
         if may_send && let Some(parity) = self.spaces[path].parity.pop_front() {
             return Some(self.send_parity(now, path, &parity, out));
         }
-        if may_send && let Some(parity) = self.poll_copy(now, path) {
+        if may_send && let Some(parity) = self.spaces[path].poll_copy(now) {
             return Some(self.send_parity(now, path, &parity, out));
         }
         if let Some(number) = self.poll_call_copy(now, path, out) {
@@ -387,47 +421,10 @@ impl Multiplexer {
             self.spaces[path].sent_packets.on_parity_sent(base, count, 0);
         } else {
             if urgency == Urgency::Message {
-                self.copy(now, path, count, &parity);
+                self.spaces[path].schedule_copies(now, count, &parity);
             }
             self.spaces[path].parity.extend(parity);
         }
-    }
-
-    fn copy(&mut self, now: Mono, path: PathId, packets: u64, parity: &[Parity]) {
-        let Some(first) = parity.first().filter(|_| packets <= COPIED_PACKETS_MAX) else { return };
-        let waiting = self.spaces[path]
-            .copies
-            .iter()
-            .map(|copies| copies.parity.shard.len() as u64 * u64::from(copies.left))
-            .sum::<u64>();
-        let most = match self.spaces[path].congestion.saved_rate() {
-            Some(_) => self.spaces[path].congestion.delivered_within(COPY_PAUSE * COPIES) / COPIES_PART,
-            None => COPIES_FIRST_BYTES,
-        };
-        // When many messages are waiting, each gets fewer copies.
-        let left = (most.saturating_sub(waiting) / 2 / first.shard.len() as u64).min(COPIES.into()) as u32;
-        if self.spaces[path].loss.comes_in_bursts() && !self.spaces[path].congestion.rtt.shows_queue() && left > 0 {
-            self.spaces[path].copies.push_back(Copies { next: now + COPY_PAUSE, left, parity: first.clone() });
-        }
-    }
-
-    /// Returns the next repeat of a parity packet that is due to be sent, and skips parity groups that are fully
-    /// acknowledged.
-    fn poll_copy(&mut self, now: Mono, path: PathId) -> Option<Parity> {
-        while let Some(mut copies) = self.spaces[path].copies.pop_front_if(|copies| copies.next <= now) {
-            let Parity { base, data, .. } = copies.parity;
-            if self.spaces[path].sent_packets.all_acked(base, data.into()) {
-                continue;
-            }
-            let parity = copies.parity.clone();
-            copies.left -= 1;
-            if copies.left > 0 {
-                copies.next = now + COPY_PAUSE;
-                self.spaces[path].copies.push_back(copies);
-            }
-            return Some(parity);
-        }
-        None
     }
 
     fn send_parity(&mut self, now: Mono, path: PathId, parity: &Parity, out: &mut Vec<u8>) -> u64 {

@@ -104,6 +104,7 @@ pub(crate) struct Parity {
 }
 
 /// Collects sent packets into a group and computes the group's parity.
+#[derive(Default)]
 pub(crate) struct ParityEncoder {
     base: u64,
     since: Mono,
@@ -118,15 +119,7 @@ pub(crate) struct ParityEncoder {
 
 impl ParityEncoder {
     pub fn new() -> Self {
-        Self {
-            base: 0,
-            since: Mono::default(),
-            packets: 0,
-            payloads: vec![],
-            packets_max: GROUP_MAX,
-            is_enabled: true,
-            encoder: None,
-        }
+        Self { packets_max: GROUP_MAX, is_enabled: true, ..Self::default() }
     }
 
     pub fn set_long(&mut self, long: bool) {
@@ -244,6 +237,7 @@ impl Payloads {
 }
 
 /// Stores received payloads and parity, and recovers lost packets from them.
+#[derive(Default)]
 pub(crate) struct ParityDecoder {
     payloads: Payloads,
     groups: BTreeMap<u64, Group>,
@@ -258,14 +252,7 @@ pub(crate) struct ParityDecoder {
 
 impl ParityDecoder {
     pub fn new() -> Self {
-        Self {
-            payloads: Payloads::default(),
-            groups: BTreeMap::new(),
-            newest: 0,
-            newest_parity: FIRST_KEPT,
-            rebuilt: 0,
-            late: 0,
-        }
+        Self { newest_parity: FIRST_KEPT, ..Self::default() }
     }
 
     /// Records that a packet arrived after it had been rebuilt, because its parity overtook it.

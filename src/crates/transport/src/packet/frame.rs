@@ -274,8 +274,7 @@ pub(crate) fn put_stream(out: &mut Vec<u8>, stream: StreamId, offset: u64, end: 
 pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
     let input = &mut payload;
     let mut frames = Frames::new();
-    while let Some((&kind, rest)) = input.split_first() {
-        *input = rest;
+    while let Some(&kind) = input.split_off_first() {
         frames.push(match kind {
             PING => Frame::Ping,
             CROWDED => Frame::Crowded,
@@ -391,8 +390,7 @@ pub fn put(out: &mut Vec<u8>, mut n: u64) {
 pub fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
     let mut n = 0u64;
     for shift in (0..63).step_by(7) {
-        let (&byte, rest) = input.split_first().ok_or(FrameError::Short)?;
-        *input = rest;
+        let byte = *input.split_off_first().ok_or(FrameError::Short)?;
         n |= u64::from(byte & 0x7f) << shift;
         if byte < 0x80 {
             return if n <= NUMBER_MAX { Ok(n) } else { Err(FrameError::Number) };
@@ -418,9 +416,7 @@ fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
 }
 
 fn take_bytes<'a>(input: &mut &'a [u8], length: usize) -> Result<&'a [u8], FrameError> {
-    let (head, rest) = input.split_at_checked(length).ok_or(FrameError::Short)?;
-    *input = rest;
-    Ok(head)
+    input.split_off(..length).ok_or(FrameError::Short)
 }
 
 #[cfg(test)]

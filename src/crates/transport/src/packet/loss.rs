@@ -159,11 +159,6 @@ impl SentPackets {
         self.outstanding > 0
     }
 
-    fn outstanding(&self) -> impl Iterator<Item = &Packet> {
-        let from = (self.cursor - self.base) as usize;
-        self.packets.range(from.min(self.packets.len())..).flatten().filter(|packet| !packet.lost)
-    }
-
     /// Processes an ACK frame and adds the results to `report`. `rebuilt` is how many of the acknowledged packets the
     /// peer recovered from parity.
     pub fn on_ack(
@@ -294,7 +289,7 @@ impl SentPackets {
     /// Returns the retransmittable frames of the oldest unacknowledged packet that has any. The session sends them
     /// again after a probe timeout (PTO).
     pub fn oldest(&self) -> Option<&[SentFrame]> {
-        self.outstanding().map(|packet| packet.frames.as_slice()).find(|frames| !frames.is_empty())
+        self.first_from(0).map(|(.., frames)| frames.as_slice())
     }
 
     /// Returns when the first packet was sent that is in flight and later than all acknowledged ones. MTU probes do

@@ -56,6 +56,7 @@ struct Search {
     final_rounds: u32,
 }
 
+#[derive(Default)]
 pub(crate) struct MtuDiscovery {
     /// Whether the peer is a released one, which needs long headers on small datagrams.
     is_released: bool,
@@ -84,23 +85,7 @@ pub(crate) struct MtuDiscovery {
 
 impl MtuDiscovery {
     pub fn new(now: Mono, is_released: bool) -> Self {
-        Self {
-            is_released,
-            confirmed: BASE,
-            round: smallvec![],
-            sent: 0,
-            arrived: 0,
-            too_large: None,
-            search: None,
-            wants_exact: false,
-            is_exact: false,
-            is_needed: true,
-            probe_at: now,
-            wait: PROBE_INTERVAL,
-            lost: 0,
-            lost_bytes: 0,
-            verification: None,
-        }
+        Self { is_released, confirmed: BASE, is_needed: true, probe_at: now, wait: PROBE_INTERVAL, ..Self::default() }
     }
 
     pub fn restart(&mut self, now: Mono) {

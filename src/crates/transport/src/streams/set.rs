@@ -119,26 +119,22 @@ impl Streams {
     ) -> Progress {
         let Some(stream) = self.all.get_mut(&id) else { return Progress::Reset { untouched: false } };
         let read = stream.receiving.read(max, out, &mut self.spare);
-        if stream.is_reset() {
-            // Deliver the data that arrived before the reset first.
-            return match stream.receiving.ended() {
-                _ if read > 0 => Progress::Moved(read),
-                Some(end) => Progress::Ended(end),
-                None => Progress::Reset { untouched: stream.sending.is_untouched() },
-            };
+        if !stream.is_reset() {
+            if let Some(needed) = stream.receiving.needed_window(now, rtt) {
+                stream.receiving.share.earn(needed.saturating_sub(WINDOW_MIN_BYTES) as usize);
+                self.learned_window = self.learned_window.max(stream.receiving.window());
+            }
+            if stream.receiving.wants_raise() && !stream.max_data_due {
+                stream.receiving.raise();
+                stream.max_data_due = true;
+                self.max_data_due.push_back(id);
+            }
         }
-        if let Some(needed) = stream.receiving.needed_window(now, rtt) {
-            stream.receiving.share.earn(needed.saturating_sub(WINDOW_MIN_BYTES) as usize);
-            self.learned_window = self.learned_window.max(stream.receiving.window());
-        }
-        if stream.receiving.wants_raise() && !stream.max_data_due {
-            stream.receiving.raise();
-            stream.max_data_due = true;
-            self.max_data_due.push_back(id);
-        }
+        // The data that arrived before a reset is delivered first.
         match stream.receiving.ended() {
             _ if read > 0 => Progress::Moved(read),
             Some(end) => Progress::Ended(end),
+            None if stream.is_reset() => Progress::Reset { untouched: stream.sending.is_untouched() },
             None => Progress::Blocked,
         }
     }

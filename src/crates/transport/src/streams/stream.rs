@@ -57,6 +57,7 @@ enum EndState {
 }
 
 /// The sending half of a stream. It buffers all data from the first unacknowledged byte on.
+#[derive(Default)]
 pub(crate) struct Sending {
     buffer: VecDeque<u8>,
     /// The stream offset of the first unacknowledged byte, which is the first byte in `buffer`.
@@ -72,19 +73,6 @@ pub(crate) struct Sending {
 }
 
 impl Sending {
-    fn new() -> Self {
-        Self {
-            buffer: VecDeque::new(),
-            base: 0,
-            next: 0,
-            lost: RangeSet::default(),
-            acked: RangeSet::default(),
-            end: None,
-            max_data: WINDOW_INITIAL_BYTES,
-            burst_start: 0,
-        }
-    }
-
     fn written(&self) -> u64 {
         self.base + self.buffer.len() as u64
     }
@@ -456,7 +444,7 @@ pub(crate) struct Stream {
 impl Stream {
     pub fn new(now: Mono, share: Share) -> Self {
         Self {
-            sending: Sending::new(),
+            sending: Sending { max_data: WINDOW_INITIAL_BYTES, ..Sending::default() },
             receiving: Receiving::new(now, share),
             state: StreamState::Open,
             is_queued: false,

@@ -117,21 +117,16 @@ impl Salt {
         if digest.0 == [0; 32] {
             return Short::default();
         }
-        let mut hasher = Sha256::new_with_prefix(self.0);
-        hasher.update(digest.0);
-        Short(clipped(hasher))
+        Short(clipped(Sha256::new_with_prefix(self.0).chain_update(digest.0)))
     }
 
     /// Returns the short salted ID with which a gossip comparison names the record at `path` in the Merkle trie.
     pub fn id(&self, path: &TriePath) -> Short {
-        let mut hasher = Sha256::new_with_prefix(self.0);
-        hasher.update(path.0);
-        Short(clipped(hasher))
+        Short(clipped(Sha256::new_with_prefix(self.0).chain_update(path.0)))
     }
 
     pub fn head(&self, path: &TriePath, head: &RecordHead) -> ShortHead {
-        let mut hasher = Sha256::new_with_prefix(self.0);
-        hasher.update(head.hash);
+        let hasher = Sha256::new_with_prefix(self.0).chain_update(head.hash);
         ShortHead { id: self.id(path), version: head.version, tag: clipped(hasher) }
     }
 }
@@ -197,24 +192,14 @@ impl Part {
         let (prefix, data) = text[1..].split_once(':').unwrap_or((&text[1..], ""));
         let prefix = Prefix::parse(prefix)?;
         let data = BASE64.decode(data).ok()?;
+        let shorts = || Vec::from_iter(data.as_chunks::<SHORT_BYTES>().0.iter().copied().map(Short));
         match kind {
-            'b' if data.len() == FANOUT * SHORT_BYTES => {
-                let mut all = [Short::default(); FANOUT];
-                for (to, from) in all.iter_mut().zip(data.as_chunks::<SHORT_BYTES>().0) {
-                    *to = Short(*from);
-                }
-                Some(Part::Branch(prefix, Box::new(all)))
+            'b' if data.len() == FANOUT * SHORT_BYTES => Some(Part::Branch(prefix, shorts().try_into().ok()?)),
+            'l' if data.len().is_multiple_of(HEAD_BYTES) => {
+                let heads = data.as_chunks::<HEAD_BYTES>().0.iter().map(read_head);
+                Some(Part::Leaf(prefix, heads.collect::<Option<_>>()?))
             }
-            'l' if data.len().is_multiple_of(HEAD_BYTES) => data
-                .as_chunks::<HEAD_BYTES>()
-                .0
-                .iter()
-                .map(read_head)
-                .collect::<Option<_>>()
-                .map(|heads| Part::Leaf(prefix, heads)),
-            'w' if data.len().is_multiple_of(SHORT_BYTES) => {
-                Some(Part::Wants(prefix, data.as_chunks::<SHORT_BYTES>().0.iter().copied().map(Short).collect()))
-            }
+            'w' if data.len().is_multiple_of(SHORT_BYTES) => Some(Part::Wants(prefix, shorts())),
             'o' if data.is_empty() => Some(Part::Open(prefix)),
             _ => None,
         }

@@ -193,14 +193,8 @@ impl Peer {
         flow: u64,
         avoids_metered: bool,
     ) -> Result<(), DatagramError> {
-        self.send_classified(
-            now,
-            packet,
-            IpHeader::parse(packet).ok().as_ref(),
-            flow,
-            avoids_metered,
-            TrafficClass::Normal,
-        )
+        let header = IpHeader::parse(packet).ok();
+        self.send_classified(now, packet, header.as_ref(), flow, avoids_metered, TrafficClass::Normal)
     }
 
     /// Does [`Self::send_datagram`] for a packet of any class that has been parsed already.
