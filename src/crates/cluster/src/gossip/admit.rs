@@ -188,7 +188,7 @@ impl Gossip {
         let signers = match authority {
             Authority::Key(key) => vec![key],
             Authority::AnyOf(keys) => {
-                self.charge_untrusted(from)?;
+                self.quotas.charge_untrusted(from, self.now)?;
                 keys
             }
             Authority::Revoked => {
@@ -235,12 +235,6 @@ impl Gossip {
         }
         self.quotas.charge_forgery(sender, self.now);
         Err(Refusal::BadSignature)
-    }
-
-    /// Counts a record with an untrusted owner against the rate limit of the peer that sent it. Anybody can invent such
-    /// owners, so a limit per owner would be useless.
-    fn charge_untrusted(&mut self, sender: PeerId) -> Result<(), Refusal> {
-        if self.quotas.charge_untrusted(sender, self.now) { Ok(()) } else { Err(Refusal::OverQuota) }
     }
 
     /// Returns whether the storage limits allow `more` records and bytes for `owner`. A tombstone that replaces a
@@ -307,7 +301,7 @@ impl Gossip {
         if self.revocations.standing(peer, Some(&body.public_key)) != RevocationStatus::Clear {
             return Err(Refusal::RevokedOwner);
         }
-        self.charge_untrusted(sender)?;
+        self.quotas.charge_untrusted(sender, self.now)?;
         self.verify(sender, record, &[body.public_key])?;
         if self.discovered.len() < DISCOVERED_MAX_PEERS || self.discovered.contains_key(&peer) {
             self.discovered.insert(peer, entry.head);
@@ -360,20 +354,10 @@ impl Gossip {
         self.revocations.validate();
         self.restore_set_aside();
         self.comparisons.reconsider();
-        let mut revoked = BTreeSet::new();
-        for link in self.links.values() {
-            if self.revocations.standing(link.peer(), Some(&link.key)) != RevocationStatus::Clear {
-                revoked.insert(link.peer());
-            }
-        }
-        for (owner, owned) in self.index.owners() {
-            if owner != self.local.peer_id
-                && owned.records > 0
-                && self.revocations.standing(owner, None) != RevocationStatus::Clear
-            {
-                revoked.insert(owner);
-            }
-        }
+        let trusted = self.links.keys().filter(|peer| self.revocation_status_of(*peer) != RevocationStatus::Clear);
+        let owners = self.index.owners().filter(|(owner, owned)| *owner != self.local.peer_id && owned.records > 0);
+        let is_revoked = |owner: &PeerId| self.revocations.standing(*owner, None) != RevocationStatus::Clear;
+        let revoked: BTreeSet<PeerId> = trusted.chain(owners.map(|(owner, _)| owner).filter(is_revoked)).collect();
         let mut void = self.index.keys_of_owners(&revoked);
         void.retain(|key| !self.revocation_status_of(key.owner).keeps(&key.kind));
         for peer in revoked {
@@ -416,10 +400,9 @@ impl Gossip {
         self.locally_revoked = standing != RevocationStatus::Clear;
         if newly {
             self.now = now;
-            let peers: Vec<_> = self.links.keys().collect();
-            peers.into_iter().for_each(|peer| {
+            for peer in self.links.keys().collect::<Vec<_>>() {
                 self.unlink(peer);
-            });
+            }
             self.withheld.clear();
             self.events.push_back(Event::Revoked { peer: self.local.peer_id, void: Vec::new() });
         }

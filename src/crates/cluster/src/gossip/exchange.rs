@@ -8,7 +8,7 @@ use arctic_core::{
     model::{Mono, PeerId},
     wire::{
         gossip::{
-            Digests, ENDPOINTS_MAX, Facts, Heartbeat, PUSH_HOPS_MAX, PushReply, PushRequest, Records, Reply, Request,
+            ENDPOINTS_MAX, Facts, Heartbeat, PUSH_HOPS_MAX, PushReply, PushRequest, Records, Reply, Request,
             liveness::LivenessUpdates,
         },
         record::{Record, RecordKey},
@@ -18,12 +18,6 @@ use std::sync::Arc;
 
 /// A record may pass its owner's anchor and its receiver's.
 const HOPS_BY_ANCHORS: u8 = 2;
-
-/// Builds the last gossip message to a removed peer, which sends the peer its own revocation.
-pub(super) fn removal_notice(to: PeerId, revocation: Arc<Record>, instance: String, digests: Digests) -> Transmit {
-    let records = Records::shared(vec![revocation]);
-    Transmit { to, request: Request::Push(PushRequest { instance, records, hops: 0, digests }) }
-}
 
 impl Gossip {
     /// Builds a heartbeat that describes this agent.
@@ -70,9 +64,13 @@ impl Gossip {
             return None;
         }
         work.push = Some(PendingRequest { sent_at: now, what: sent });
+        Some(self.push_message(peer, batch.records, hops))
+    }
+
+    pub(super) fn push_message(&self, to: PeerId, records: Vec<Arc<Record>>, hops: u8) -> Transmit {
         let (instance, digests) = (self.facts.instance.clone(), self.index.digests());
-        let push = PushRequest { instance, records: Records::shared(batch.records), hops, digests };
-        Some(Transmit { to: peer, request: Request::Push(push) })
+        let push = PushRequest { instance, records: Records::shared(records), hops, digests };
+        Transmit { to, request: Request::Push(push) }
     }
 
     pub(super) fn take_push(&mut self, from: PeerId, push: &PushRequest) -> PushReply {

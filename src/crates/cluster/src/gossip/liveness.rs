@@ -9,7 +9,7 @@ use arctic_core::{
     model::{Mono, PeerId},
     wire::gossip::liveness::{AGE_MAX, HOPS_MAX, LIVENESS_UPDATES_MAX, LivenessUpdate, LivenessUpdates, Tail},
 };
-use std::{collections::VecDeque, time::Duration};
+use std::time::Duration;
 
 /// A forwarded report that a peer is alive is used only if it is at least this much newer than the peer's known
 /// last-seen time. Smaller improvements would only add noise.
@@ -24,10 +24,6 @@ const LIVENESS_QUEUE_MAX_PEERS: usize = 1024;
 /// The estimate that only one in this many forwarded reports that a peer is alive is new to its receiver. It is used to
 /// calculate how long such reports take to spread through a large cluster.
 const REDUNDANCY: u32 = 4;
-
-/// The queue of peers whose liveness updates wait to be forwarded, each with the number of times it has been sent.
-#[derive(Debug, Clone, Default)]
-pub(super) struct LivenessQueue(VecDeque<(PeerId, u8)>);
 
 impl Gossip {
     /// Returns whether some member sends its heartbeats to random peers, and so depends on liveness updates.
@@ -106,7 +102,7 @@ impl Gossip {
             && before.is_none_or(|seen| at >= seen + UPDATE_GAIN_MIN)
         {
             link.set_queued_for_forwarding(true);
-            self.liveness_queue.0.push_back((peer, 0));
+            self.liveness_queue.push_back((peer, 0));
             self.bound_liveness_queue();
         }
         let Some(link) = self.links.get_mut(&peer).filter(|link| !link.is_healthy()) else { return };
@@ -117,8 +113,8 @@ impl Gossip {
     }
 
     fn bound_liveness_queue(&mut self) {
-        while self.liveness_queue.0.len() > LIVENESS_QUEUE_MAX_PEERS {
-            let oldest = self.liveness_queue.0.pop_front();
+        while self.liveness_queue.len() > LIVENESS_QUEUE_MAX_PEERS {
+            let oldest = self.liveness_queue.pop_front();
             if let Some(link) = oldest.and_then(|(peer, _)| self.links.get_mut(&peer)) {
                 link.set_queued_for_forwarding(false);
             }
@@ -132,11 +128,11 @@ impl Gossip {
             return LivenessUpdates(updates);
         }
         let limit = self.silence_limit().min(AGE_MAX);
-        for _ in 0..self.liveness_queue.0.len() {
+        for _ in 0..self.liveness_queue.len() {
             if updates.len() == LIVENESS_UPDATES_MAX {
                 break;
             }
-            let Some((peer, told)) = self.liveness_queue.0.pop_front() else { break };
+            let Some((peer, told)) = self.liveness_queue.pop_front() else { break };
             let Some(link) = self.links.get_mut(&peer) else { continue };
             let age = link.last_seen().map_or(AGE_MAX, |seen| self.now - seen);
             if age >= limit || told >= SENDS_PER_UPDATE || link.hops() >= HOPS_MAX || link.has_stopped() {
@@ -146,7 +142,7 @@ impl Gossip {
             if peer != to {
                 updates.push(LivenessUpdate { of: Tail::of(peer), age, hops: link.hops() + 1 });
             }
-            self.liveness_queue.0.push_back((peer, told + u8::from(peer != to)));
+            self.liveness_queue.push_back((peer, told + u8::from(peer != to)));
         }
         LivenessUpdates(updates)
     }
@@ -172,8 +168,7 @@ impl Gossip {
         self.silence_at = next;
         silent.sort_unstable();
         for peer in silent {
-            let event = self.status_event(peer);
-            self.events.push_back(event);
+            self.events.push_back(self.status_event(peer));
         }
     }
 }

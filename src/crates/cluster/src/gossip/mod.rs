@@ -54,7 +54,6 @@ use compare::Comparisons;
 use index::{Entry, Index, Load};
 use instance::Copies;
 use link::{Link, Links};
-use liveness::LivenessQueue;
 use quota::Quotas;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -214,7 +213,8 @@ pub struct Gossip {
     roster: roster::OwnRoster,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
     silence_at: Option<Mono>,
-    liveness_queue: LivenessQueue,
+    /// The peers whose liveness updates wait to be forwarded, each with the number of times that it has been sent.
+    liveness_queue: VecDeque<(PeerId, u8)>,
     comparisons: Comparisons,
     /// The revoked peers that gossip was told to trust, each with its key and the deadline by which the record that
     /// cancels its revocation must arrive.
@@ -265,12 +265,12 @@ impl Gossip {
             set_aside: Vec::new(),
             orphans: Vec::new(),
             links,
-            timers: Timers::starting(is_large.then_some(now)),
+            timers: Timers::default(),
             contacts: Default::default(),
             anchors: Default::default(),
             roster: Default::default(),
             silence_at: None,
-            liveness_queue: LivenessQueue::default(),
+            liveness_queue: VecDeque::new(),
             comparisons: Comparisons::default(),
             withheld: BTreeMap::new(),
             discovered: BTreeMap::new(),
@@ -285,6 +285,7 @@ impl Gossip {
             rng,
             now,
         };
+        gossip.timers.beat_at = is_large.then_some(now);
         gossip.own.on_written(RecordKey { kind: kind::PEER.into(), id, owner: local.peer_id });
         for record in records {
             gossip.index_committed(record);
@@ -603,18 +604,12 @@ impl Gossip {
     /// `keys` lists the newly stored records. All other peers stop contacting a revoked peer, so it might not learn of
     /// its removal otherwise.
     fn notify_removed(&mut self, keys: &[RecordKey]) {
-        let digests = self.index.digests();
         for key in keys.iter().filter(|key| key.kind == kind::REVOCATION && key.owner == self.local.peer_id) {
             let Some(record) = self.index.get(key).map(|entry| entry.record.clone()) else { continue };
             let subject = record.body_as::<RevocationBody>().ok().and_then(|body| body.peer_id);
             let Some(subject) = subject.filter(|peer| !self.is_known(*peer)) else { continue };
             if self.transmits.iter().filter(|t| !self.links.contains_key(&t.to)).count() < REMOVAL_NOTICES_MAX {
-                self.transmits.push_back(exchange::removal_notice(
-                    subject,
-                    record,
-                    self.facts.instance.clone(),
-                    digests,
-                ));
+                self.transmits.push_back(self.push_message(subject, vec![record], 0));
             }
         }
     }

@@ -4,7 +4,7 @@
 //! owner is charged to its sender. A record over the limit is rejected before its signature is verified, and a later
 //! comparison fetches it again.
 
-use super::{Gossip, Reject};
+use super::{Gossip, Refusal, Reject};
 use arctic_core::model::{Mono, PeerId, TokenBucket};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -89,10 +89,10 @@ impl Quotas {
         self.use_up(sender, 1, FORGERIES, now);
     }
 
-    /// Counts one record with an untrusted owner against the rate limit of `sender`. Returns false if the sender is
-    /// over that limit.
-    pub fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> bool {
-        self.take(sender, 1, UNTRUSTED_RECORDS, now)
+    /// Counts one record with an untrusted owner against the rate limit of `sender`. Anybody can invent such owners,
+    /// so a limit per owner would be useless.
+    pub fn charge_untrusted(&mut self, sender: PeerId, now: Mono) -> Result<(), Refusal> {
+        if self.take(sender, 1, UNTRUSTED_RECORDS, now) { Ok(()) } else { Err(Refusal::OverQuota) }
     }
 }
 

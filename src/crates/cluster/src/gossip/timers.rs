@@ -25,10 +25,6 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    pub fn starting(beat_at: Option<Mono>) -> Self {
-        Self { beat_at, ..Self::default() }
-    }
-
     pub fn next(&self) -> Option<(Mono, &'static str)> {
         let link = self.queue.first().map(|(at, _)| (*at, "link"));
         let beat = self.beat_at.map(|at| (at, "heartbeat"));

@@ -202,12 +202,8 @@ impl Node {
         match self {
             Node::Leaf(leaf) => *leaf.digest.get_or_insert_with(|| leaf_digest(&leaf.entries)),
             Node::Inner(inner) => {
-                if let Some(digest) = inner.digest {
-                    return digest;
-                }
-                let digest = inner_digest(inner.children.iter_mut().map(Node::settle));
-                inner.digest = Some(digest);
-                digest
+                let Inner { children, digest, .. } = &mut **inner;
+                *digest.get_or_insert_with(|| inner_digest(children.iter_mut().map(Node::settle)))
             }
         }
     }

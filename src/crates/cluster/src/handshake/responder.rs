@@ -238,10 +238,7 @@ fn check_answer(init: &Init, answer: &ReverseAnswer) -> Result<(), Reason> {
 fn dial_back(init: &Init, source: IpAddr) -> Result<Vec<Endpoint>, Refusal> {
     let is_host = |e: &&Endpoint| !e.ip().is_some_and(|ip| ip.is_unspecified() || ip.is_multicast());
     let named: Vec<Endpoint> = init.endpoints.iter().filter(is_host).cloned().collect();
-    if !named.is_empty() {
-        return Ok(named);
-    }
-    Ok(vec![seen_at(init, source)?])
+    Ok(if named.is_empty() { vec![seen_at(init, source)?] } else { named })
 }
 
 fn seen_at(init: &Init, source: IpAddr) -> Result<Endpoint, Refusal> {

@@ -17,6 +17,13 @@ use zeroize::{Zeroize, Zeroizing};
 const NONCE_BYTES: usize = 24;
 const TAG_BYTES: usize = 16;
 
+/// Derives a key with HKDF-SHA256. The parts of `info` are concatenated.
+pub(super) fn derive_key<const N: usize>(salt: Option<&[u8]>, secret: &[u8], info: &[&[u8]]) -> Zeroizing<[u8; N]> {
+    let (hkdf, mut key) = (Hkdf::<Sha256>::new(salt, secret), Zeroizing::new([0u8; N]));
+    hkdf.expand_multi_info(info, key.as_mut_slice()).expect("a key is far shorter than the limit of HKDF-SHA256");
+    key
+}
+
 /// The X25519 key pair of one handshake session. The private key is zeroed on drop.
 pub(super) struct Ephemeral(StaticSecret);
 
@@ -42,10 +49,7 @@ impl Ephemeral {
     /// small order.
     pub fn agree(self, other: &X25519Public, init: &Init, response: &InitResponse) -> Option<SessionKeys> {
         let shared = self.shared(other)?;
-        let mut okm = Zeroizing::new([0; 64]);
-        Hkdf::<Sha256>::new(None, shared.as_bytes())
-            .expand(&exchange_digest(init, response), okm.as_mut_slice())
-            .expect("64 bytes is a valid HKDF-SHA256 length");
+        let okm = derive_key::<64>(None, shared.as_bytes(), &[&exchange_digest(init, response)]);
         let half = |at: usize| {
             let mut key = Zeroizing::new([0; 32]);
             key.copy_from_slice(&okm[at..at + 32]);
@@ -67,11 +71,7 @@ pub(super) struct DirectionKey(Zeroizing<[u8; 32]>);
 impl DirectionKey {
     /// Derives a key that requires both an invitation's secret and the shared secret of an ephemeral key exchange.
     pub fn of_secret(secret: &[u8], shared: &SharedSecret) -> Self {
-        let mut key = Zeroizing::new([0; 32]);
-        Hkdf::<Sha256>::new(Some(secret), shared.as_bytes())
-            .expand(b"arctic/invitation/seal/v1", key.as_mut_slice())
-            .expect("32 bytes is a valid HKDF-SHA256 length");
-        Self(key)
+        Self(derive_key(Some(secret), shared.as_bytes(), &[b"arctic/invitation/seal/v1"]))
     }
 
     /// Encrypts `part` of a handshake message, with `bound` as authenticated associated data.

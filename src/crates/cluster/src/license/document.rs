@@ -177,14 +177,10 @@ impl LicenseDocument {
     /// Verifies the license's Ed25519 signature strictly against the keys that this build trusts. It needs no network
     /// access.
     pub fn verify(&self, roots: &TrustRoots) -> Result<(), LicenseError> {
-        let (license_id, key_id) = (self.license_id(), self.key_id.clone());
-        let fields = self.value.as_object().ok_or(LicenseError::NotAnObject)?;
         let key = self.issuer(roots)?;
-        if transcript(fields)?.verify(&key, &self.signature) {
-            Ok(())
-        } else {
-            Err(LicenseError::BadSignature { license_id, key_id })
-        }
+        let is_signed = self.signed_message()?.verify(&key, &self.signature);
+        let (license_id, key_id) = (self.license_id(), self.key_id.clone());
+        if is_signed { Ok(()) } else { Err(LicenseError::BadSignature { license_id, key_id }) }
     }
 
     /// Returns the key that must have signed the license for this build to accept it.

@@ -1,5 +1,5 @@
 use arctic_core::model::{ServiceBody, Transport};
-use serde::{Serialize, Serializer};
+use serde::Serialize;
 use std::collections::BTreeSet;
 
 /// The license features that this version of Arctic knows (licensing.md §1). A license may list other names, which are
@@ -16,7 +16,8 @@ const EVERY_FEATURE: &str = "*";
 pub struct FeaturesError;
 
 /// The features that a license enables: a list of names, or `["*"]` for all features including those of later versions.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Default, Serialize)]
+#[serde(transparent)]
 pub struct Features(BTreeSet<String>);
 
 impl Features {
@@ -50,10 +51,4 @@ pub fn features_of(service: &ServiceBody) -> impl Iterator<Item = &'static str> 
         (service.bandwidth_limit_mbps > 0, "qos"),
     ];
     asked.into_iter().filter_map(|(asked, feature)| asked.then_some(feature))
-}
-
-impl Serialize for Features {
-    fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
-        s.collect_seq(self.names())
-    }
 }

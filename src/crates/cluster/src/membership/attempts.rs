@@ -60,12 +60,6 @@ impl PeerSchedule {
     }
 }
 
-impl Attempt {
-    fn has_failed(&self) -> bool {
-        matches!(self, Attempt::Ended { failed: true, .. })
-    }
-}
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Attempt {
     Due(Vec<Endpoint>),
@@ -143,7 +137,7 @@ impl Attempts {
     /// should now be started.
     pub fn handle_contact(&mut self, row: &PeerRow, now: Mono) -> bool {
         let attempt = self.by_peer.get(&row.peer_id).map(|schedule| &schedule.attempt);
-        let has_failed = attempt.is_some_and(Attempt::has_failed);
+        let has_failed = matches!(attempt, Some(Attempt::Ended { failed: true, .. }));
         !row.trusted && has_failed && self.renew(row, now)
     }
 
@@ -169,13 +163,14 @@ impl Attempts {
     /// Reschedules all failed handshakes after the local license changed, because they may succeed now. Returns whether
     /// any is due.
     pub fn handle_license_change(&mut self) -> bool {
-        let failed = self.by_peer.values_mut().filter(|schedule| schedule.attempt.has_failed());
-        failed.fold(false, |_, schedule| {
-            if let Attempt::Ended { called, .. } = &mut schedule.attempt {
+        let mut is_due = false;
+        for schedule in self.by_peer.values_mut() {
+            if let Attempt::Ended { failed: true, called, .. } = &mut schedule.attempt {
                 *schedule = PeerSchedule::new(Attempt::Due(std::mem::take(called)));
+                is_due = true;
             }
-            true
-        })
+        }
+        is_due
     }
 
     /// Returns at most `room` peers whose handshake is due, and marks those handshakes as running.

@@ -5,7 +5,7 @@ use crate::gossip::RevocationStatus;
 use arctic_core::{
     model::{PeerId, PublicKey, ServiceId, ServiceRecord, UnixTime},
     wire::{
-        gossip::{ENVELOPE_MAX_BYTES, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT},
+        gossip::{ENVELOPE_MAX_BYTES, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT, Registry},
         record::{Deactivation, DepartureBody, Record, RecordKey, RevocationBody, RevocationReason, kind},
     },
 };
@@ -114,7 +114,8 @@ pub fn withdraw_trust<L: Ledger>(ledger: &L, author: &Author, peer: PeerId) -> R
     let is_stranger = is_clear(peer, None) && revocations.left_at(peer).is_none();
     if is_stranger && is_clear(author.peer_id, Some(&author.key.public())) {
         let owned = ledger.records_since(peer, 0)?.into_iter().map(|record| record.key);
-        owned.filter(|key| !is_about_removal(&key.kind)).try_for_each(|key| ledger.forget_record(&key))?;
+        let is_dropped = |key: &RecordKey| Registry::of(&key.kind) != Registry::Revocations;
+        owned.filter(is_dropped).try_for_each(|key| ledger.forget_record(&key))?;
     }
     withdraw_voucher(ledger, author, peer)?;
     Ok(true)
@@ -270,10 +271,6 @@ pub fn take_grounds<L: Ledger>(ledger: &L, author: &Author, records: &[Record]) 
         }
     }
     Ok(taken)
-}
-
-fn is_about_removal(record_kind: &str) -> bool {
-    matches!(record_kind, kind::REVOCATION | kind::READMISSION)
 }
 
 fn names_its_subject(record: &Record) -> bool {

@@ -137,17 +137,21 @@ impl PlanOptions {
         let mut plan = AutomaticPlan::default();
         let wanted = wanted_services(host, sites, &unused, attached, &self.facts, &mut plan.offers);
 
+        let update = |service: &Service, targets: &[PeerId], networks: &BTreeSet<IpNet>| {
+            let body = options.applied_to(with_routes(&service.body, targets, networks, now));
+            (body != service.body).then_some((service.id, ServiceBody { updated_at: now, ..body }))
+        };
         // A service is changed rather than replaced where that is possible, so that its flows continue.
         let mut others = Vec::new();
         for (targets, networks) in wanted {
             match unused.iter().position(|service| service.body.targets().eq(targets.iter().copied())) {
-                Some(at) => plan.change(unused.remove(at), &targets, &networks, options, now),
+                Some(at) => plan.update.extend(update(unused.remove(at), &targets, &networks)),
                 None => others.push((targets, networks)),
             }
         }
         others.retain(|(targets, networks)| {
             let at = unused.iter().position(|service| networks_of(&service.body).any(|net| networks.contains(&net)));
-            at.map(|at| plan.change(unused.remove(at), targets, networks, options, now)).is_none()
+            at.map(|at| plan.update.extend(update(unused.remove(at), targets, networks))).is_none()
         });
         plan.delete = unused.iter().map(|service| service.id).collect();
         for (targets, networks) in others {
@@ -196,22 +200,6 @@ fn wanted_services(
         wanted.entry(peers).or_default().insert(network);
     }
     wanted
-}
-
-impl AutomaticPlan {
-    fn change(
-        &mut self,
-        service: &Service,
-        targets: &[PeerId],
-        networks: &BTreeSet<IpNet>,
-        options: SiteOptions,
-        now: UnixTime,
-    ) {
-        let body = options.applied_to(with_routes(&service.body, targets, networks, now));
-        if body != service.body {
-            self.update.push((service.id, ServiceBody { updated_at: now, ..body }));
-        }
-    }
 }
 
 fn networks_of(body: &ServiceBody) -> impl Iterator<Item = IpNet> + '_ {

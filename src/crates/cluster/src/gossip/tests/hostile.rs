@@ -103,7 +103,7 @@ fn records_of_untrusted_owners_are_charged_to_their_sender() {
     let mut gossip = machine(&local, vec![], &[&hostile, &honest]);
     let start = Mono::from_ms(1_000);
     for _ in 0..UNTRUSTED_BURST {
-        assert!(gossip.quotas.charge_untrusted(hostile.id, start));
+        assert!(gossip.quotas.charge_untrusted(hostile.id, start).is_ok());
     }
     let removal_notice = |n: u8| {
         let made_up = Identity::numbered(n);

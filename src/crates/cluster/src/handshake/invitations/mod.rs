@@ -8,13 +8,11 @@ pub mod fuzzing;
 pub use book::{INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, InvitationBook, InvitationTerms, IssuedInvitation};
 
 use super::failure::Reason;
-use super::seal::{DirectionKey, Ephemeral};
+use super::seal::{DirectionKey, Ephemeral, derive_key};
 use arctic_core::model::{ClusterId, Invitation, Mono, Rng, SigningKey, UnixTime};
 use arctic_core::wire::handshake::{InvitationId, decode};
 use arctic_core::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
-use hkdf::Hkdf;
 use serde_json::Value;
-use sha2::Sha256;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
@@ -126,32 +124,20 @@ impl<'a> Asking<'a> {
 }
 
 fn id_of(invitation: &Invitation) -> InvitationId {
-    InvitationId(*digest(invitation, b"arctic/invitation/id/v1"))
+    InvitationId(*derive_key::<32>(None, invitation.secret.as_slice(), &[b"arctic/invitation/id/v1"]))
 }
 
 /// Computes a MAC that proves that the sender of `ask` knows the invitation's secret. It is valid only for the keys in
 /// this request.
 fn mac_of(proof: &[u8; 32], ask: &Redeem) -> InvitationId {
-    let mut mac = [0; 32];
     let info: [&[u8]; 3] = [b"arctic/invitation/mac/v1", ask.public_key.as_bytes(), ask.ephemeral.as_bytes()];
-    Hkdf::<Sha256>::new(None, proof)
-        .expand_multi_info(&info, &mut mac)
-        .expect("32 bytes is a valid HKDF-SHA256 length");
-    InvitationId(mac)
+    InvitationId(*derive_key::<32>(None, proof, &info))
 }
 
 /// Derives a key from an invitation's secret, with which the inviting agent and the new host prove to each other that
 /// they know the invitation. The key is never sent.
 fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
-    digest(invitation, b"arctic/invitation/proof/v1")
-}
-
-fn digest(invitation: &Invitation, info: &[u8]) -> Zeroizing<[u8; 32]> {
-    let mut out = Zeroizing::new([0; 32]);
-    Hkdf::<Sha256>::new(None, invitation.secret.as_slice())
-        .expand(info, out.as_mut_slice())
-        .expect("32 bytes is a valid HKDF-SHA256 length");
-    out
+    derive_key(None, invitation.secret.as_slice(), &[b"arctic/invitation/proof/v1"])
 }
 
 #[cfg(test)]
