@@ -166,7 +166,8 @@ impl Gossip {
                     combined.remove(peer).flatten(),
                     sighting.clone().map(|sighting| Report { sighting, digests, anchor: id, at: anchor.confirmed_at }),
                 ];
-                // Anchors that disagree must not make the choice of anchors alternate.
+                // A peer counts as dialable if any anchor says so. Anchors are chosen by this flag, so the choice would
+                // keep changing if the flag followed the latest report.
                 let is_dialable = reports.iter().flatten().any(|report| report.sighting.is_dialable);
                 reports.iter_mut().flatten().for_each(|report| report.sighting.is_dialable = is_dialable);
                 combined.insert(*peer, reports.into_iter().flatten().max_by_key(order));
@@ -179,7 +180,8 @@ impl Gossip {
         for (peer, report) in self.combine_rosters() {
             let counts =
                 !self.is_judged_directly(peer) && report.as_ref().is_none_or(|report| self.believes(report.anchor));
-            // A stop would outweigh the peer's own heartbeats, so only an administrator may report one.
+            // A report that a peer has stopped overrides the peer's own heartbeats, so a restricted anchor's is
+            // ignored.
             let report = report.filter(|report| !report.sighting.has_stopped || !report.anchor.is_restricted());
             match report {
                 Some(report) if report.sighting.has_stopped => {

@@ -120,7 +120,7 @@ pub(super) struct Comparisons {
     served: BTreeMap<PeerId, Mono>,
     /// The versions and content hashes of rejected records, such as those whose owner is untrusted, revoked or over its
     /// storage limit. They are remembered so that gossip comparisons do not fetch them again.
-    /// One that only awaits trust in its owner also has that owner.
+    /// The `PeerId` is the record's owner, if the record was rejected only because that owner is not trusted yet.
     declined: BTreeMap<(Registry, TriePath), (RecordHead, Option<PeerId>)>,
 }
 

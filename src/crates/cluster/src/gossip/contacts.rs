@@ -179,7 +179,7 @@ impl Gossip {
         // A peer that has announced a stop is often only restarting.
         let is_recent = link.last_seen().or(*since).is_some_and(|at| self.now - at < SILENCE_LIMIT);
         let is_anchor = self.anchors.chosen.contains_key(&peer) || sought.contains(&peer);
-        // A relay of an older release reports nobody's return.
+        // A relay of an older release sends no roster that would show a peer coming back, so every peer is kept.
         let has_older_relay =
             self.anchors.chosen.is_empty() && older.iter().any(|relay| self.anchors.can_dial.get(relay) == Some(&true));
         let is_always_kept =

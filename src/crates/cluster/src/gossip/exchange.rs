@@ -16,7 +16,7 @@ use arctic_core::{
 };
 use std::sync::Arc;
 
-/// A record may pass its owner's anchor and its receiver's.
+/// How often a pushed record may be forwarded: once by its owner's anchor and once by its receiver's anchor.
 const HOPS_BY_ANCHORS: u8 = 2;
 
 impl Gossip {
@@ -88,8 +88,10 @@ impl Gossip {
         PushReply { dropped, digests: *ours }
     }
 
-    /// Passes records on to a peer. A new site makes every other one write an automatic service, and those between third parties
-    /// travel together. A peer that does not know all members yet fetches them once it does.
+    /// Queues records to be forwarded to a peer. When a site joins, every other site writes an automatic service, so in
+    /// a large cluster the automatic services that do not target this peer wait and are sent in one batch. They are
+    /// left out if the peer's member records differ from this agent's, because it fetches them once it knows all
+    /// members.
     fn forward(&mut self, peer: PeerId, keys: &[RecordKey], hops: u8) {
         let Some(link) = self.links.get(&peer).filter(|_| self.fleet_size().is_some()) else {
             return self.enqueue(peer, keys, hops, self.now);

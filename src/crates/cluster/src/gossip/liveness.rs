@@ -31,7 +31,8 @@ impl Gossip {
         self.is_large() || (self.links.len() > HEARTBEAT_ALL_PEERS && !self.contacts.older.is_empty())
     }
 
-    /// Returns whether too many peers know no anchors for each of them to get heartbeats.
+    /// Returns whether there are too many peers to send each a heartbeat. Once contacts have been reviewed, only the
+    /// peers of releases without anchors count, because rosters cover the others.
     pub(super) fn is_large(&self) -> bool {
         self.links.len() > HEARTBEAT_ALL_PEERS
             && (self.contacts.since.is_none() || self.contacts.older.len() > HEARTBEAT_ALL_PEERS)

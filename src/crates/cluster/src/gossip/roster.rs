@@ -92,7 +92,7 @@ pub(super) struct OwnRoster {
     lagging: BTreeMap<PeerId, Digests>,
     has_news: bool,
     quiet_until: Mono,
-    /// Until when a forced round makes this agent compare records even with its followers.
+    /// Until this time, which `handle_sync` sets, this agent starts gossip comparisons even with its followers.
     pub compares_until: Mono,
 }
 

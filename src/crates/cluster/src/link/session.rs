@@ -46,7 +46,8 @@ impl Link {
     /// Reports the state of the session, and whether either end has named uplinks.
     pub fn set_session(&mut self, session: SessionState, is_bonded: bool, now: Mono) {
         match (self.session.responds(), session) {
-            // Perhaps only UDP has failed, so a TCP channel gets the rest of the patience to show that the peer is there.
+            // Perhaps only UDP has failed. At most one probe timeout of the silence is counted, which leaves time for a
+            // probe over TCP before the peer is judged down.
             (true, SessionState::Silent(silence)) => {
                 let counted = silence.min(self.round_trips.probe_timeout());
                 self.health.silent_since = Some(Mono::from_duration(now.since_start().saturating_sub(counted)));

@@ -60,7 +60,8 @@ pub fn barred_offers(
         let automatic = services.iter().filter(|s| s.body.automatic && counts(s.body.source_peer_id));
         automatic.flat_map(routed_offers).filter(|offer| offers.contains(offer)).collect()
     };
-    // A host that has just joined cannot tell whose offer came first, but the routes of the administrators can.
+    // A host that has just joined has not seen which offer came first, so an offer also counts as established if an
+    // administrator's automatic service already routes it.
     let (taken, established) =
         (routed_by(&|peer| peer == host), routed_by(&|peer| peer == host || !peer.is_restricted()));
     let granted =
@@ -93,7 +94,8 @@ pub fn barred_offers(
         if let Some(other) = granted().find(is_rival) {
             return Some(Barred::Granted(other));
         }
-        // While an administrator offers a summary or its own address, the rules for nested offers protect that.
+        // An administrator's current offer of a wider network or of a single address does not bar this offer here,
+        // because the rules for offers that lie inside one another decide those cases later.
         let is_judged_later = |other: &Offer| {
             let is_offered = sites.get(&other.peer).is_some_and(|site| site.advertise.contains(&other.network));
             is_offered

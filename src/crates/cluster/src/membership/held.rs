@@ -40,7 +40,8 @@ impl Verdicts<'_> {
     pub fn held(&self, protected: &BTreeSet<Offer>) -> BTreeSet<Offer> {
         let in_state = |wanted| self.states.iter().filter(move |(_, state)| **state == wanted).map(|(offer, _)| *offer);
         let is_routed = |offer: &Offer| {
-            // The host of a summary could send a branch's traffic to its provider.
+            // Another peer's wider network does not replace a subnet inside it, because that peer may have no route to
+            // the subnet and would send the traffic to its internet provider.
             let replaces = |taken: Offer| {
                 taken.peer == offer.peer || taken.network == offer.network || is_single_address(offer.network)
             };

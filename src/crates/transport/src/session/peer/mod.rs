@@ -210,7 +210,7 @@ impl Peer {
         if let Some(session) = self.sessions.last_mut().filter(|session| !session.paths.is_left()) {
             self.has_news |= !session.paths.is_busy();
             if session.paths.preferred().is_none() && !self.facts.is_wanted {
-                // The search may have been abandoned.
+                // The search for a path stops when nobody waits for the peer. Marking it as watched resumes the search.
                 self.facts.watched_until = now + WATCHED_FOR;
             }
             return session.multiplexer.send_datagram(now, packet, header, flow, avoids_metered, class);
