@@ -7,7 +7,7 @@ use super::{
     rule_key,
 };
 use arctic_core::model::{
-    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, TrafficClass, Transport,
+    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, TrafficClass, Transport, hex,
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -140,7 +140,7 @@ impl Live {
 fn digest(record: &impl Serialize) -> String {
     // Serialization cannot fail, because all map keys in these types serialize as JSON strings.
     let text = serde_json::to_vec(record).unwrap_or_default();
-    Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex(&Sha256::digest(text))
 }
 
 impl LiveService {

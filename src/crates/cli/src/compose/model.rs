@@ -135,17 +135,14 @@ impl Service {
 impl Route {
     /// Describes the route as `10.0.0.0/8 → 192.168.100.0/24`, with `any` for a side that matches everything.
     pub fn words(&self) -> String {
-        route_words(self.source, self.dest) + &ports_words(&self.ports)
+        route_words(self.source, self.dest, &self.ports)
     }
 }
 
-pub fn route_words(source: Option<IpNet>, dest: Option<IpNet>) -> String {
+pub fn route_words(source: Option<IpNet>, dest: Option<IpNet>, ports: &Ports) -> String {
     let side = |net: Option<IpNet>| net.map_or("any".to_owned(), |net| net.to_string());
-    format!("{} → {}", side(source), side(dest))
-}
-
-pub(super) fn ports_words(ports: &Ports) -> String {
-    if ports.is_any() { String::new() } else { format!(" ports {ports}") }
+    let networks = format!("{} → {}", side(source), side(dest));
+    if ports.is_any() { networks } else { format!("{networks} ports {ports}") }
 }
 
 /// An uplink of a peer, as a compose file lists it or as its host reports it.

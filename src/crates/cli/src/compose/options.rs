@@ -4,7 +4,7 @@ use super::{
     fields::{Field, Kind, Table, service_options},
     live::LiveService,
     model::{Service, ServiceKeys},
-    plan::FieldChange,
+    plan::{FieldChange, field},
     read::Reader,
     types::Row,
 };
@@ -18,12 +18,7 @@ pub(super) const DIRECT: &str = "direct";
 
 impl Reader<'_> {
     pub(super) fn class(&mut self, row: &Row<'_>) -> Option<TrafficClass> {
-        let text = self.text(row, CLASS)?;
-        let class = TrafficClass::from_text(&text.value);
-        if class.is_none() {
-            self.word(text.place, CLASS, &text.value, &TrafficClass::ALL.map(TrafficClass::text));
-        }
-        class
+        self.word(row, CLASS, &TrafficClass::ALL.map(TrafficClass::text), TrafficClass::from_text)
     }
 
     pub(super) fn service_options(&mut self, row: &Row<'_>) -> ServiceKeys {
@@ -63,26 +58,16 @@ impl Service {
 pub(super) fn option_changes(service: &Service, live: Option<&LiveService>) -> Vec<FieldChange> {
     let mut all = vec![];
     for &key in ServiceOptions::KEYS {
-        let is_flag = Table::Service.field(key).is_some_and(|field| field.kind == Kind::Flag);
+        let is_flag = Table::Service.field(key).is_some_and(|f| f.kind == Kind::Flag);
         let or_default = |value: Option<&Value>| value.cloned().unwrap_or(json!(is_flag.then_some(false)));
         let old = live.and_then(|live| live.options.get(key));
-        all.push((key.to_owned(), or_default(old), or_default(service.options.get(key))));
+        all.push(field(key.to_owned(), or_default(old), or_default(service.options.get(key))));
     }
     for route in &service.routes {
         let old = live.and_then(|live| live.routes.iter().find(|l| l.is_like(route)));
-        all.push((
-            format!("{CLASS} of route {}", route.words()),
-            json!(old.and_then(|old| old.class)),
-            json!(route.class),
-        ));
-        all.push((
-            format!("{DIRECT} of route {}", route.words()),
-            json!(old.is_some_and(|old| old.direct)),
-            json!(route.direct),
-        ));
+        let (class, direct) = old.map_or((None, false), |old| (old.class, old.direct));
+        all.push(field(format!("{CLASS} of route {}", route.words()), json!(class), json!(route.class)));
+        all.push(field(format!("{DIRECT} of route {}", route.words()), json!(direct), json!(route.direct)));
     }
-    all.into_iter()
-        .filter(|(_, old, new)| old != new)
-        .map(|(field, old, new)| FieldChange { field, old, new })
-        .collect()
+    all.into_iter().filter(|change| change.old != change.new).collect()
 }

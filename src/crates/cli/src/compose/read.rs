@@ -151,7 +151,7 @@ impl Reader<'_> {
             }
         };
         let qos_enabled = self.flag(&row, "qos_enabled").unwrap_or(true);
-        let api_access = self.text(&row, "api_access").and_then(|t| self.access(&t));
+        let api_access = self.word(&row, "api_access", &["public", "internal"], ApiAccess::from_text);
         let site = self.site(&row);
         let uplinks = self.uplinks(&row);
         let options = self.site_options(&row);
@@ -161,25 +161,25 @@ impl Reader<'_> {
     }
 
     pub(super) fn transport(&mut self, row: &Row<'_>) -> Option<Transport> {
-        let text = self.text(row, "transport_type")?;
-        text.value
-            .parse()
-            .map_err(|_| self.word(text.place, "transport_type", &text.value, &["tcp", "kcp", "auto"]))
-            .ok()
+        self.word(row, "transport_type", &["tcp", "kcp", "auto"], |text| text.parse().ok())
     }
 
-    fn access(&mut self, text: &At<String>) -> Option<ApiAccess> {
-        let access = ApiAccess::from_text(&text.value);
-        if access.is_none() {
-            self.word(text.place, "api_access", &text.value, &["public", "internal"]);
+    /// Reads a field whose value is one of a few words. If `parse` rejects the value, the error lists the `known` ones.
+    pub(super) fn word<T>(
+        &mut self,
+        row: &Row<'_>,
+        field: &'static str,
+        known: &[&'static str],
+        parse: fn(&str) -> Option<T>,
+    ) -> Option<T> {
+        let At { value, place } = self.text(row, field)?;
+        let word = parse(&value);
+        if word.is_none() {
+            let text = format!("{field} must be {}, not `{value}`", known.join(" or "));
+            let near = nearest(&value, known.iter().copied()).map(|near| format!("did you mean {near}?"));
+            self.found.push(Diagnostic::error(place, text).suggest(near));
         }
-        access
-    }
-
-    pub(super) fn word(&mut self, place: TextSpan, field: &str, given: &str, known: &[&'static str]) {
-        let text = format!("{field} must be {}, not `{given}`", known.join(" or "));
-        let near = nearest(given, known.iter().copied()).map(|near| format!("did you mean {near}?"));
-        self.found.push(Diagnostic::error(place, text).suggest(near));
+        word
     }
 
     fn endpoints(&mut self, row: &Row<'_>) -> Option<Vec<Endpoint>> {
@@ -207,20 +207,12 @@ impl Reader<'_> {
     fn endpoint(&mut self, text: &At<String>) -> Option<Endpoint> {
         // A backup contains whatever endpoints the agents reported, so it is validated less strictly.
         let read = if self.rules == Rules::Backup { text.value.parse() } else { Endpoint::of_peer(&text.value) };
-        match read {
-            Ok(endpoint) => {
-                if endpoint.host() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_loopback()) {
-                    let warning =
-                        format!("{endpoint} is a loopback address, which is reachable only from the same host");
-                    self.found.push(Diagnostic::warning(text.place, warning));
-                }
-                Some(endpoint)
-            }
-            Err(e) => {
-                self.error(text.place, e.to_string());
-                None
-            }
+        let endpoint = read.map_err(|e| self.error(text.place, e.to_string())).ok()?;
+        if endpoint.host() == "localhost" || endpoint.ip().is_some_and(|ip| ip.is_loopback()) {
+            let warning = format!("{endpoint} is a loopback address, which is reachable only from the same host");
+            self.found.push(Diagnostic::warning(text.place, warning));
         }
+        Some(endpoint)
     }
 
     /// Reports an error if two peers in the compose file have the same first endpoint. Their other endpoints may be
@@ -320,16 +312,10 @@ impl Reader<'_> {
         if let Some(peer) = exact.or_else(|| peers.iter().find(|p| same_name(&p.name, &name))) {
             return peer.name.clone();
         }
-        let near = nearest(&name, peers.iter().map(|p| p.name.as_str())).map(|near| format!("did you mean {near}?"));
-        let listed = near.or_else(|| {
-            (!peers.is_empty()).then(|| {
-                format!(
-                    "the file lists these peers: {}",
-                    peers.iter().map(|p| p.name.as_str()).collect::<Vec<_>>().join(", ")
-                )
-            })
-        });
-        self.found.push(Diagnostic::error(place, format!("unknown peer `{name}`")).suggest(listed));
+        let names = Vec::from_iter(peers.iter().map(|p| p.name.as_str()));
+        let near = nearest(&name, names.iter().copied()).map(|near| format!("did you mean {near}?"));
+        let listed = (!names.is_empty()).then(|| format!("the file lists these peers: {}", names.join(", ")));
+        self.found.push(Diagnostic::error(place, format!("unknown peer `{name}`")).suggest(near.or(listed)));
         name
     }
 

@@ -33,14 +33,8 @@ fn object(table: Table) -> Value {
 }
 
 fn property(field: &Field) -> Value {
-    let mut property = of_kind(field);
-    property["description"] = json!(field.about);
-    property
-}
-
-fn of_kind(field: &Field) -> Value {
     let text = |pattern: &str| json!({"type": "string", "pattern": format!("^({pattern})$|{VARIABLE}")});
-    match field.kind {
+    let mut property = match field.kind {
         Kind::Version => json!({"const": "v1"}),
         Kind::Text if field.name == super::options::CLASS => text("realtime|normal|background"),
         Kind::Text => json!({"type": "string", "minLength": 1}),
@@ -64,5 +58,7 @@ fn of_kind(field: &Field) -> Value {
         Kind::One(table) => json!({"$ref": format!("#/$defs/{}", table.key())}),
         Kind::Many(Table::Peer) => json!({"type": "array", "minItems": 1, "items": {"$ref": "#/$defs/peer"}}),
         Kind::Many(table) => json!({"type": "array", "items": {"$ref": format!("#/$defs/{}", table.key())}}),
-    }
+    };
+    property["description"] = json!(field.about);
+    property
 }

@@ -2,7 +2,7 @@
 
 use super::{
     diagnostic::{Diagnostic, TextSpan},
-    fields::{Field, Table},
+    fields::Table,
     read::{Reader, Rules},
     yaml::{Collection, Content, Entry, Node, Scalar},
 };
@@ -44,16 +44,10 @@ impl Reader<'_> {
                 return None;
             }
         }
-        for field in table.fields().iter().filter(|f| f.required) {
-            self.require(&row, field, table);
-        }
-        Some(row)
-    }
-
-    fn require(&mut self, row: &Row<'_>, field: &Field, table: Table) {
-        if !row.fields.contains_key(field.name) {
+        for field in table.fields().iter().filter(|f| f.required && !row.fields.contains_key(f.name)) {
             self.error(row.place, format!("{} must have the key `{}`", table.words(), field.name));
         }
+        Some(row)
     }
 
     /// Copies the fields of the YAML map `map` into `row`, followed by the fields that `map` inherits through the merge

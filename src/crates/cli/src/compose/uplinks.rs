@@ -23,13 +23,7 @@ impl Reader<'_> {
 
     fn uplink(&mut self, node: &Node) -> Option<Uplink> {
         let row = self.row(node, Table::Uplink)?;
-        let role = self.text(&row, "role").and_then(|text| {
-            let role = UplinkRole::from_text(&text.value);
-            if role.is_none() {
-                self.word(text.place, "role", &text.value, &UplinkRole::ALL.map(UplinkRole::text));
-            }
-            role
-        });
+        let role = self.word(&row, "role", &UplinkRole::ALL.map(UplinkRole::text), UplinkRole::from_text);
         let allowance = self.text(&row, "allowance");
         let allowance =
             allowance.and_then(|text| parse_allowance(&text.value).map_err(|e| self.error(text.place, e)).ok());

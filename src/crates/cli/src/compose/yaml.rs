@@ -149,7 +149,7 @@ fn unquoted_endpoint<'t>(lines: impl Iterator<Item = &'t str>) -> Option<String>
 }
 
 fn parse_tree(text: &str) -> Result<Document, Diagnostic> {
-    let mut builder = Builder::new(text);
+    let mut builder = Builder { text, ..Builder::default() };
     let options = granit_parser::options! {
         emit_anchor_events: true,
         max_buffered_comment_events: COMMENTS_MAX,
@@ -179,6 +179,7 @@ struct Open {
     key: Option<Key>,
 }
 
+#[derive(Default)]
 struct Builder<'t> {
     text: &'t str,
     stack: Vec<Open>,
@@ -189,11 +190,7 @@ struct Builder<'t> {
     documents: usize,
 }
 
-impl<'t> Builder<'t> {
-    fn new(text: &'t str) -> Self {
-        Self { text, stack: Vec::new(), root: None, anchors: BTreeMap::new(), comments: Vec::new(), documents: 0 }
-    }
-
+impl Builder<'_> {
     fn take(&mut self, event: Event<'_>, span: Span) -> Result<(), Diagnostic> {
         let place = place_of(&span);
         match event {
@@ -250,21 +247,14 @@ impl<'t> Builder<'t> {
     }
 
     fn open(&mut self, span: &Span, style: StructureStyle, anchor_id: usize, is_map: bool) -> Result<(), Diagnostic> {
-        self.refuse_key_collection(span)?;
+        if self.stack.last().is_some_and(|open| open.is_map && open.key.is_none()) {
+            return Err(Diagnostic::error(place_of(span), "a key must be a string"));
+        }
         let flow = style == StructureStyle::Flow;
         let collection = Collection { flow, indent: span.start.col(), ..Collection::default() };
         let node = node(span, Content::List(Collection::default()));
         self.stack.push(Open { node, anchor_id, alias_depth: 0, is_map, collection, key: None });
         Ok(())
-    }
-
-    fn refuse_key_collection(&self, span: &Span) -> Result<(), Diagnostic> {
-        match self.stack.last() {
-            Some(open) if open.is_map && open.key.is_none() => {
-                Err(Diagnostic::error(place_of(span), "a key must be a string"))
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Records the name of a YAML anchor. The parser reports it right after a scalar, but before the entries of a
@@ -294,13 +284,10 @@ impl<'t> Builder<'t> {
             return Ok(());
         };
         open.alias_depth = open.alias_depth.max(alias_depth);
-        if !open.is_map {
-            open.collection.entries.push(Entry { key: None, value: node, above: Vec::new(), right: None });
-            return Ok(());
-        }
-        match open.key.take() {
-            None => open.key = Some(new_key(node, &open.collection.entries)?),
-            key => open.collection.entries.push(Entry { key, value: node, above: Vec::new(), right: None }),
+        if open.is_map && open.key.is_none() {
+            open.key = Some(new_key(node, &open.collection.entries)?);
+        } else {
+            open.collection.entries.push(Entry { key: open.key.take(), value: node, above: Vec::new(), right: None });
         }
         Ok(())
     }

@@ -5,7 +5,7 @@ mod pairing;
 
 use super::{
     live::{Contact, Live, LivePeer, LiveRoute, LiveService},
-    model::{ClusterFile, Peer, Route, Service, Site, Uplink, ports_words, route_words},
+    model::{ClusterFile, Peer, Route, Service, Site, Uplink, route_words},
     options::{CLASS, FAIL_OPEN, option_changes},
     sites,
     steps::{
@@ -98,7 +98,7 @@ pub struct RouteChange {
 
 impl RouteChange {
     pub fn words(&self) -> String {
-        route_words(self.source_cidr, self.dest_cidr) + &ports_words(&self.ports)
+        route_words(self.source_cidr, self.dest_cidr, &self.ports)
     }
 }
 
@@ -549,7 +549,7 @@ fn change(symbol: Symbol, kind: &'static str, name: &str, about: String, steps: 
     }
 }
 
-fn field(field: String, old: Value, new: Value) -> FieldChange {
+pub(super) fn field(field: String, old: Value, new: Value) -> FieldChange {
     FieldChange { field, old, new }
 }
 
@@ -590,15 +590,12 @@ pub fn new_route(route: &Route) -> RouteChange {
 fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
     RouteChange {
         symbol,
-        source_cidr: live.source,
-        dest_cidr: live.dest,
-        ports: live.ports.clone(),
         old_priority: Some(live.priority),
-        priority: live.priority,
         id: Some(live.id),
         version: live.version,
         class: None,
         direct: None,
+        ..new_route(&live.as_listed())
     }
 }
 
