@@ -217,18 +217,18 @@ impl ClusterEntry {
     /// have no agent to contact.
     pub fn forget_peer(&mut self, peer_id: &str) {
         if self.peers.iter().any(|p| p.peer_id != peer_id) {
-            self.peers.retain(|p| p.peer_id != peer_id);
-            self.unpin(peer_id);
-            if self.default_peer == peer_id {
-                self.default_peer.clear();
-            }
+            self.remove_peer(peer_id);
         }
     }
 
-    /// Removes a peer's pin, unless it is the last one. Without pins, the credential could be sent in plain HTTP again.
-    pub fn unpin(&mut self, peer_id: &str) {
+    /// Removes a peer and its pin. The last pin stays, because without pins the credential could be sent in plain HTTP.
+    pub fn remove_peer(&mut self, peer_id: &str) {
+        self.peers.retain(|p| p.peer_id != peer_id);
         if self.pinned_keys.len() > 1 {
             self.pinned_keys.remove(peer_id);
+        }
+        if self.default_peer == peer_id {
+            self.default_peer.clear();
         }
     }
 

@@ -78,6 +78,22 @@ impl CliError {
     pub fn config(text: impl Into<String>) -> Self {
         Self::new(Exit::Config, "CONFIG_INVALID", text)
     }
+    pub fn internal(text: impl Into<String>) -> Self {
+        Self::new(Exit::General, "INTERNAL", text)
+    }
+
+    pub fn conflict(text: impl Into<String>) -> Self {
+        Self::new(Exit::General, "CONFLICT", text)
+    }
+
+    pub fn invalid_file(text: impl Into<String>) -> Self {
+        Self::new(Exit::General, "FILE_INVALID", text)
+    }
+
+    pub fn partial_failure(text: impl Into<String>) -> Self {
+        Self::new(Exit::Degraded, "PARTIAL_FAILURE", text)
+    }
+
     pub fn with_fact(mut self, name: &str, value: impl Into<String>) -> Self {
         self.facts.push((name.to_owned(), value.into()));
         self

@@ -221,14 +221,11 @@ impl FileLock {
         Ok(Self(file))
     }
 
-    /// Takes the exclusive lock for a file, or returns `None` if another process holds it.
-    pub fn try_acquire(path: &Path) -> io::Result<Option<Self>> {
-        let file = Self::open(path)?;
-        match file.try_lock() {
-            Ok(()) => Ok(Some(Self(file))),
-            Err(fs::TryLockError::WouldBlock) => Ok(None),
-            Err(fs::TryLockError::Error(e)) => Err(e),
-        }
+    /// Takes the exclusive lock for a file. Returns `None` if another process holds it, or if it cannot be created.
+    pub fn try_acquire(path: &Path) -> Option<Self> {
+        let file = Self::open(path).ok()?;
+        file.try_lock().ok()?;
+        Some(Self(file))
     }
 
     fn open(path: &Path) -> io::Result<fs::File> {

@@ -67,7 +67,7 @@ pub fn run(cli: &Cli, trust_roots: TrustRoots) -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(e) => {
-            let error = CliError::new(Exit::General, "INTERNAL", format!("cannot start the runtime: {e}"));
+            let error = CliError::internal(format!("cannot start the runtime: {e}"));
             return report(&error, cli.globals.json, false);
         }
     };

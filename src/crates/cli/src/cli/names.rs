@@ -4,7 +4,7 @@
 use super::{
     config::PeerEntry,
     errors::{CliError, Exit},
-    output::{or_empty, visible},
+    output::{amounts::counted, or_empty, visible},
 };
 use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
 use arctic_core::model::{NameError, same_name};
@@ -12,61 +12,45 @@ use std::{fmt::Display, str::FromStr};
 
 /// An object that a command-line argument can refer to by id or name.
 pub trait Named {
-    fn id(&self) -> &str;
-    /// Returns the object's name, or an empty string if it has none.
-    fn name(&self) -> &str;
+    /// Returns the object's id and its name. The name is empty if the object has none.
+    fn id_and_name(&self) -> (&str, &str);
 
     /// Describes the object for a message, as `tokyo (peer_…)`, or by its id alone if it has no name.
     fn title(&self) -> String {
-        match self.name() {
-            "" => self.id().to_owned(),
-            name => format!("{} ({})", visible(name), self.id()),
+        match self.id_and_name() {
+            (id, "") => id.to_owned(),
+            (id, name) => format!("{} ({id})", visible(name)),
         }
     }
 }
 
 impl Named for Peer {
-    fn id(&self) -> &str {
-        &self.id
-    }
-    fn name(&self) -> &str {
-        &self.name
+    fn id_and_name(&self) -> (&str, &str) {
+        (&self.id, &self.name)
     }
 }
 
 impl Named for Service {
-    fn id(&self) -> &str {
-        &self.id
-    }
-    fn name(&self) -> &str {
-        &self.name
+    fn id_and_name(&self) -> (&str, &str) {
+        (&self.id, &self.name)
     }
 }
 
 impl Named for WaitingHost {
-    fn id(&self) -> &str {
-        &self.id
-    }
-    fn name(&self) -> &str {
-        or_empty(&self.name)
+    fn id_and_name(&self) -> (&str, &str) {
+        (&self.id, or_empty(&self.name))
     }
 }
 
 impl Named for Credential {
-    fn id(&self) -> &str {
-        &self.client_id
-    }
-    fn name(&self) -> &str {
-        ""
+    fn id_and_name(&self) -> (&str, &str) {
+        (&self.client_id, "")
     }
 }
 
 impl Named for PeerEntry {
-    fn id(&self) -> &str {
-        &self.peer_id
-    }
-    fn name(&self) -> &str {
-        &self.name
+    fn id_and_name(&self) -> (&str, &str) {
+        (&self.peer_id, &self.name)
     }
 }
 
@@ -78,22 +62,20 @@ pub fn as_id<I: FromStr + Display>(argument: &str) -> Option<String> {
 /// Returns the id of the only object in `objects` that matches `argument`. `kind` starts the error message, as in
 /// `target peer not found`.
 pub fn pick<T: Named>(kind: &str, prefix: &str, argument: &str, objects: &[T]) -> Result<String, CliError> {
-    let mut found: Vec<&T> = objects.iter().filter(|o| !argument.is_empty() && same_name(o.name(), argument)).collect();
+    let all = || objects.iter().map(T::id_and_name);
+    let mut found = Vec::from_iter(all().filter(|(_, name)| !argument.is_empty() && same_name(name, argument)));
     if found.is_empty() {
-        found = objects.iter().filter(|o| is_id_prefix(argument, prefix, o.id())).collect();
+        found = all().filter(|(id, _)| is_id_prefix(argument, prefix, id)).collect();
     }
     match found.as_slice() {
-        [one] => Ok(one.id().to_owned()),
+        [(id, _)] => Ok((*id).to_owned()),
         [] => {
             let error = CliError::not_found(format!("{kind} not found")).with_fact("asked for", argument);
-            Err(error.with_near(argument, objects.iter().map(T::name)))
+            Err(error.with_near(argument, all().map(|(_, name)| name)))
         }
         many => {
-            let mut error = CliError::new(Exit::Usage, "AMBIGUOUS", format!("{kind} `{argument}` is ambiguous"));
-            for o in many {
-                error = error.with_fact(o.id(), o.name());
-            }
-            Err(error.with_hint("use the full id"))
+            let error = CliError::new(Exit::Usage, "AMBIGUOUS", format!("{kind} `{argument}` is ambiguous"));
+            Err(many.iter().fold(error, |error, &(id, name)| error.with_fact(id, name)).with_hint("use the full id"))
         }
     }
 }
@@ -113,14 +95,16 @@ pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Resul
 
 /// Sorts objects by name and then by id, which is the stable order of all lists (cli.md §2).
 pub fn sort_by_name(objects: &mut [impl Named]) {
-    objects.sort_by(|a, b| (a.name(), a.id()).cmp(&(b.name(), b.id())));
+    objects.sort_by(|a, b| {
+        let ((a_id, a_name), (b_id, b_name)) = (a.id_and_name(), b.id_and_name());
+        (a_name, a_id).cmp(&(b_name, b_id))
+    });
 }
 
 /// Describes a service in one line for a confirmation prompt.
 pub fn service_line(service: &Service) -> String {
     let count = service.route_count.or(service.routes.as_ref().map(Vec::len)).unwrap_or(0);
-    let routes = if count == 1 { "1 route".to_owned() } else { format!("{count} routes") };
-    format!("service {} ({}) with {routes}", service.name, service.id)
+    format!("service {} ({}) with {}", service.name, service.id, counted(count, "route"))
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ pub fn explain_missing_endpoint(session: &CliSession, error: CliError) -> CliErr
         Some(peer) => format!("of {peer}"),
         None => format!("at {}", session.client.agent().map(agent_url).unwrap_or_default()),
     };
-    CliError::new(Exit::General, "NOT_FOUND", format!("the agent {agent} is too old to support this command"))
+    CliError::not_found(format!("the agent {agent} is too old to support this command"))
         .with_hint("run `arctic agent upgrade --from ./arctic` on the agent's host")
 }
 
@@ -151,32 +151,28 @@ pub fn reload_is_unknown() -> bool {
     property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
 }
 
-/// Replaces the 404 from a request about the admission mode with an error that says that the agent is too old. A 404
-/// that means that the peer given with `--peer` does not exist is left unchanged.
+/// Replaces the 404 from a request about the admission mode with an error that says that the agent is too old.
 ///
 /// Needed for releases 963e031 and 867fc11, which have no admission mode.
 pub fn explain_missing_admission(error: CliError) -> CliError {
-    if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
-        return error;
-    }
-    error
-        .with_text(
-            "this agent runs an older release that has no admission mode, so it admits every host that has \
-                 the license",
-        )
-        .with_hint("upgrade the agent")
+    let text =
+        "this agent runs an older release that has no admission mode, so it admits every host that has the license";
+    explain_not_found(error, text)
 }
 
 /// Explains the 404 of an agent that has no `/v1/uplinks`.
 ///
 /// Needed for version 0.1.0.
 pub fn explain_missing_uplinks(error: CliError) -> CliError {
+    explain_not_found(error, "this agent runs an older release, which does not support named uplinks")
+}
+
+/// Gives a 404 the message `text`, unless the 404 means that the peer given with `--peer` does not exist.
+fn explain_not_found(error: CliError, text: &str) -> CliError {
     if error.code != "NOT_FOUND" || error.text.starts_with("peer ") {
         return error;
     }
-    error
-        .with_text("this agent runs an older release, which does not support named uplinks")
-        .with_hint("upgrade the agent")
+    error.with_text(text).with_hint("upgrade the agent")
 }
 
 /// Warns after `peers delete` that the connected agent cannot stop the deleted host from rejoining.

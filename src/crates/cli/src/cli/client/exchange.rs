@@ -27,9 +27,11 @@ pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// The largest response body that is accepted. A list of 10 000 services takes about 8 MiB.
 const RESPONSE_MAX_BYTES: usize = 64 << 20;
 const MASK: &str = "***";
+const SECRET_KEYS: [&str; 8] =
+    ["client_secret", "access_token", "token", "signature", "seed", "recovery_token", "private_key", "webhook_url"];
 
 /// An HTTP request that is ready to be sent. It has all headers except `Host`.
-#[derive(Clone)]
+#[derive(Clone, Default)]
 pub struct PreparedRequest {
     pub method: Method,
     pub path: String,
@@ -41,8 +43,7 @@ pub struct PreparedRequest {
 
 impl PreparedRequest {
     pub fn get(path: &str) -> Self {
-        let (headers, body) = Default::default();
-        Self { method: Method::GET, path: path.to_owned(), headers, body, is_stream: false }
+        Self { method: Method::GET, path: path.to_owned(), ..Self::default() }
     }
 }
 
@@ -109,11 +110,7 @@ pub async fn exchange(
         Connection::Plain(stream) => timeout(limit, converse(stream, agent, prepared)).await,
         Connection::Tls(stream) => timeout(limit, converse(stream, agent, prepared)).await,
     };
-    match outcome {
-        Ok(Ok(response)) => Ok(response),
-        Ok(Err(reason)) => Err(failed(reason)),
-        Err(_) => Err(failed(format!("timeout after {} s", limit.as_secs_f64()))),
-    }
+    outcome.unwrap_or_else(|_| Err(format!("timeout after {} s", limit.as_secs_f64()))).map_err(failed)
 }
 
 fn request_of(agent: &Endpoint, prepared: &PreparedRequest) -> Result<Request<Full<Bytes>>, String> {
@@ -176,31 +173,26 @@ async fn converse(
 
 /// Formats a request for `--trace`.
 pub fn trace_request(base_url: &str, prepared: &PreparedRequest) -> String {
-    let mut out = format!("> {} {base_url}{}\n", prepared.method, prepared.path);
-    trace_rest(&mut out, '>', &prepared.headers, &prepared.body);
-    out
+    trace('>', &format!("{} {base_url}{}", prepared.method, prepared.path), &prepared.headers, &prepared.body)
 }
 
 /// Formats a response for `--trace`.
 pub fn trace_response(response: &HttpResponse) -> String {
-    let mut out = format!("< {}\n", response.status);
-    trace_rest(&mut out, '<', &response.headers, &response.body);
-    out
+    trace('<', &response.status.to_string(), &response.headers, &response.body)
 }
 
-fn trace_rest(out: &mut String, mark: char, headers: &HeaderMap, body: &Bytes) {
+fn trace(mark: char, first_line: &str, headers: &HeaderMap, body: &[u8]) -> String {
+    let mut out = format!("{mark} {first_line}\n");
     for (name, value) in headers {
         let secret = matches!(name.as_str(), "authorization" | "x-arctic-recovery" | "x-arctic-lock" | "cookie");
         let shown = if secret { MASK } else { value.to_str().unwrap_or("(not text)") };
         let _ = writeln!(out, "{mark} {name}: {shown}");
     }
     let _ = writeln!(out, "{mark}");
-    if !body.is_empty() {
-        let text = masked_body(body);
-        for line in text.lines() {
-            let _ = writeln!(out, "{mark} {line}");
-        }
+    for line in masked_body(body).lines() {
+        let _ = writeln!(out, "{mark} {line}");
     }
+    out
 }
 
 fn masked_body(body: &[u8]) -> String {
@@ -214,25 +206,11 @@ fn masked_body(body: &[u8]) -> String {
     }
 }
 
-fn is_secret_key(key: &str) -> bool {
-    matches!(
-        key,
-        "client_secret"
-            | "access_token"
-            | "token"
-            | "signature"
-            | "seed"
-            | "recovery_token"
-            | "private_key"
-            | "webhook_url"
-    )
-}
-
 fn mask_value(value: &mut Value) {
     match value {
         Value::Object(map) => {
             for (key, inner) in map.iter_mut() {
-                if is_secret_key(key) && !inner.is_null() {
+                if SECRET_KEYS.contains(&key.as_str()) && !inner.is_null() {
                     *inner = Value::from(MASK);
                 } else {
                     mask_value(inner);
@@ -247,7 +225,7 @@ fn mask_value(value: &mut Value) {
 
 fn masked_form(text: &str) -> String {
     let field = |pair: &str| match pair.split_once('=') {
-        Some((key, _)) if is_secret_key(key) => format!("{key}={MASK}"),
+        Some((key, _)) if SECRET_KEYS.contains(&key) => format!("{key}={MASK}"),
         _ => mask_secrets(pair),
     };
     text.split('&').map(field).collect::<Vec<_>>().join("&")

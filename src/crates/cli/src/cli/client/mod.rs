@@ -112,33 +112,27 @@ impl ApiRequest {
         Self::post_empty("/v1/cluster/sync").min_timeout(SYNC_TIMEOUT)
     }
     /// Marks the request as one that needs no credential.
-    pub fn public(mut self) -> Self {
-        self.public = true;
-        self
+    pub fn public(self) -> Self {
+        Self { public: true, ..self }
     }
-    pub fn with_recovery_token(mut self, token: Option<&str>) -> Self {
-        self.recovery_token = token.map(str::to_owned);
-        self
+    pub fn with_recovery_token(self, token: Option<&str>) -> Self {
+        Self { recovery_token: token.map(str::to_owned), ..self }
     }
-    pub fn min_timeout(mut self, min_timeout: Duration) -> Self {
-        self.min_timeout = Some(min_timeout);
-        self
+    pub fn min_timeout(self, min_timeout: Duration) -> Self {
+        Self { min_timeout: Some(min_timeout), ..self }
     }
     /// Makes the connected agent forward the request to `peer`.
-    pub fn at(mut self, peer: PeerId) -> Self {
-        self.at = Some(peer);
-        self
+    pub fn at(self, peer: PeerId) -> Self {
+        Self { at: Some(peer), ..self }
     }
     /// Disables failover to another agent for this read request, because its result will be used in a write to the same
     /// agent.
-    pub fn no_failover(mut self) -> Self {
-        self.no_failover = true;
-        self
+    pub fn no_failover(self) -> Self {
+        Self { no_failover: true, ..self }
     }
     /// Makes the agent reject this API write request if the object to change is no longer at `version` (`If-Match`).
-    pub fn if_match(mut self, version: u64) -> Self {
-        self.if_match = Some(version);
-        self
+    pub fn if_match(self, version: u64) -> Self {
+        Self { if_match: Some(version), ..self }
     }
     /// Asks for full objects in a list, as if each had been requested individually.
     pub fn whole(self) -> Self {
@@ -158,9 +152,8 @@ impl ApiRequest {
     }
     /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
     /// has taken effect.
-    pub fn applied(mut self) -> Self {
-        self.waits = true;
-        self
+    pub fn applied(self) -> Self {
+        Self { waits: true, ..self }
     }
     pub fn with_query(mut self, pairs: &[(&str, String)]) -> Self {
         for (key, value) in pairs {
@@ -303,8 +296,7 @@ impl Client {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&response.body).map_err(|e| {
-            let text = format!("the response to {} {} is not valid JSON: {e}", request.method, request.path);
-            CliError::new(Exit::General, "INTERNAL", text)
+            CliError::internal(format!("the response to {} {} is not valid JSON: {e}", request.method, request.path))
         })
     }
 
@@ -386,7 +378,7 @@ impl Client {
         let Token { access_token, expires_in, .. } =
             read(&format!("POST {}", prepared.path), &serde_json::from_slice(&response.body).unwrap_or_default())?;
         if access_token.is_empty() {
-            return Err(CliError::new(Exit::General, "INTERNAL", "the agent's token response has no access_token"));
+            return Err(CliError::internal("the agent's token response has no access_token"));
         }
         // RFC 6749 makes `expires_in` optional. A token without it is used for this command only.
         self.tokens.put(client_id, &access_token, Duration::from_secs(expires_in), self.clock.unix().as_ms());
@@ -602,10 +594,15 @@ impl Client {
     }
 }
 
+/// Removes the options that were not given, which are null, from the body of a request.
+pub fn given_options(mut body: Value) -> Value {
+    body.as_object_mut().into_iter().for_each(|options| options.retain(|_, value| !value.is_null()));
+    body
+}
+
 /// Parses a response body. `request` names the request in the error message.
 pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
-    T::read(body)
-        .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("the response to {request} is malformed: {e}")))
+    T::read(body).map_err(|e| CliError::internal(format!("the response to {request} is malformed: {e}")))
 }
 
 pub fn failover_warning(intended: &Endpoint, other: &Endpoint) -> String {

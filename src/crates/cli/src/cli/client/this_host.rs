@@ -1,5 +1,6 @@
 //! Finds the API address and the recovery token of the agent on the host where the CLI runs.
 
+use super::{Client, exchange::is_of_this_host};
 use crate::cli::{commands::agent::install::settings_in_force, errors::CliError, files};
 use arctic_agent::node::{
     Config,
@@ -18,10 +19,15 @@ pub async fn agent() -> Result<Endpoint, CliError> {
         .map_err(|e| CliError::usage(format!("cannot connect to the address API_BIND={host}: {e}")))
 }
 
-/// Reads the local agent's recovery token. Fails with the path of the file and the reason why it cannot be read.
-pub async fn recovery_token() -> Result<String, (String, String)> {
+/// Reads the recovery token of the client's agent from its file, so that root does not have to name the file. Fails
+/// with `error` if that agent runs on another host, or if the file cannot be read.
+pub async fn recovery_token(client: &Client, error: CliError) -> Result<String, CliError> {
+    match client.agent() {
+        Some(agent) if is_of_this_host(agent).await => {}
+        _ => return Err(error),
+    }
     let (_, path) = settings().await;
-    let token = files::read_input(&path).map_err(|e| (path.display().to_string(), e.to_string()))?;
+    let token = files::read_input(&path).map_err(|e| error.with_fact(&path.display().to_string(), e.to_string()))?;
     Ok(token.trim().to_owned())
 }
 

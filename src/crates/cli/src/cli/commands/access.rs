@@ -6,7 +6,7 @@
 
 use crate::cli::{
     args::{Globals, LoginArgs},
-    client::{ApiRequest, Auth, exchange::is_of_this_host, this_host, tokens::claim_of, trust::is_member},
+    client::{ApiRequest, Auth, this_host, tokens::claim_of, trust::is_member},
     config::{ClusterEntry, Config, PeerEntry, peer_entry, restricted_id},
     errors::{CliError, Exit},
     names::Named,
@@ -67,7 +67,8 @@ pub struct Login {
     path: PathBuf,
 }
 
-/// A client id together with its secret.
+/// A client id together with its secret. The type does not implement `Debug`, so that the secret cannot be logged.
+#[derive(serde::Deserialize)]
 pub struct IssuedCredential {
     client_id: String,
     client_secret: String,
@@ -89,7 +90,8 @@ impl IssuedCredential {
 /// if the operator has already passed an access token or a recovery token.
 pub async fn prove_by_host(session: &mut CliSession) -> Result<(), CliError> {
     if matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. }) {
-        session.client.auth = Auth::Recovery(token_of_this_host(session).await?);
+        let error = CliError::usage("cannot log in without a credential or a recovery token").with_hint(LOGIN_HINT);
+        session.client.auth = Auth::Recovery(this_host::recovery_token(&session.client, error).await?);
     }
     Ok(())
 }
@@ -181,16 +183,6 @@ pub async fn pin_members(session: &CliSession) -> Result<(), CliError> {
         return Ok(());
     }
     Config::update_cluster(path, cluster, |entry| entry.pinned_keys.extend(pins))
-}
-
-/// Reads the recovery token from its file if the agent runs on this host, so that root does not have to name the file.
-async fn token_of_this_host(session: &CliSession) -> Result<String, CliError> {
-    let unproven = || CliError::usage("cannot log in without a credential or a recovery token").with_hint(LOGIN_HINT);
-    match session.client.agent() {
-        Some(agent) if is_of_this_host(agent).await => {}
-        _ => return Err(unproven()),
-    }
-    this_host::recovery_token().await.map_err(|(file, reason)| unproven().with_fact(&file, reason))
 }
 
 /// Replaces a credential whose secret may have leaked: stores a new credential, then revokes the old one and all its
@@ -312,7 +304,7 @@ impl IssuerCredentials {
         staying.sort_by_key(place);
         let mut outcome = match staying.is_empty() {
             true => Ok(()),
-            false => Err(CliError::new(Exit::General, "CONFLICT", "only restricted members would remain")),
+            false => Err(CliError::conflict("only restricted members would remain")),
         };
         for peer in staying.iter().filter(|peer| restricted_id(&peer.id).is_none()).take(PEERS_TRIED_MAX) {
             let at = peer.id.parse::<PeerId>().ok().filter(|_| !peer.is_local);
@@ -332,7 +324,7 @@ fn cannot_list(e: &CliError) -> bool {
 
 fn locked_out(reason: &str) -> CliError {
     let text = "refusing to remove this peer: it issued your credential, which would become invalid and lock you out";
-    CliError::new(Exit::General, "CONFLICT", text).with_fact("reason", reason).with_hint(
+    CliError::conflict(text).with_fact("reason", reason).with_hint(
         "run `arctic login --url URL` against a peer that stays in the cluster, or repeat this command with \
              --recovery-token-file FILE",
     )

@@ -2,11 +2,7 @@
 
 use crate::cli::{
     args::{BootstrapArgs, Globals},
-    client::{
-        ApiRequest, Client,
-        exchange::{is_loopback, is_of_this_host},
-        this_host,
-    },
+    client::{ApiRequest, Client, exchange::is_loopback, this_host},
     config::{ClusterEntry, Config, peer_entry, restricted_id},
     errors::{CliError, Exit},
     files,
@@ -82,14 +78,8 @@ async fn send_with_token(
         Err(e) if needs_token(&e) => e,
         response => return response.map_err(with_exact_text),
     };
-    match client.agent() {
-        Some(agent) if is_of_this_host(agent).await => {}
-        _ => return Err(refused),
-    }
-    match this_host::recovery_token().await {
-        Ok(token) => client.json(request().with_recovery_token(Some(&token))).await.map_err(with_exact_text),
-        Err((file, reason)) => Err(refused.with_fact(&file, reason)),
-    }
+    let token = this_host::recovery_token(client, refused).await?;
+    client.json(request().with_recovery_token(Some(&token))).await.map_err(with_exact_text)
 }
 
 pub async fn run(globals: &Globals, args: &BootstrapArgs) -> Result<(), CliError> {

@@ -3,7 +3,7 @@
 use crate::cli::{
     args::{CacheCommand, Globals},
     config::{self, Config, Preferences},
-    errors::{CliError, Exit},
+    errors::CliError,
     files, output,
     session::{self, CliSession},
 };
@@ -101,7 +101,7 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
     let file = place()?;
     let (_, config) = Config::of(globals)?;
     if config.clusters.is_empty() {
-        return Err(CliError::new(Exit::General, "NOT_FOUND", "the config file lists no clusters"));
+        return Err(CliError::not_found("the config file lists no clusters"));
     }
     let now = SystemClock::new().unix().to_string();
     let mut cache = Cache { version: VERSION, updated_at: now.clone(), clusters: Cache::read().clusters };
@@ -124,8 +124,7 @@ async fn refresh(globals: &Globals) -> Result<(), CliError> {
     if failures.is_empty() {
         return Ok(());
     }
-    let text = format!("{} of {total} clusters could not be refreshed", failures.len());
-    let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
+    let error = CliError::partial_failure(format!("{} of {total} clusters could not be refreshed", failures.len()));
     Err(failures.into_iter().fold(error, |error, (key, e)| error.with_fact(&key, e.text)))
 }
 
@@ -150,7 +149,7 @@ fn counts(cache: &Cache) -> (usize, usize) {
 }
 
 fn failed(path: &std::path::Path, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("cannot update the cache file {}: {e}", path.display()))
+    CliError::internal(format!("cannot update the cache file {}: {e}", path.display()))
 }
 
 fn status(globals: &Globals) -> Result<(), CliError> {

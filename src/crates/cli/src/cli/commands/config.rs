@@ -212,11 +212,8 @@ async fn add_peer(globals: &Globals, urls: &[String], name: Option<&str>) -> Res
     let session = CliSession::open(&asked).await?;
     let Identity { peer_id, cluster_id, .. } = session.send(ApiRequest::identity()).await?;
     if cluster_id != config.clusters[&key].cluster_id {
-        let error = CliError::new(
-            Exit::General,
-            "CONFLICT",
-            "the agent at this address belongs to another cluster or is not bootstrapped yet",
-        );
+        let error =
+            CliError::conflict("the agent at this address belongs to another cluster or is not bootstrapped yet");
         let error = error.with_fact("expected", &config.clusters[&key].cluster_id).with_fact("it says", cluster_id);
         return Err(error.with_hint(format!("arctic peers add {}", shell_word(&endpoints[0].to_string()))));
     }
@@ -245,13 +242,7 @@ fn delete_peer(globals: &Globals, wanted: &str) -> Result<(), CliError> {
     let (path, config) = Config::of(globals)?;
     let key = config.choose_cluster(given(&globals.cluster))?.to_owned();
     let id = listed_peer(&config.clusters[&key], wanted)?;
-    Config::update_cluster(&path, &key, |cluster| {
-        cluster.peers.retain(|p| p.peer_id != id);
-        cluster.unpin(&id);
-        if cluster.default_peer == id {
-            cluster.default_peer.clear();
-        }
-    })?;
+    Config::update_cluster(&path, &key, |cluster| cluster.remove_peer(&id))?;
     say(globals, &format!("Peer {id} removed from the config file"), output::deleted_if(&id, true))
 }
 

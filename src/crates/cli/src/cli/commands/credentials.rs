@@ -3,7 +3,7 @@
 use super::access;
 use crate::cli::{
     args::{CredentialsCommand, Globals},
-    client::ApiRequest,
+    client::{ApiRequest, given_options},
     config::Config,
     errors::CliError,
     names,
@@ -15,7 +15,7 @@ use crate::cli::{
 };
 use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
 use arctic_core::model::ClientId;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// The JSON key under which the CLI adds the name of the peer that issued a credential, for the table of `credentials
 /// list`.
@@ -65,13 +65,9 @@ async fn list(session: &CliSession) -> Result<(), CliError> {
 }
 
 async fn create(session: &CliSession, scopes: &[String], description: Option<&str>) -> Result<(), CliError> {
-    let mut body = Map::new();
-    if !scopes.is_empty() {
-        let scopes: Vec<&str> = scopes.iter().map(|scope| scope.trim()).collect();
-        body.insert("scopes".to_owned(), json!(scopes));
-    }
-    body.extend(description.map(|d| ("description".to_owned(), json!(d))));
-    let made = session.write(ApiRequest::post("/v1/credentials", &Value::Object(body))).await?;
+    let scopes = (!scopes.is_empty()).then(|| Vec::from_iter(scopes.iter().map(|scope| scope.trim())));
+    let body = given_options(json!({ "scopes": scopes, "description": description }));
+    let made = session.write(ApiRequest::post("/v1/credentials", &body)).await?;
     show_secret(
         session,
         made,

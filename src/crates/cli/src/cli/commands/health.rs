@@ -9,7 +9,7 @@ use crate::cli::{
     session::{self, CliSession},
     values::agent_url,
 };
-use arctic_agent::api::responses::{ErrorBody, Liveness, Peer, Readiness, ReadinessCheck, key};
+use arctic_agent::api::responses::{ErrorBody, Identity, Liveness, Peer, Readiness, ReadinessCheck, key};
 use arctic_core::model::{VERSION, build};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -65,7 +65,7 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
     let (view, log) = session::output_of(&globals)?;
     let mut builds = json!({ "cli": build(), "agent": null });
     let (mut text, mut object) = match agent_version(&globals).await {
-        Ok(Versions { agent, build: agent_build, url, peers }) => {
+        Ok((Identity { version: agent, build: agent_build, .. }, url, peers)) => {
             if agent != VERSION {
                 log.warn(&format!("version mismatch: the agent runs {agent}, but this CLI is {VERSION}"));
             }
@@ -108,27 +108,14 @@ pub async fn version(globals: &Globals) -> Result<(), CliError> {
     session::print_result(&view, &text, object)
 }
 
-struct Versions {
-    agent: String,
-    build: String,
-    url: String,
-    /// The other peers of the cluster, whose versions `arctic version` shows. The list is empty if the CLI has no
-    /// credential to request it.
-    peers: Vec<Peer>,
-}
-
-async fn agent_version(globals: &Globals) -> Result<Versions, CliError> {
+/// Returns the agent's identity, its URL and the other peers. Without a credential, the list of peers is empty.
+async fn agent_version(globals: &Globals) -> Result<(Identity, String, Vec<Peer>), CliError> {
     let session = CliSession::open(globals).await?;
     let identity = session.identity().await?;
     let url = session.client.agent().map(agent_url).unwrap_or_default();
-    let mut peers = match session.peers().await {
-        Ok(peers) => peers,
-        Err(e) => {
-            session.log.debug(&format!("cannot read the versions of the peers: {}", e.text));
-            Vec::new()
-        }
-    };
+    let note = |e: &CliError| session.log.debug(&format!("cannot read the versions of the peers: {}", e.text));
+    let mut peers = session.peers().await.inspect_err(note).unwrap_or_default();
     peers.retain(|p| !p.is_local);
     sort_by_name(&mut peers);
-    Ok(Versions { agent: identity.version, build: identity.build, url, peers })
+    Ok((identity, url, peers))
 }

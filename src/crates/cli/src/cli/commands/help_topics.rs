@@ -71,15 +71,8 @@ fn codes() -> impl Iterator<Item = (&'static str, &'static str)> {
 }
 
 pub fn names() -> Vec<String> {
-    let commands: Vec<String> =
-        command().get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect();
-    TOPICS
-        .into_iter()
-        .chain(codes())
-        .map(|(name, _)| name.to_owned())
-        .chain([OPTIONS_TOPIC.to_owned()])
-        .chain(commands)
-        .collect()
+    let topics = TOPICS.into_iter().chain(codes()).map(|(name, _)| name.to_owned());
+    topics.chain([OPTIONS_TOPIC.to_owned()]).chain(super::completion::subcommands(&command())).collect()
 }
 
 pub fn help(topic: &[String]) -> Result<String, CliError> {

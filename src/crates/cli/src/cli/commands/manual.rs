@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, command},
-    errors::{CliError, Exit},
+    errors::CliError,
     files,
     session::print_text,
 };
@@ -26,7 +26,7 @@ pub fn run(globals: &Globals, dir: Option<&Path>) -> Result<(), CliError> {
     for (name, text) in pages {
         let path = dir.join(format!("{name}.1"));
         files::replace(&path, &text)
-            .map_err(|e| CliError::new(Exit::General, "INTERNAL", format!("cannot write {}: {e}", path.display())))?;
+            .map_err(|e| CliError::internal(format!("cannot write {}: {e}", path.display())))?;
     }
     print_text(globals, &written)
 }

@@ -6,11 +6,11 @@ use crate::cli::{
         ServicesUpdateArgs,
     },
     client::{ApiRequest, compat::explain_refused_field},
-    errors::{CliError, Exit},
+    errors::CliError,
     names::{check_name, service_line, sort_by_name},
     output::{
         self, Column, Noun, View,
-        amounts::traffic_text,
+        amounts::{counted, traffic_text},
         cell_plain, or_else,
         prompt::{confirm, must_ask},
     },
@@ -226,10 +226,7 @@ async fn delete(globals: &Globals, args: &ServicesDeleteArgs) -> Result<(), CliE
     let to_delete = to_delete(&session, args).await?;
     if asks && !to_delete.is_empty() {
         let removals: Vec<String> = to_delete.iter().map(service_line).collect();
-        confirm(
-            &format!("Delete {} service{}?", to_delete.len(), if to_delete.len() == 1 { "" } else { "s" }),
-            &removals,
-        )?;
+        confirm(&format!("Delete {}?", counted(to_delete.len(), "service")), &removals)?;
     }
     let (mut done, mut failures, mut waiting) = (Vec::new(), Vec::new(), Ok(()));
     for service in &to_delete {
@@ -283,7 +280,7 @@ fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), Cli
         _ if failed == wanted => Err(failures.swap_remove(0)),
         _ => {
             let text = format!("{failed} of {wanted} services were not deleted");
-            let mut error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
+            let mut error = CliError::partial_failure(text);
             for e in failures {
                 let id = e.facts.last().map(|(_, id)| id.clone()).unwrap_or_default();
                 error = error.with_fact(&id, e.text);
@@ -296,6 +293,7 @@ fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), Cli
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::errors::Exit;
     use arctic_agent::api::responses::FromJson;
 
     #[test]

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, SitesCommand},
-    client::{ApiRequest, compat},
+    client::{ApiRequest, compat, given_options},
     errors::CliError,
     output::{self, Column, Noun, cell_plain},
     session::CliSession,
@@ -118,12 +118,6 @@ pub(super) async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError
     let (sites, own) = (list(session).await?.sites, session.own_peer().await?.id);
     let own = sites.into_iter().filter(|site| site.peer_id == own);
     Ok(own.flat_map(|site| site.advertise).filter_map(|network| network.parse().ok()).collect())
-}
-
-/// Removes the options that were not given from the body of a request.
-pub(super) fn given_options(mut options: Value) -> Value {
-    options.as_object_mut().into_iter().for_each(|options| options.retain(|_, value| !value.is_null()));
-    options
 }
 
 pub(super) async fn update(session: &CliSession, settings: &SiteSettings, options: &Value) -> Result<Site, CliError> {

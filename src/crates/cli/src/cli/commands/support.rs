@@ -9,7 +9,7 @@ use crate::cli::{
         Auth,
         exchange::{is_of_this_host, mask_secrets},
     },
-    errors::{CliError, Exit},
+    errors::CliError,
     files,
     output::{amounts::bytes_text, lines},
     session::{CliSession, output_of, print_result},
@@ -99,8 +99,7 @@ pub async fn run(globals: &Globals, command: &SupportCommand) -> Result<(), CliE
     if globals.dry_run {
         return print_result(&view, &format!("{} would be written", file.display()), json!({ "file": file }));
     }
-    let failed =
-        |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("cannot write {}: {e}", file.display()));
+    let failed = |e: io::Error| CliError::internal(format!("cannot write {}: {e}", file.display()));
     if files::is_stdio(&file) {
         files::refuse_terminal(&file, "a compressed archive")?;
         let parts = collect(globals).await.map_err(failed)?;

@@ -4,9 +4,9 @@ use super::flows::address_of;
 use crate::cli::{
     args::Globals,
     client::{ApiRequest, compat},
-    errors::{CliError, Exit},
+    errors::CliError,
     output::{
-        amounts::{bytes_text, flow_bytes, flow_rate, rate_text},
+        amounts::{bytes_text, counted, flow_bytes, flow_rate, rate_text},
         or_empty,
         screen::{self, Input, Screen},
         visible,
@@ -89,7 +89,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     fetch(&session, &mut seen, FLOWS_MAX).await?;
     // Disable failover, because the figures must all come from one agent.
     session.client.pin_agent();
-    let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("terminal error: {e}"));
+    let failed = |e: io::Error| CliError::internal(format!("terminal error: {e}"));
     let status = {
         let mut screen = Screen::take().map_err(failed)?;
         watch(&session, &mut screen, &mut seen).await.map_err(failed)?
@@ -191,10 +191,6 @@ fn lines(seen: &Snapshot, order: Order, is_paused: bool, color: bool, width: usi
     out.resize(height.saturating_sub(1), String::new());
     out.push(clipped(&format!("{KEYS}   sorted by {}", order.text()), width));
     out
-}
-
-fn counted(number: usize, noun: &str) -> String {
-    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 fn service_line(service: &ServiceTraffic, names: usize) -> String {

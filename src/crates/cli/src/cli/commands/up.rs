@@ -13,7 +13,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, UpArgs},
-    client::{ApiRequest, Auth, compat, this_host},
+    client::{ApiRequest, Auth, compat, given_options, this_host},
     config,
     errors::{CliError, Exit},
     names,
@@ -70,7 +70,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     }
     let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
     let options = json!({ "fail_closed": args.fail_closed.given(), "keep_addresses": args.keep_addresses.given() });
-    let options = sites::given_options(options);
+    let options = given_options(options);
     let site = match site == SiteSettings::default() && options == json!({}) {
         true => None,
         false => Some(sites::update(&session, &site, &options).await?),
@@ -95,7 +95,7 @@ fn check_role(invitation: Option<&Invitation>, made: &Bootstrapped) -> Result<()
     let is_restricted = made.peer_id.as_deref().and_then(config::restricted_id).is_some();
     if invitation.is_some_and(|invitation| invitation.is_restricted) && !is_restricted {
         let text = "the invitation is for a restricted member, but the agent claims the identity of an administrator";
-        return Err(CliError::new(Exit::General, "CONFLICT", text).with_hint("run the command on that host"));
+        return Err(CliError::conflict(text).with_hint("run the command on that host"));
     }
     Ok(())
 }
@@ -232,7 +232,7 @@ async fn join(
             let text =
                 "the invitation is for a restricted member, but this agent is the administrator of its own cluster";
             let hint = "run `arctic remove-self`, delete peer.key in the agent's data directory, start the agent and try again";
-            return Err(CliError::new(Exit::General, "CONFLICT", text).with_hint(hint));
+            return Err(CliError::conflict(text).with_hint(hint));
         }
         Membership::Alone => {
             let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
@@ -278,7 +278,7 @@ fn membership_of(peers: Vec<Peer>, cluster_id: &str, invitation: &Invitation) ->
         Some(inviter) => Ok(Membership::WithInviter(Box::new(inviter.clone()))),
         None if members.is_empty() => Ok(Membership::Alone),
         None if cluster_id == invitation.cluster_id.to_string() => Ok(Membership::WithOthers),
-        None => Err(CliError::new(Exit::General, "CONFLICT", "this agent is a member of another cluster")
+        None => Err(CliError::conflict("this agent is a member of another cluster")
             .with_fact("cluster", cluster_id)
             .with_fact("other members", members.len().to_string())
             .with_hint("nothing was changed; to leave the other cluster first, run: arctic remove-self")),

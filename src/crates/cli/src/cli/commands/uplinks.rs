@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, UplinkArgs, UplinksCommand},
-    client::{ApiRequest, percent_encoded},
+    client::{ApiRequest, given_options, percent_encoded},
     errors::CliError,
     output::{
         Column, Noun,
@@ -13,7 +13,7 @@ use crate::cli::{
 };
 use arctic_agent::api::responses::{Uplink, UplinkList, UplinkView, key};
 use arctic_core::model::allowance_text;
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 pub(super) const PATH: &str = "/v1/uplinks";
 
@@ -96,15 +96,13 @@ pub(super) fn path_of(interface: &str) -> String {
 }
 
 async fn put(session: &CliSession, args: &UplinkArgs, exists: bool) -> Result<(), CliError> {
-    let given = [
-        (key!(Uplink.role), json!(args.role)),
-        (key!(Uplink.metered), json!(args.metered)),
-        ("allowance", json!(args.allowance.map(allowance_text))),
-        (key!(Uplink.renewal_day), json!(args.renewal_day)),
-    ];
-    let body: Map<_, _> = given.into_iter().filter(|(_, value)| !value.is_null()).map(|(k, v)| (k.into(), v)).collect();
-    let uplink: Uplink =
-        session.write(ApiRequest::put(path_of(&args.interface), &Value::Object(body)).no_failover()).await?;
+    let body = given_options(json!({
+        key!(Uplink.role): args.role,
+        key!(Uplink.metered): args.metered,
+        "allowance": args.allowance.map(allowance_text),
+        key!(Uplink.renewal_day): args.renewal_day,
+    }));
+    let uplink: Uplink = session.write(ApiRequest::put(path_of(&args.interface), &body).no_failover()).await?;
     session.log.warn_all(uplink.warnings.iter().flatten());
     let (verb, done) =
         (if session.writing.dry_run { "would be" } else { "was" }, if exists { "updated" } else { "added" });

@@ -2,6 +2,10 @@
 
 use arctic_agent::api::responses::{Flow, Traffic};
 
+pub fn counted(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
+}
+
 pub fn bytes_text(bytes: u64) -> String {
     scaled(bytes, "B")
 }

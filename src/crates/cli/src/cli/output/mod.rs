@@ -7,10 +7,7 @@ pub mod log;
 pub mod prompt;
 pub mod screen;
 
-use super::{
-    args::Format,
-    errors::{CliError, Exit},
-};
+use super::{args::Format, errors::CliError};
 use arctic_agent::api::responses::Response;
 use arctic_core::model::same_name;
 use comfy_table::{Table, presets};
@@ -295,7 +292,7 @@ pub fn pretty(value: &Value) -> String {
 }
 
 fn yaml(value: &Value) -> Result<String, CliError> {
-    let failed = |e| CliError::new(Exit::General, "INTERNAL", format!("cannot write YAML: {e}"));
+    let failed = |e| CliError::internal(format!("cannot write YAML: {e}"));
     serde_saphyr::to_string(value).map_err(failed)
 }
 
@@ -390,6 +387,7 @@ pub fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::errors::Exit;
     use arctic_agent::api::responses::FromJson;
 
     const NOUN: Noun = Noun {

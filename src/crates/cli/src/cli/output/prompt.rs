@@ -29,7 +29,7 @@ pub fn confirm(question: &str, removals: &[String]) -> Result<(), CliError> {
 }
 
 fn ask(input: &mut impl BufRead, output: &mut impl Write, question: &str, removals: &[String]) -> Result<(), CliError> {
-    let failed = |e: io::Error| CliError::new(Exit::General, "INTERNAL", format!("cannot ask for confirmation: {e}"));
+    let failed = |e: io::Error| CliError::internal(format!("cannot ask for confirmation: {e}"));
     let removals =
         if removals.is_empty() { String::new() } else { format!("This removes:\n  {}\n", removals.join("\n  ")) };
     write!(output, "{removals}{question} [y/N] ").and_then(|()| output.flush()).map_err(failed)?;

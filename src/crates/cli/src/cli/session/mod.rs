@@ -414,7 +414,7 @@ impl CliSession {
     /// Prints an object's name on stderr for the operator, because the line on stdout is for scripts and has only the
     /// id.
     pub fn print_name(&self, object: &impl Named) {
-        let (id, name) = (object.id(), object.name());
+        let (id, name) = object.id_and_name();
         if !name.is_empty() && !self.view.is_structured() {
             self.log.hint(&format!("Name of {id}: {name}"));
         }

@@ -61,9 +61,7 @@ pub(super) async fn unlock_routing(config: &Config) -> Result<bool, CliError> {
         remove_routing_lock(&kernel).await?;
         Ok::<_, DaemonError>(true)
     };
-    removed.await.map_err(|e| {
-        CliError::new(Exit::General, "INTERNAL", format!("cannot remove the routing lock: {}", with_causes(&e)))
-    })
+    removed.await.map_err(|e| CliError::internal(format!("cannot remove the routing lock: {}", with_causes(&e))))
 }
 
 /// Takes the lock on the host's kernel state. Returns `None` if an agent holds it.

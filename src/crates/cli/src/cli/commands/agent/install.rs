@@ -243,11 +243,6 @@ pub async fn uninstall(globals: &Globals, purge: bool) -> Result<(), CliError> {
     print_result(&view, &format!("The agent and its kernel state {verb}{kept}"), json!({ "purged": purge }))
 }
 
-/// Returns the data directory of the local agent.
-pub fn data_dir() -> Result<PathBuf, CliError> {
-    Ok(settings_in_force()?.data_dir)
-}
-
 /// Runs `work` while the systemd service is stopped. If the service was running, starts it again afterwards.
 pub fn while_stopped<T>(work: impl FnOnce() -> Result<T, CliError>) -> Result<T, CliError> {
     let runs = sd_notify::booted().unwrap_or(false) && systemctl(&["is-active", SERVICE]).is_ok();
@@ -439,9 +434,7 @@ impl Settings {
 
     async fn clear_kernel(&self) -> Result<(), CliError> {
         let cleared = daemon::clear_kernel_of(&self.config).await;
-        cleared.map_err(|e| {
-            CliError::new(Exit::General, "INTERNAL", format!("cannot remove the agent's rules from the kernel: {e}"))
-        })
+        cleared.map_err(|e| CliError::internal(format!("cannot remove the agent's rules from the kernel: {e}")))
     }
 }
 
@@ -498,8 +491,7 @@ fn version_of(program: &Path) -> Result<String, CliError> {
     match said {
         Ok((true, version)) if version.starts_with("arctic ") => Ok(version),
         Ok((_, other)) => {
-            let error =
-                CliError::new(Exit::General, "FILE_INVALID", format!("{} is not an arctic binary", program.display()));
+            let error = CliError::invalid_file(format!("{} is not an arctic binary", program.display()));
             Err(error.with_fact("said", other))
         }
         Err(e) => Err(failed(program, &e)),
@@ -508,11 +500,7 @@ fn version_of(program: &Path) -> Result<String, CliError> {
 
 fn needs_systemd_and_root() -> Result<(), CliError> {
     if !sd_notify::booted().unwrap_or(false) {
-        let error = CliError::new(
-            Exit::General,
-            "CONFLICT",
-            "this command requires systemd, which is not running on this host",
-        );
+        let error = CliError::conflict("this command requires systemd, which is not running on this host");
         return Err(error.with_hint(
             "run `./install` of the archive for routers, or have your init system start `arctic agent supervise`",
         ));
@@ -533,11 +521,8 @@ fn not_packaged([debian, other]: [&str; 2]) -> Result<(), CliError> {
         return Ok(());
     }
     let command = if Path::new("/var/lib/dpkg/info/arctic.list").exists() { debian } else { other };
-    let error = CliError::new(
-        Exit::General,
-        "CONFLICT",
-        "the agent on this host was installed from a package, so use the package manager instead",
-    );
+    let error =
+        CliError::conflict("the agent on this host was installed from a package, so use the package manager instead");
     Err(error
         .with_fact("settings", format!("edit {SETTINGS}, then run: systemctl reload {SERVICE}"))
         .with_hint(command))

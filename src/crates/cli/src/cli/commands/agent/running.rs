@@ -166,7 +166,7 @@ pub async fn reload(globals: &Globals) -> Result<(), CliError> {
 }
 
 fn not_started(why: impl Into<String>) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", why).with_hint("journalctl -u arctic")
+    CliError::internal(why).with_hint("journalctl -u arctic")
 }
 
 async fn serves(agent: &mut Child) -> Result<(), CliError> {

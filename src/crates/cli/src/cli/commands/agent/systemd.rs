@@ -1,6 +1,6 @@
 //! Controls and queries the agent's systemd service.
 
-use crate::cli::errors::{CliError, Exit};
+use crate::cli::errors::CliError;
 use std::{io, path::Path, process::Command};
 
 pub const SERVICE: &str = "arctic";
@@ -11,7 +11,7 @@ pub fn systemctl(arguments: &[&str]) -> Result<(), CliError> {
     if ran.status.success() {
         return Ok(());
     }
-    let error = CliError::new(Exit::General, "INTERNAL", format!("systemctl {} failed", arguments.join(" ")));
+    let error = CliError::internal(format!("systemctl {} failed", arguments.join(" ")));
     Err(error.with_fact("reason", String::from_utf8_lossy(&ran.stderr).trim()))
 }
 
@@ -26,7 +26,7 @@ pub fn started(outcome: Result<(), CliError>) -> Result<(), CliError> {
 }
 
 pub fn failed(file: impl AsRef<Path>, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("cannot access {}: {e}", file.as_ref().display()))
+    CliError::internal(format!("cannot access {}: {e}", file.as_ref().display()))
 }
 
 pub fn property(name: &str) -> Option<String> {

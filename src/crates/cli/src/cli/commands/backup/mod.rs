@@ -6,7 +6,7 @@ mod operator;
 use super::agent::install;
 use crate::cli::{
     args::{BackupCommand, BackupRestoreArgs, BackupSaveArgs, Globals},
-    errors::{CliError, Exit},
+    errors::CliError,
     files::{self, ScratchFile},
     output::{
         log::Log,
@@ -162,7 +162,7 @@ fn now() -> UnixTime {
 
 /// Returns the directory given with `--data-dir`, or else the data directory of the installed agent.
 fn data_dir(named: Option<&PathBuf>) -> Result<PathBuf, CliError> {
-    named.map_or_else(install::data_dir, |path| Ok(path.clone()))
+    named.cloned().map_or_else(|| install::settings_in_force().map(|config| config.data_dir), Ok)
 }
 
 fn name_of(file: &Path, of_stdio: &str) -> String {
@@ -238,17 +238,18 @@ fn object(file: &Path, found: &HostBackup, license: Option<&LicenseDocument>) ->
 }
 
 fn io_failed(what: &str, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "FILE_INVALID", format!("{what}: {e}"))
+    CliError::invalid_file(format!("{what}: {e}"))
 }
 
 fn failed(e: HostBackupError) -> CliError {
     let text = with_causes(&e);
     match e {
-        HostBackupError::DataDir(_) => CliError::new(Exit::General, "CONFLICT", text)
-            .with_hint("stop the agent, restore the backup, and start the agent again"),
+        HostBackupError::DataDir(_) => {
+            CliError::conflict(text).with_hint("stop the agent, restore the backup, and start the agent again")
+        }
         HostBackupError::Nothing(_) => CliError::not_found(text).with_hint("pass the agent's DATA_DIR with --data-dir"),
-        HostBackupError::Backup(BackupError::Unreadable { .. }) => CliError::new(Exit::General, "FILE_INVALID", text)
+        HostBackupError::Backup(BackupError::Unreadable { .. }) => CliError::invalid_file(text)
             .with_hint("pass a file that `arctic backup save` wrote, and run this command as the file's owner"),
-        _ => CliError::new(Exit::General, "FILE_INVALID", text),
+        _ => CliError::invalid_file(text),
     }
 }

@@ -10,7 +10,7 @@ use crate::{
             license::self_signed::{self, LICENSE_FILE},
         },
         config::{ClusterEntry, Config, PeerEntry, peer_entry},
-        errors::{CliError, Exit},
+        errors::CliError,
         output::log::Log,
     },
     daemon::settings_file::PATH as SETTINGS,
@@ -32,7 +32,7 @@ pub fn files_to_save(is_service: bool, log: &Log) -> Result<HostFiles, CliError>
         let unread = |_| log.warn(&format!("{} is not in the backup, because it cannot be read", file.display()));
         self_signed::read_key(&file).map_err(unread).ok()
     });
-    let cannot_read = |e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot read {SETTINGS}: {e}"));
+    let cannot_read = |e| CliError::invalid_file(format!("cannot read {SETTINGS}: {e}"));
     let settings = if is_service { settings_text().map_err(cannot_read)? } else { None };
     Ok(HostFiles { license_key, settings })
 }
@@ -173,8 +173,7 @@ fn move_aside(file: &Path, log: &Log) -> Result<(), CliError> {
     }
     let numbered = |n: u32| PathBuf::from(format!("{}.before-restore-{n}", file.display()));
     let aside = (1..u32::MAX).map(numbered).find(|path| !path.exists()).expect("an unused file name exists");
-    fs::rename(file, &aside)
-        .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("cannot rename {}: {e}", file.display())))?;
+    fs::rename(file, &aside).map_err(|e| CliError::invalid_file(format!("cannot rename {}: {e}", file.display())))?;
     log.warn(&format!(
         "{} is unreadable or belongs to another license, so it was renamed to {}",
         file.display(),

@@ -144,7 +144,7 @@ fn flags(root: &Command, command: &Command) -> Vec<String> {
     all
 }
 
-fn subcommands(command: &Command) -> Vec<String> {
+pub(super) fn subcommands(command: &Command) -> Vec<String> {
     command.get_subcommands().filter(|c| !c.is_hide_set()).map(|c| c.get_name().to_owned()).collect()
 }
 

@@ -12,14 +12,14 @@ use super::{
 };
 use crate::{
     cli::{
-        args::{ApplyArgs, DiffArgs, EnvArg, Globals, ReachArgs},
+        args::{ApplyArgs, DiffArgs, Globals, ReachArgs},
         client::ApiRequest,
         errors::{CliError, Exit},
         files,
         output::prompt::{confirm, must_ask},
         session::{CliSession, print},
     },
-    compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},
+    compose::{self, Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},
 };
 use arctic_agent::api::responses::{LicenseState, PendingList, Response, Usage, key};
 use serde_json::{Value, json};
@@ -31,15 +31,14 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
     check_policy(&loaded, &survey)?;
-    let plan = survey.plan(&loaded.file, args.reach.prune);
+    let plan = compose::plan(&loaded.file, &survey.live, &survey.contacts, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
         let directory = directory.display().to_string();
         let saved = SavedPlan::new(directory, &loaded.file, &survey.live, &survey.contacts, args.reach.prune);
-        let text = serde_json::to_string_pretty(&saved).map_err(|e| {
-            CliError::new(Exit::General, "INTERNAL", format!("cannot write the compose plan as JSON: {e}"))
-        })?;
+        let text = serde_json::to_string_pretty(&saved)
+            .map_err(|e| CliError::internal(format!("cannot write the compose plan as JSON: {e}")))?;
         if files::is_stdio(path) {
             files::copy_to_stdout(format!("{text}\n").as_bytes()).map_err(|e| cannot_write(path, &e))?;
         } else {
@@ -62,8 +61,8 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
 }
 
 fn check_policy(Loaded { name, file, .. }: &Loaded, survey: &Survey) -> Result<(), CliError> {
-    crate::compose::check_policy_names(file, &survey.live).map_err(|cause| {
-        CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {cause}"))
+    compose::check_policy_names(file, &survey.live).map_err(|cause| {
+        CliError::invalid_file(format!("{name} is not valid: {cause}"))
             .with_hint("nothing was changed; use a name or an id from `arctic peers list`")
     })
 }
@@ -86,33 +85,26 @@ fn warn(survey: &Survey, plan: &Plan) {
     for (name, reason) in &survey.unreached {
         survey.session.log.warn(&format!("peer {name} does not respond: {reason}"));
     }
-    for warning in &plan.warnings {
-        survey.session.log.warn(warning);
-    }
+    survey.session.log.warn_all(&plan.warnings);
 }
 
 fn unreached_error(unreached: &[(String, String)]) -> CliError {
     let names: Vec<&str> = unreached.iter().map(|(name, _)| name.as_str()).collect();
     let text = format!("these peers were skipped because they are unreachable: {}", names.join(", "));
-    let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
-    unreached.iter().fold(error, |error, (name, reason)| error.with_fact(name, reason))
+    unreached.iter().fold(CliError::partial_failure(text), |error, (name, reason)| error.with_fact(name, reason))
 }
 
 pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> {
     super::refuse_peer_flag(globals)?;
     let (wanted, saved) = wanted(globals, args)?;
-    let reach = ReachArgs {
-        prune: saved.as_ref().map_or(args.reach.prune, |saved| saved.prune),
-        ignore_unreachable: args.reach.ignore_unreachable,
-        credentials_file: args.reach.credentials_file.clone(),
-        env: EnvArg::default(),
-    };
+    let prune = saved.as_ref().map_or(args.reach.prune, |saved| saved.prune);
+    let reach = ReachArgs { prune, ..args.reach.clone() };
     let survey = survey(globals, &wanted.file, &reach).await?;
     if let Some(saved) = &saved {
         refuse_stale(saved, &survey)?;
     }
     check_policy(&wanted, &survey)?;
-    let plan = survey.plan(&wanted.file, reach.prune);
+    let plan = compose::plan(&wanted.file, &survey.live, &survey.contacts, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {
         true => Some(license_path(args, &wanted).and_then(|path| read_license(&path))?),
@@ -137,11 +129,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
     if !args.require_match || lasting.is_empty() {
         return Ok(());
     }
-    let error = CliError::new(
-        Exit::Degraded,
-        "PARTIAL_FAILURE",
-        "the cluster differs from the file in ways that compose cannot change",
-    );
+    let error = CliError::partial_failure("the cluster differs from the file in ways that compose cannot change");
     Err(lasting.iter().fold(error, |error, difference| error.with_fact("difference", difference)))
 }
 
@@ -156,8 +144,7 @@ fn wanted(globals: &Globals, args: &ApplyArgs) -> Result<(Loaded, Option<SavedPl
                 "--prune cannot be used with a saved plan; pass it to `compose diff` when you create the plan",
             ));
         }
-        let saved = SavedPlan::parse(&text)
-            .map_err(|e| CliError::new(Exit::General, "FILE_INVALID", format!("{name} is not valid: {e}")))?;
+        let saved = SavedPlan::parse(&text).map_err(|e| CliError::invalid_file(format!("{name} is not valid: {e}")))?;
         let (file, directory) = (saved.file.clone(), PathBuf::from(&saved.directory));
         return Ok((Loaded { name, text, file, warnings: Vec::new(), directory }, Some(saved)));
     }
@@ -181,10 +168,12 @@ fn refuse_stale(saved: &SavedPlan, survey: &Survey) -> Result<(), CliError> {
     if moved.is_empty() {
         return Ok(());
     }
-    let error =
-        CliError::new(Exit::General, "PLAN_STALE", "the plan is stale: the cluster has changed since it was created");
-    let error = moved.iter().take(3).fold(error, |error, what| error.with_fact("moved", what));
+    let error = moved.iter().take(3).fold(stale_plan(), |error, what| error.with_fact("moved", what));
     Err(error.with_hint("arctic compose diff FILE --out PLAN"))
+}
+
+fn stale_plan() -> CliError {
+    CliError::new(Exit::General, "PLAN_STALE", "the plan is stale: the cluster has changed since it was created")
 }
 
 fn needs_license(plan: &Plan) -> bool {
@@ -286,12 +275,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     let plan = job.plan(live, contacts);
     if plan.changes != job.plan.changes {
         if !job.may_replan {
-            let error = CliError::new(
-                Exit::General,
-                "PLAN_STALE",
-                "the plan is stale: the cluster has changed since it was created",
-            );
-            return Err(error.with_hint("run the command again and review the new plan"));
+            return Err(stale_plan().with_hint("run the command again and review the new plan"));
         }
         job.plan = plan;
         session.log.hint("The cluster has changed in the meantime. The new plan is:");
@@ -318,8 +302,7 @@ async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
     let response: PendingList = session.send(ApiRequest::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = response.pending.first() else { return Ok(()) };
     let text = "cannot make changes while an earlier change is waiting for confirmation";
-    let error = CliError::new(Exit::General, "CONFLICT", text);
-    let error = error.with_fact("undone at", &pending.deadline);
+    let error = CliError::conflict(text).with_fact("undone at", &pending.deadline);
     Err(error.with_hint("run `arctic compose confirm`, or wait until the earlier change is reverted"))
 }
 
@@ -372,8 +355,7 @@ fn verdict(outcome: RunSummary, unreached: &[(String, String)], retry: &str) -> 
             return Err(first.clone().with_fact("step", title));
         }
         let text = format!("{open} steps were not completed; the first failure was in `{title}`: {}", first.text);
-        let error = CliError::new(Exit::Degraded, "PARTIAL_FAILURE", text);
-        let error = first.facts.iter().fold(error, |error, (name, fact)| error.with_fact(name, fact));
+        let error = CliError { facts: first.facts.clone(), ..CliError::partial_failure(text) };
         return Err(error.with_hint(format!("fix the cause and {retry}; only the missing steps will run")));
     }
     if !unreached.is_empty() {
@@ -382,5 +364,5 @@ fn verdict(outcome: RunSummary, unreached: &[(String, String)], retry: &str) -> 
     not_applied.map_or(Ok(()), Err)?;
     // A step can be skipped although none has failed, as shortly before an automatic revert.
     let Some((title, reason)) = skipped.first() else { return Ok(()) };
-    Err(CliError::new(Exit::Degraded, "PARTIAL_FAILURE", format!("`{title}` was skipped: {reason}")))
+    Err(CliError::partial_failure(format!("`{title}` was skipped: {reason}")))
 }

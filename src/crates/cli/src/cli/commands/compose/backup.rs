@@ -4,7 +4,7 @@ use super::{offline::cannot_write, survey, uplinks};
 use crate::{
     cli::{
         args::Globals,
-        errors::{CliError, Exit},
+        errors::CliError,
         files,
         output::{Column, Noun, cell_plain, cell_time},
         session::{self, CliSession, print_list},
@@ -42,9 +42,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
         }
     }
     let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
-    for warning in &export.warnings {
-        session.log.warn(warning);
-    }
+    session.log.warn_all(&export.warnings);
     match file.filter(|path| path.as_os_str() != "-") {
         Some(path) => {
             files::replace(path, &export.text).map_err(|e| cannot_write(path, &e))?;
@@ -119,7 +117,7 @@ pub fn policy_edits_since(cluster_id: &str, path: &Path, text: &str) -> Result<V
     let unreadable = |path: &Path| {
         let text =
             format!("cannot tell how the policy was changed, because the backup {} cannot be read", path.display());
-        CliError::new(Exit::General, "FILE_INVALID", text).with_hint("repair or delete that file")
+        CliError::invalid_file(text).with_hint("repair or delete that file")
     };
     for path in &later {
         let text = fs::read_to_string(path).map_err(|_| unreadable(path))?;
@@ -154,11 +152,8 @@ fn change_after(text: &str) -> Option<&str> {
 }
 
 fn directory(cluster_id: &str) -> Result<PathBuf, CliError> {
-    let state = files::state_dir().ok_or_else(|| {
-        let text = "cannot locate the backup directory: set HOME or XDG_STATE_HOME";
-        CliError::new(Exit::General, "INTERNAL", text)
-    })?;
-    Ok(state.join("backups").join(cluster_id))
+    let nowhere = || CliError::internal("cannot locate the backup directory: set HOME or XDG_STATE_HOME");
+    Ok(files::state_dir().ok_or_else(nowhere)?.join("backups").join(cluster_id))
 }
 
 /// Lists the backup files in `dir`, newest first.
@@ -202,13 +197,8 @@ fn row(number: usize, path: &Path) -> Value {
 /// Returns the path of the backup that `wanted` names, either by its number (1 is the newest, and the default) or by
 /// its file name.
 pub fn choose(globals: &Globals, wanted: Option<&str>) -> Result<PathBuf, CliError> {
-    let number = match wanted {
-        None => 1,
-        Some(text) => match text.parse::<usize>() {
-            Ok(number) => number,
-            Err(_) => return Ok(PathBuf::from(text)),
-        },
-    };
+    let wanted = wanted.unwrap_or("1");
+    let Ok(number) = wanted.parse::<usize>() else { return Ok(PathBuf::from(wanted)) };
     let found = backups(&current_directory(globals)?);
     number.checked_sub(1).and_then(|i| found.get(i).cloned()).ok_or_else(|| {
         let text = format!("there is no backup number {number}");

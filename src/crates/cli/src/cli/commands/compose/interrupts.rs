@@ -16,9 +16,8 @@ impl Interrupts {
         let seen = Arc::new(AtomicU8::new(0));
         for (kind, exit) in [(SignalKind::interrupt(), Exit::Interrupted), (SignalKind::terminate(), Exit::Terminated)]
         {
-            let mut signals = signal(kind).map_err(|e| {
-                CliError::new(Exit::General, "INTERNAL", format!("cannot install signal handlers: {e}"))
-            })?;
+            let mut signals =
+                signal(kind).map_err(|e| CliError::internal(format!("cannot install signal handlers: {e}")))?;
             let seen = Arc::clone(&seen);
             tokio::spawn(async move {
                 while signals.recv().await.is_some() {

@@ -89,12 +89,11 @@ impl Lease {
     }
 
     pub async fn release_lock(self, session: &CliSession) -> Result<(), CliError> {
-        let released = session.send::<Value>(ApiRequest::delete("/v1/cluster/lock")).await;
-        session.client.lock.take();
-        if let (Ok(_), Some(note)) = (&released, &self.note) {
+        release(session, &self.token).await?;
+        if let Some(note) = &self.note {
             let _ = fs::remove_file(&note.path);
         }
-        released.map(drop)
+        Ok(())
     }
 }
 
@@ -154,6 +153,6 @@ async fn release(session: &CliSession, token: &str) -> Result<(), CliError> {
 /// compose run on this machine holds the file lock, or if the state directory is unavailable.
 fn note_of(cluster_id: &str) -> Option<Note> {
     let path = files::state_dir()?.join(format!("lock-{cluster_id}"));
-    let lock = FileLock::try_acquire(&path).ok().flatten()?;
+    let lock = FileLock::try_acquire(&path)?;
     Some(Note { path, lock })
 }

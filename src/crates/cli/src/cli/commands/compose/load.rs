@@ -5,7 +5,9 @@ use crate::{
         args::{EnvArg, Globals},
         commands::bootstrap,
         errors::{CliError, Exit},
-        files, wants_error_object,
+        files,
+        output::amounts::counted,
+        wants_error_object,
     },
     compose::{ClusterFile, Diagnostic, Document, Rules, parse, read},
 };
@@ -49,8 +51,7 @@ pub fn document(globals: &Globals, path: &Path, text: &str) -> Result<Document, 
 /// Reads and validates a compose file and substitutes its variables. If the file is invalid, prints the diagnostics and
 /// returns an error that counts them.
 pub fn load(globals: &Globals, path: &Path, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
-    let text = read_text(path)?;
-    load_text(globals, path, text, env, rules)
+    load_text(globals, path, read_text(path)?, env, rules)
 }
 
 pub fn load_text(globals: &Globals, path: &Path, text: String, env: &EnvArg, rules: Rules) -> Result<Loaded, CliError> {
@@ -78,14 +79,12 @@ pub fn show_findings(globals: &Globals, name: &str, text: &str, found: &[Diagnos
 
 pub fn invalid(globals: &Globals, name: &str, text: &str, found: &[Diagnostic]) -> CliError {
     show_findings(globals, name, text, found);
-    let count = |n: usize, what: &str| if n == 1 { format!("1 {what}") } else { format!("{n} {what}s") };
-    let errors = found.iter().filter(|d| d.is_error()).count();
-    let counted = match errors {
-        0 => count(found.len(), "warning"),
-        n => count(n, "error"),
+    let count = match found.iter().filter(|d| d.is_error()).count() {
+        0 => counted(found.len(), "warning"),
+        errors => counted(errors, "error"),
     };
-    let text = format!("{name} is not valid: {counted}");
-    let mut error = CliError::new(Exit::General, "FILE_INVALID", text.clone());
+    let text = format!("{name} is not valid: {count}");
+    let mut error = CliError::invalid_file(text.clone());
     error.response = Some(Box::new(json!({"error": text, "code": "FILE_INVALID", "details": {"findings": found}})));
     error
 }

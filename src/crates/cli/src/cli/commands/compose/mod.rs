@@ -82,7 +82,7 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
         let text = format!(
             "{unreached} peers could not be reached and will revert their changes if they have unconfirmed ones"
         );
-        return Err(CliError::new(crate::cli::errors::Exit::Degraded, "PARTIAL_FAILURE", text)
+        return Err(CliError::partial_failure(text)
             .with_hint("run `arctic compose confirm` again as soon as these peers are reachable"));
     }
     Ok(())
@@ -90,7 +90,6 @@ async fn confirm(globals: &Globals) -> Result<(), CliError> {
 
 /// Parses an object id, such as a peer id, from a string field of an API response.
 fn id_of<I: std::str::FromStr<Err = arctic_core::model::IdError>>(text: &str) -> Result<I, CliError> {
-    let wrong =
-        |e: arctic_core::model::IdError| CliError::new(crate::cli::errors::Exit::General, "INTERNAL", e.to_string());
+    let wrong = |e: arctic_core::model::IdError| CliError::internal(e.to_string());
     text.parse::<I>().map_err(wrong)
 }

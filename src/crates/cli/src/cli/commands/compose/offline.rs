@@ -97,8 +97,7 @@ async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
 }
 
 pub fn cannot_write(path: &Path, e: &io::Error) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("cannot write {}", path.display()))
-        .with_fact("reason", e.to_string())
+    CliError::internal(format!("cannot write {}", path.display())).with_fact("reason", e.to_string())
 }
 
 pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(), CliError> {
@@ -129,8 +128,7 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
     if let Some(license) = &loaded.file.license {
         let place = loaded.directory.join(license);
         if fs::metadata(&place).is_err() {
-            let text = format!("the license file {} does not exist", place.display());
-            let error = CliError::new(Exit::General, "FILE_INVALID", text);
+            let error = CliError::invalid_file(format!("the license file {} does not exist", place.display()));
             return Err(error.with_hint("the license path is relative to the directory of the compose file"));
         }
         match load::read_license(&place) {

@@ -9,7 +9,10 @@ use crate::{
             tokens::TokenCache,
             trust::{AGENT_RESTRICTED, is_member},
         },
-        commands::policy::{add_cluster_policy, marked_rules},
+        commands::{
+            access::IssuedCredential,
+            policy::{add_cluster_policy, marked_rules},
+        },
         config::{ClusterEntry, Config},
         errors::{CliError, Exit},
         files,
@@ -17,14 +20,12 @@ use crate::{
         values::parsed,
     },
     compose::{
-        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Plan, Site, View, changed_options,
-        options_in, plan,
+        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View, changed_options, options_in,
     },
 };
 use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, Secret, TrafficClass, same_name};
+use arctic_core::model::{ApiAccess, Endpoint, PeerId, TrafficClass, same_name};
 use futures_util::future::join_all;
-use serde::Deserialize;
 use std::{collections::BTreeMap, path::Path};
 
 /// The error code of an agent with `API_ACCESS=internal`, which rejects operator requests even if another agent
@@ -85,10 +86,6 @@ pub async fn survey(globals: &Globals, file: &ClusterFile, reach: &ReachArgs) ->
 }
 
 impl Survey {
-    pub fn plan(&self, file: &ClusterFile, prune: bool) -> Plan {
-        plan(file, &self.live, &self.contacts, prune)
-    }
-
     /// Chooses the agent that compose sends its requests to, and reads the cluster state from it. `clusters` holds the
     /// cluster id of each peer in the compose file.
     async fn connect(
@@ -218,15 +215,14 @@ async fn connect_to(
     globals: &Globals,
     session: &mut CliSession,
     control_peer: &ControlPeer<'_>,
-    credentials: &BTreeMap<String, GivenCredential>,
+    credentials: &BTreeMap<String, IssuedCredential>,
 ) -> Result<Live, CliError> {
     use_agent_of(globals, session, control_peer)?;
     if let Some(given) =
         credentials.get(&control_peer.peer.name).or_else(|| credentials.get(&control_peer.id.to_string()))
         && matches!(session.client.auth, Auth::Nobody | Auth::Credential { .. })
     {
-        let client_secret = Secret::from_input(&given.client_secret);
-        session.client.auth = Auth::Credential { client_id: given.client_id.clone(), client_secret };
+        session.client.auth = given.auth();
     }
     if matches!(session.client.auth, Auth::Nobody) {
         let text = format!("you have no credential for the cluster of peer {}", control_peer.peer.name);
@@ -255,7 +251,7 @@ fn control_peers<'f>(
     file: &'f ClusterFile,
     contacts: &[Contact],
     clusters: &[String],
-    credentials: &BTreeMap<String, GivenCredential>,
+    credentials: &BTreeMap<String, IssuedCredential>,
 ) -> Vec<ControlPeer<'f>> {
     let is_at_url = given(&globals.url).is_some();
     let chosen = is_at_url || given(&globals.cluster).is_some();
@@ -340,18 +336,10 @@ fn entry_at_url(globals: &Globals, session: &CliSession, agents: &[Endpoint]) ->
     (!session.config.clusters[key].client_secret.is_empty()).then(|| key.to_owned())
 }
 
-/// A credential from `--credentials-file`. The type does not implement `Debug`, because it holds a secret.
-#[derive(Deserialize)]
-struct GivenCredential {
-    client_id: String,
-    client_secret: String,
-}
-
 /// Reads the file given with `--credentials-file`, whose keys are peer names from the compose file or peer ids.
-fn credentials_of(path: &Path) -> Result<BTreeMap<String, GivenCredential>, CliError> {
+fn credentials_of(path: &Path) -> Result<BTreeMap<String, IssuedCredential>, CliError> {
     let wrong = |reason: String| {
-        let error = CliError::new(Exit::Config, "CONFIG_INVALID", "cannot read the credentials file");
-        error.with_fact(&path.display().to_string(), reason)
+        CliError::config("cannot read the credentials file").with_fact(&path.display().to_string(), reason)
     };
     if path.as_os_str() != "-" && files::is_shared(path).map_err(|e| wrong(e.to_string()))? {
         return Err(

@@ -58,7 +58,10 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
     }
     match (command, session.send::<LicenseState>(ApiRequest::get("/v1/license")).await) {
         (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.license),
-        (_, Ok(response)) => status(&session, response),
+        (_, Ok(response)) => {
+            session.log.warn_all(&response.warnings);
+            session.print_result(&status_text(&response), response.json)
+        }
         (_, Err(e)) if NO_CREDENTIAL.contains(&e.code.as_str()) && given(&globals.url).is_some() => {
             // The identity is public and needs no pin, unless it is proxied, which takes the credential.
             if given(&globals.peer).is_none() {
@@ -140,11 +143,6 @@ fn row_of(peer: &Peer, result: &Result<LicenseState, CliError>) -> Value {
         }
     }
     row
-}
-
-fn status(session: &CliSession, response: LicenseState) -> Result<(), CliError> {
-    session.log.warn_all(&response.warnings);
-    session.print_result(&status_text(&response), response.json)
 }
 
 fn status_text(response: &LicenseState) -> String {

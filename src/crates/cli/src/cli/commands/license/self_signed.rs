@@ -4,7 +4,7 @@
 use crate::cli::{
     args::{Globals, LICENSE_DAYS, LicenseCreateArgs},
     config,
-    errors::{CliError, Exit},
+    errors::CliError,
     files,
     session::{output_of, print_result},
 };
@@ -140,7 +140,7 @@ fn make(args: &LicenseCreateArgs, dry_run: bool) -> Result<(LicenseDocument, Pat
 fn new_key(key_file: &Path, out: &Path) -> Result<SigningKey, CliError> {
     for file in [key_file, out] {
         if !files::is_stdio(file) && file.exists() {
-            let error = CliError::new(Exit::General, "CONFLICT", format!("{} already exists", file.display()));
+            let error = CliError::conflict(format!("{} already exists", file.display()));
             return Err(error.with_hint(
                 "to renew the existing license, pass --renew; to license another cluster, choose other files \
                      with --key-file and --out",
@@ -185,7 +185,7 @@ fn replaced_license(file: &Path, key: &SigningKey, key_file: &Path) -> Result<Op
             true => "pass that license's key with --key-file, or choose another output file with --out",
             false => "only its vendor can renew that license; to renew your own, choose another output file with --out",
         };
-        let error = CliError::new(Exit::General, "CONFLICT", text).with_fact("key", key_file.display().to_string());
+        let error = CliError::conflict(text).with_fact("key", key_file.display().to_string());
         return Err(error.with_fact("customer of the file", old.customer_id().to_string()).with_hint(hint));
     }
     Ok(Some(old))
@@ -208,11 +208,10 @@ fn write_secret(file: &Path, text: &str) -> Result<(), CliError> {
 }
 
 pub fn seed() -> Result<[u8; 32], CliError> {
-    let cannot =
-        |e| CliError::new(Exit::General, "INTERNAL", format!("cannot get random bytes from the operating system: {e}"));
+    let cannot = |e| CliError::internal(format!("cannot get random bytes from the operating system: {e}"));
     system_seed().map_err(cannot)
 }
 
 fn failed(file: &Path, reason: &str) -> CliError {
-    CliError::new(Exit::General, "FILE_INVALID", format!("cannot use {}", file.display())).with_fact("reason", reason)
+    CliError::invalid_file(format!("cannot use {}", file.display())).with_fact("reason", reason)
 }

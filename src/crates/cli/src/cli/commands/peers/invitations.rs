@@ -2,8 +2,7 @@
 
 use crate::cli::{
     args::{Globals, InvitationsCommand, InviteArgs},
-    client::{ApiRequest, compat},
-    commands::sites::given_options,
+    client::{ApiRequest, compat, given_options},
     errors::CliError,
     output::{Column, Noun, cell_plain, or_empty},
     session::CliSession,

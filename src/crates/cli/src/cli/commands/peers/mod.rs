@@ -9,7 +9,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
-    client::ApiRequest,
+    client::{ApiRequest, given_options},
     config::{ClusterEntry, Config, SharedCredential},
     errors::CliError,
     names::{Named, check_name, service_line, sort_by_name},
@@ -133,15 +133,10 @@ pub(super) async fn join(session: &CliSession, request: ApiRequest) -> Result<Pe
 pub fn new_peer(args: &PeersAddArgs) -> Result<Value, CliError> {
     let endpoints = args.endpoints.iter().map(|e| Endpoint::of_peer(e));
     let endpoints: Vec<Endpoint> = endpoints.collect::<Result<_, _>>().map_err(|e| CliError::usage(e.to_string()))?;
-    let mut body = json!({ "endpoints": endpoints });
     if let Some(name) = &args.name {
         check_name(name, check_peer_name)?;
-        body["name"] = json!(name);
     }
-    if let Some(key) = &args.public_key {
-        body["public_key"] = json!(key);
-    }
-    Ok(body)
+    Ok(given_options(json!({ "endpoints": endpoints, "name": args.name, "public_key": args.public_key })))
 }
 
 /// Adds a peer to the config file, so that the CLI can fail over to it even if it was bootstrapped from another

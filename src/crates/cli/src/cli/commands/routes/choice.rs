@@ -14,17 +14,8 @@ use ipnet::IpNet;
 const LISTED_MAX: usize = 5;
 
 pub enum RouteChoice<'a> {
-    ById {
-        service: &'a str,
-        route: RouteId,
-    },
-    ByNetworks {
-        source: Option<IpNet>,
-        dest: Option<IpNet>,
-        ports: Option<&'a Ports>,
-        service: Option<&'a str>,
-        via: Option<&'a str>,
-    },
+    ById { service: &'a str, route: RouteId },
+    ByNetworks { source: Option<IpNet>, dest: Option<IpNet>, args: &'a RoutesDeleteArgs },
 }
 
 impl<'a> RouteChoice<'a> {
@@ -33,33 +24,31 @@ impl<'a> RouteChoice<'a> {
         let cidr = |given: Option<&String>| given.map(|text| network(text, parse_route_cidr)).transpose();
         let (source, dest) =
             (cidr(args.source_cidr.as_ref())?, cidr(args.network.as_ref().or(args.dest_cidr.as_ref()))?);
-        let (service, via) = (args.service.as_deref(), args.via.as_deref());
         if source.or(dest).is_some() {
-            return Ok(Self::ByNetworks { source, dest, ports: args.ports.as_ref(), service, via });
+            return Ok(Self::ByNetworks { source, dest, args });
         }
-        if via.is_some() {
+        if args.via.is_some() {
             return Err(CliError::missing("--source-cidr or --dest-cidr"));
         }
         let by_network = "alternatively, select the route by its network: arctic routes delete NETWORK";
-        let service = service.ok_or_else(|| CliError::missing("--service").with_hint(by_network))?;
+        let service = args.service.as_deref().ok_or_else(|| CliError::missing("--service").with_hint(by_network))?;
         let list = format!("arctic routes list --service {}", shell_word(service));
         Ok(Self::ById { service, route: args.route.ok_or_else(|| CliError::missing("--route").with_hint(list))? })
     }
 
     /// Finds the route that `routes delete` selects, and returns the id of its service and its own id.
     pub async fn find(&self, session: &CliSession) -> Result<(String, RouteId), CliError> {
-        let (source, dest, ports, service, via) = match *self {
+        let (source, dest, args) = match *self {
             Self::ById { service, route } => return Ok((session.service_id(service).await?, route)),
-            Self::ByNetworks { source, dest, ports, service, via } => {
-                (source, dest, ports.cloned().unwrap_or_default(), service, via)
-            }
+            Self::ByNetworks { source, dest, args } => (source, dest, args),
         };
+        let ports = args.ports.clone().unwrap_or_default();
         // Other peers may route the same network. Their routes match only if `--service` names their service.
-        let (service_id, source_peer) = match service {
+        let (service_id, source_peer) = match &args.service {
             Some(service) => (Some(session.service_id(service).await?), None),
             None => (None, Some(session.own_peer().await?.id)),
         };
-        let target_peer = match via {
+        let target_peer = match &args.via {
             Some(peer) => Some(session.peer_id_for_write("peer", peer).await?),
             None => None,
         };

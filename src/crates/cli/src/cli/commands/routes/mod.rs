@@ -5,7 +5,7 @@ mod via;
 
 use crate::cli::{
     args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
-    client::ApiRequest,
+    client::{ApiRequest, given_options},
     errors::CliError,
     names::Named,
     output::{
@@ -279,13 +279,8 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
     let src = args.src.ok_or_else(|| CliError::missing("--src"))?;
     let dst = args.dst.ok_or_else(|| CliError::missing("--dst"))?;
     let proto = args.proto.parse::<u8>().map_or_else(|_| json!(args.proto.to_lowercase()), Value::from);
-    let mut body = json!({ "src": src, "dst": dst, "proto": proto });
-    if let Some(port) = args.dport {
-        body["dport"] = json!(port);
-    }
-    if let Some(iface) = &args.iface {
-        body["iface"] = json!(iface);
-    }
+    let body =
+        given_options(json!({ "src": src, "dst": dst, "proto": proto, "dport": args.dport, "iface": args.iface }));
     let response: Explanation = session.send(ApiRequest::post("/v1/routes/explain", &body)).await?;
     session.print_result(&explain_text(&response), response.json)
 }

@@ -371,13 +371,7 @@ impl<'a> Run<'a> {
         }
         let license = self.job.license.as_deref().ok_or_else(|| CliError::missing("--license-file"))?;
         let endpoints = Some(peer.endpoints.as_slice());
-        let request = BootstrapRequest {
-            license: Some(license),
-            invitation: None,
-            name: Some(name),
-            endpoints,
-            description: None,
-        };
+        let request = BootstrapRequest { license: Some(license), name: Some(name), endpoints, ..Default::default() };
         let client = survey::public_client(self.session, peer.endpoints.clone(), true);
         let response = bootstrap::send(&client, || request.to_api_request(), None).await?;
         let id: PeerId = id_of(or_empty(&response.peer_id))?;
@@ -479,8 +473,7 @@ impl<'a> Run<'a> {
             let Some((peer, _)) = missing else { return Ok(rows) };
             if clock.mono() - started > INTRODUCED_WITHIN {
                 let text = format!("peer {} is not yet known to all other peers", peer.name);
-                return Err(CliError::new(Exit::General, "NOT_FOUND", text)
-                    .with_hint("run `arctic cluster sync`, then apply the file again"));
+                return Err(CliError::not_found(text).with_hint("run `arctic cluster sync`, then apply the file again"));
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -3,12 +3,12 @@
 use super::{NotDone, POLL_INTERVAL, Run};
 use crate::{
     cli::{
-        client::{ApiRequest, compat},
+        client::{ApiRequest, compat, given_options},
         commands::{
             compose::{id_of, survey::API_ACCESS_INTERNAL},
             sites,
         },
-        errors::{CliError, Exit},
+        errors::CliError,
     },
     compose::{Scope, ServiceSteps, Step, Work, stages},
 };
@@ -161,9 +161,7 @@ impl Run<'_> {
         for step in steps {
             match (&step.work, create.last_mut()) {
                 (Work::Delete { id, version, .. }, _) => {
-                    let mut old = json!({ "id": id });
-                    self.expected(*id, None, *version).into_iter().for_each(|version| old["version"] = json!(version));
-                    delete.push(old);
+                    delete.push(given_options(json!({ "id": id, "version": self.expected(*id, None, *version) })));
                 }
                 (Work::CreateService { target, body, .. }, _) => {
                     let mut body = self.with_ids(body)?;
@@ -217,7 +215,7 @@ impl Run<'_> {
 }
 
 fn misplaced(what: &str) -> CliError {
-    CliError::new(Exit::General, "INTERNAL", format!("{what} was scheduled among the wrong steps"))
+    CliError::internal(format!("{what} was scheduled among the wrong steps"))
 }
 
 fn path_of(service: ServiceId, route: Option<RouteId>) -> String {
