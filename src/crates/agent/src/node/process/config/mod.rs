@@ -10,7 +10,6 @@ use rustls::sign::CertifiedKey;
 use std::{
     net::{IpAddr, Ipv6Addr, SocketAddr},
     path::PathBuf,
-    str::FromStr,
     sync::Arc,
 };
 
@@ -134,75 +133,45 @@ impl Config {
     /// them in.
     pub fn read(get: impl Fn(&str) -> Option<String>) -> Result<Self, ConfigError> {
         let mut config = Self::default();
-        let set = |variable| Setting::read(variable, &get);
-        if let Some(s) = set("API_PORT") {
-            config.api_bind.set_port(s.port()?);
-        }
-        if let Some(s) = set("API_BIND") {
-            let address = s.value.strip_prefix('[').and_then(|v| v.strip_suffix(']')).unwrap_or(&s.value);
-            config.api_bind.set_ip(address.parse().map_err(|_| s.error("not an IP address"))?);
-        }
-        if let Some(s) = set("ADVERTISE_ENDPOINTS") {
-            let parts = s.value.split(',').map(str::trim).filter(|p| !p.is_empty());
-            // An IPv6 address without brackets is read as an address without a port, so that an agent that started with
-            // this value before still starts.
-            let endpoint = |p: &str| p.parse().or_else(|e| Endpoint::new(p, DEFAULT_API_PORT).map_err(|_| e));
-            config.advertise_endpoints =
-                parts.map(endpoint).collect::<Result<_, EndpointError>>().map_err(|e| s.error(e.to_string()))?;
-        }
-        if let Some(s) = set("DATA_DIR") {
-            config.data_dir = s.value.into();
-        }
-        if let Some(s) = set("LOG_FORMAT") {
-            config.log_format = Some(s.choose(&[("json", LogFormat::Json), ("text", LogFormat::Text)])?);
-        }
-        if let Some(s) = set("LOG_LEVEL") {
-            use tracing::Level;
-            config.log_level = s.choose(&[
-                ("error", Level::ERROR),
-                ("warn", Level::WARN),
-                ("info", Level::INFO),
-                ("debug", Level::DEBUG),
-                ("trace", Level::TRACE),
-            ])?;
-        }
-        for (variable, port) in [
-            ("TPROXY_PORT", &mut config.data_ports.tproxy),
-            ("KCP_PORT", &mut config.data_ports.kcp),
-            ("IPTUN_PORT", &mut config.data_ports.iptun),
-        ] {
-            if let Some(s) = set(variable) {
-                *port = s.port()?;
+        for s in SETTINGS.iter().filter_map(|&(variable, ..)| Setting::read(variable, &get)) {
+            match s.variable {
+                "API_PORT" => config.api_bind.set_port(s.port()?),
+                "API_BIND" => config.api_bind.set_ip(s.address()?),
+                "ADVERTISE_ENDPOINTS" => config.advertise_endpoints = s.endpoints()?,
+                "DATA_DIR" => config.data_dir = s.value.into(),
+                "LOG_FORMAT" => {
+                    config.log_format = Some(s.choose(&[("json", LogFormat::Json), ("text", LogFormat::Text)])?);
+                }
+                "LOG_LEVEL" => {
+                    use tracing::Level;
+                    config.log_level = s.choose(&[
+                        ("error", Level::ERROR),
+                        ("warn", Level::WARN),
+                        ("info", Level::INFO),
+                        ("debug", Level::DEBUG),
+                        ("trace", Level::TRACE),
+                    ])?;
+                }
+                "TPROXY_PORT" => config.data_ports.tproxy = s.port()?,
+                "KCP_PORT" => config.data_ports.kcp = s.port()?,
+                "IPTUN_PORT" => config.data_ports.iptun = s.port()?,
+                "RECOVERY_TOKEN_PATH" => config.recovery_token_path = s.value.into(),
+                "PARENT_INTERFACE" => config.parent_interface = Some(s.value),
+                "API_ACCESS" => {
+                    config.api_access = s.choose(&[("public", ApiAccess::Public), ("internal", ApiAccess::Internal)])?
+                }
+                "BOOTSTRAP_FROM" => config.bootstrap_from = Some(s.sources()?),
+                "METRICS_FROM" => config.metrics_from = Some(s.sources()?),
+                "PLAIN_HTTP_FROM" => config.plain_http_from = s.sources()?,
+                "API_TLS_CERT" => config.api_tls_cert = Some(s.value.into()),
+                "API_TLS_KEY" => config.api_tls_key = Some(s.value.into()),
+                "FWMARK_MASK" => config.fwmark_mask = s.mask()?,
+                "ON_STOP" => config.on_stop = s.choose(&[("clear", OnStop::Clear), ("keep", OnStop::Keep)])?,
+                "PARITY" => config.parity = s.choose(&[("on", true), ("off", false)])?,
+                "OUTER_DSCP" => config.shows_dscp = s.choose(&[("copy", true), ("hide", false)])?,
+                "USAGE_CLIENTS" => config.records_clients = s.choose(&[("on", true), ("off", false)])?,
+                other => unreachable!("the setting {other} is listed but has no parser"),
             }
-        }
-        if let Some(s) = set("RECOVERY_TOKEN_PATH") {
-            config.recovery_token_path = s.value.into();
-        }
-        config.parent_interface = set("PARENT_INTERFACE").map(|s| s.value);
-        if let Some(s) = set("API_ACCESS") {
-            config.api_access = s.choose(&[("public", ApiAccess::Public), ("internal", ApiAccess::Internal)])?;
-        }
-        config.bootstrap_from = set("BOOTSTRAP_FROM").map(|s| s.sources()).transpose()?;
-        config.metrics_from = set("METRICS_FROM").map(|s| s.sources()).transpose()?;
-        if let Some(s) = set("PLAIN_HTTP_FROM") {
-            config.plain_http_from = s.sources()?;
-        }
-        config.api_tls_cert = set("API_TLS_CERT").map(|s| s.value.into());
-        config.api_tls_key = set("API_TLS_KEY").map(|s| s.value.into());
-        if let Some(s) = set("FWMARK_MASK") {
-            config.fwmark_mask = s.mask()?;
-        }
-        if let Some(s) = set("ON_STOP") {
-            config.on_stop = s.choose(&[("clear", OnStop::Clear), ("keep", OnStop::Keep)])?;
-        }
-        if let Some(s) = set("PARITY") {
-            config.parity = s.choose(&[("on", true), ("off", false)])?;
-        }
-        if let Some(s) = set("OUTER_DSCP") {
-            config.shows_dscp = s.choose(&[("copy", true), ("hide", false)])?;
-        }
-        if let Some(s) = set("USAGE_CLIENTS") {
-            config.records_clients = s.choose(&[("on", true), ("off", false)])?;
         }
         Ok(config)
     }
@@ -254,12 +223,19 @@ impl Setting {
     fn error(&self, reason: impl Into<String>) -> ConfigError {
         ConfigError { variable: self.variable, value: self.value.clone(), reason: reason.into() }
     }
-    fn parse<T: FromStr>(&self, reason: &str) -> Result<T, ConfigError> {
-        self.value.parse().map_err(|_| self.error(reason))
-    }
     fn port(&self) -> Result<u16, ConfigError> {
-        let port: u16 = self.parse("not a port from 1 to 65535")?;
-        if port == 0 { Err(self.error("not a port from 1 to 65535")) } else { Ok(port) }
+        self.value.parse::<u16>().ok().filter(|port| *port != 0).ok_or_else(|| self.error("not a port from 1 to 65535"))
+    }
+    fn address(&self) -> Result<IpAddr, ConfigError> {
+        let address = self.value.strip_prefix('[').and_then(|v| v.strip_suffix(']')).unwrap_or(&self.value);
+        address.parse().map_err(|_| self.error("not an IP address"))
+    }
+    fn endpoints(&self) -> Result<Vec<Endpoint>, ConfigError> {
+        let parts = self.value.split(',').map(str::trim).filter(|p| !p.is_empty());
+        // An IPv6 address without brackets is read as an address without a port, so that an agent that started with
+        // this value before still starts.
+        let endpoint = |p: &str| p.parse().or_else(|e| Endpoint::new(p, DEFAULT_API_PORT).map_err(|_| e));
+        parts.map(endpoint).collect::<Result<_, EndpointError>>().map_err(|e| self.error(e.to_string()))
     }
     fn choose<T: Copy>(&self, choices: &[(&str, T)]) -> Result<T, ConfigError> {
         let names: Vec<&str> = choices.iter().map(|c| c.0).collect();
@@ -295,6 +271,10 @@ mod tests {
             None
         };
         Config::read(get).unwrap();
+        for (variable, ..) in SETTINGS {
+            // This panics if the setting has no parser.
+            let _ = read(variable, "x");
+        }
         let listed = SETTINGS.iter().map(|(variable, ..)| (*variable).to_owned()).collect();
         assert_eq!(*asked.borrow(), listed);
         let spec = include_str!("../../../../../../../docs/spec/operations.md");
