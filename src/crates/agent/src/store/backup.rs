@@ -5,7 +5,7 @@ use super::{
     disk::copy_into_memory,
     files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
-    log, migrate,
+    migrate,
     read_cache::ParsedRecords,
 };
 use arctic_cluster::license::LicenseDocument;
@@ -196,10 +196,4 @@ fn copy(database: &Path, to: &Path) -> Result<(), StoreError> {
     source.busy_timeout(migrate::BUSY_TIMEOUT)?;
     source.execute("VACUUM INTO ?1", [to.to_string_lossy()])?;
     Ok(())
-}
-
-/// Deletes the write-ahead log next to `database` if the log is left over from a database file that has since been
-/// replaced. The agent does this itself when it starts, and must not be running now.
-pub fn drop_foreign_log(database: &Path) -> Result<(), StoreError> {
-    log::drop_foreign(database)
 }

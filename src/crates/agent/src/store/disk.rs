@@ -24,9 +24,9 @@ pub(super) struct Disk {
     /// The SQLite write connection, or `None` while the database cannot be opened for writing. Every write tries to
     /// open it again.
     writer: Option<Connection>,
-    reader: Arc<Mutex<Reader>>,
+    pub reader: Arc<Mutex<Reader>>,
     findings: Findings,
-    refuses: bool,
+    pub refuses: bool,
     /// The size in bytes above which the write-ahead log is checkpointed and truncated.
     log_limit: u64,
 }
@@ -64,14 +64,6 @@ impl Disk {
             let fix = "Move the data directory to a local disk and set DATA_DIR to it.";
             self.findings.set("journal", vec![Finding::new("database.journal", cause, fix)]);
         }
-    }
-
-    pub fn reader(&self) -> Arc<Mutex<Reader>> {
-        self.reader.clone()
-    }
-
-    pub fn refuses(&self) -> bool {
-        self.refuses
     }
 
     /// Runs a database write and returns whether it changed anything. The outcome also updates the findings about the

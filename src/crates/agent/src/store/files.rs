@@ -1,9 +1,10 @@
-//! Helpers for the files that make up a database.
+//! Helpers for the database and the other files of the data directory.
 
 use super::StoreError;
 use std::{
     fs::{self, File},
-    io::{self, ErrorKind},
+    io::{self, ErrorKind, Write},
+    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
 };
 
@@ -19,6 +20,13 @@ pub(super) fn remove_if_present(path: &Path) -> Result<(), StoreError> {
 pub(super) fn remove_journals(database: &Path) -> Result<(), StoreError> {
     remove_if_present(&with_suffix(database, "-wal"))?;
     remove_if_present(&with_suffix(database, "-shm"))
+}
+
+/// Writes a file that only its owner can read, and returns once its content is on the disk.
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = File::options().write(true).create(true).truncate(true).mode(0o600).open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
 }
 
 /// Syncs a newly created file and its directory entry to disk.

@@ -5,7 +5,7 @@
 use super::{
     Store, StoreError, Tx, View, allowed_to_block,
     cluster_policy::PolicyCopy,
-    files::{remove_if_present, sync_to_disk, with_suffix},
+    files::{remove_if_present, sync_to_disk, with_suffix, write_private},
 };
 use arctic_cluster::membership::{self, Origin};
 use arctic_core::{
@@ -19,10 +19,8 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use serde_json::Value;
 use std::{
     collections::BTreeSet,
-    fs,
-    io::{self, Write},
+    fs, io,
     net::IpAddr,
-    os::unix::fs::OpenOptionsExt,
     path::{Path, PathBuf},
     sync::Mutex,
 };
@@ -189,9 +187,7 @@ fn unreadable(path: &Path, reason: impl std::fmt::Display) -> io::Error {
 fn write_json(path: &Path, content: &impl Serialize) -> Result<(), StoreError> {
     let replace = || {
         let partial = with_suffix(path, ".new");
-        let mut file = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-        file.write_all(&serde_json::to_vec(content)?)?;
-        file.sync_all()?;
+        write_private(&partial, &serde_json::to_vec(content)?)?;
         fs::rename(partial, path)
     };
     replace().map_err(|source| StoreError::Files { path: path.to_owned(), source })?;

@@ -33,8 +33,9 @@ pub(super) fn length(path: &Path) -> u64 {
     fs::metadata(with_suffix(path, "-wal")).map_or(0, |log| log.len())
 }
 
-/// Deletes the write-ahead log if it belongs to a different database than the one at `path`.
-pub(super) fn drop_foreign(path: &Path) -> Result<(), StoreError> {
+/// Deletes the write-ahead log next to the database at `path` if the log is left over from a database file that has
+/// since been replaced. The agent does this itself when it starts, and must not be running now.
+pub fn drop_foreign_log(path: &Path) -> Result<(), StoreError> {
     if length(path) > 0 && is_foreign(path).unwrap_or(false) {
         tracing::warn!(database = %path.display(), "the database file was replaced; deleting the write-ahead log of the previous database");
         remove_journals(path)?;

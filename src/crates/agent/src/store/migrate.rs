@@ -24,7 +24,7 @@ const CACHED_STATEMENTS: usize = 64;
 /// Opens the database, migrates it to the newest schema and checks its integrity. A damaged database is moved aside.
 pub(super) fn open(path: &Path) -> Result<Connection, StoreError> {
     if path.exists() {
-        log::drop_foreign(path)?
+        log::drop_foreign_log(path)?
     } else {
         remove_journals(path)?
     }

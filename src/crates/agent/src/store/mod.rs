@@ -24,10 +24,12 @@ mod sites;
 mod undo;
 mod webhooks;
 
-pub use backup::{Backup, BackupError, HostFiles, drop_foreign_log, remove_database, stored_license};
+pub use backup::{Backup, BackupError, HostFiles, remove_database, stored_license};
 pub(crate) use cluster_policy::Editor;
+pub(crate) use files::write_private;
 pub(crate) use group_commit::allowed_to_block;
 pub(crate) use guards::{Exclusions, GuardFile, Guards};
+pub use log::drop_foreign_log;
 pub(crate) use peers::{has_session, names_of, with_names};
 pub(crate) use service_names::{default_service_name, mint_service_id};
 pub(crate) use undo::Requester;
@@ -39,8 +41,7 @@ use arctic_cluster::membership::IdentityConflict;
 use arctic_core::model::{Code, Findings, Refused, UnixTime, lock};
 use disk::Disk;
 use group_commit::GroupCommit;
-use read_cache::ParsedRecords;
-use read_cache::ReadCache;
+use read_cache::{ParsedRecords, ReadCache};
 use rusqlite::{Connection, ErrorCode};
 use std::{
     ops::Deref,
@@ -228,7 +229,7 @@ impl Store {
     /// disk rejects writes.
     pub fn open_telling(path: &Path, findings: Findings) -> Result<Self, StoreError> {
         let disk = Disk::open(path, findings)?;
-        Ok(Self { reader: disk.reader(), writer: Arc::new(GroupCommit::new(disk)) })
+        Ok(Self { reader: disk.reader.clone(), writer: Arc::new(GroupCommit::new(disk)) })
     }
 
     /// Checkpoints the write-ahead log; call it after a period without writes. A killed agent then leaves little data
@@ -241,7 +242,7 @@ impl Store {
     /// Returns whether the last database write failed because of the disk or because another program locked the
     /// database.
     pub fn is_refused(&self) -> bool {
-        allowed_to_block(|| self.writer.disk().refuses())
+        allowed_to_block(|| self.writer.disk().refuses)
     }
 
     /// Returns a watch on the store's revision, which increases with every commit that changes something. The watch is

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::store::{
     Backup, BackupError, GuardFile, HostFiles, PeerRow, StoreError, View, drop_foreign_log, remove_database,
-    stored_license,
+    stored_license, write_private,
 };
 use arctic_cluster::{
     license::{LicenseDocument, TrustRoots},
@@ -19,9 +19,7 @@ use arctic_cluster::{
 };
 use arctic_core::model::{ClientId, ClusterId, PeerId, Rng, ScopeSet, Secret, UnixTime};
 use std::{
-    fs,
-    io::{self, Write},
-    os::unix::fs::OpenOptionsExt,
+    fs, io,
     path::{Path, PathBuf},
 };
 
@@ -220,11 +218,7 @@ pub fn inspect(file: &Path) -> Result<BackupSummary, HostBackupError> {
 fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
     backup.content.write_database(&data_dir.join(STAGED_DATABASE))?;
     let path = data_dir.join(PARTIAL_KEY);
-    let opened = fs::File::options().write(true).create(true).truncate(true).mode(0o600).open(&path);
-    let written = opened.and_then(|mut file| {
-        file.write_all(backup.content.identity().as_bytes())?;
-        file.sync_all()
-    });
+    let written = write_private(&path, backup.content.identity().as_bytes());
     written.map_err(|source| HostBackupError::Unwritable { path, source })?;
     rename(data_dir, PARTIAL_KEY, STAGED_KEY)
 }

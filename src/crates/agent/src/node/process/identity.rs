@@ -1,13 +1,12 @@
 //! The identity of this host: `DATA_DIR/peer.key` (cluster.md §1).
 
-use crate::store::Author;
+use crate::store::{Author, write_private};
 use arctic_core::model::{PeerId, Rng, SigningKey, UnixTime};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use serde::{Deserialize, Serialize};
 use std::{
-    fs,
-    io::{self, Write},
-    os::unix::fs::{OpenOptionsExt, PermissionsExt},
+    fs, io,
+    os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 use zeroize::Zeroizing;
@@ -106,22 +105,11 @@ pub fn mint_as(
     let seed = Zeroizing::new(BASE64.encode(identity.key.seed()));
     let file = KeyFile { v: FILE_VERSION, peer_id: identity.peer_id, seed };
     let text = Zeroizing::new(serde_json::to_string(&file).map_err(|e| unwritable(e.into()))?);
-    write_text(data_dir, &text)?;
-    Ok(identity)
-}
-
-/// Atomically replaces the identity file `peer.key` with one that only its owner can read.
-pub fn write_text(data_dir: &Path, text: &str) -> Result<(), IdentityError> {
-    let path = data_dir.join(FILE_NAME);
     let partial = data_dir.join("peer.key.new");
-    let write = || -> io::Result<()> {
-        let mut out = fs::OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial)?;
-        out.write_all(text.as_bytes())?;
-        out.sync_all()?;
-        fs::rename(&partial, &path)?;
-        fs::File::open(data_dir)?.sync_all()
-    };
-    write().map_err(|source| IdentityError::Unwritable { path, source })
+    write_private(&partial, text.as_bytes()).map_err(unwritable)?;
+    fs::rename(partial, data_dir.join(FILE_NAME)).map_err(unwritable)?;
+    fs::File::open(data_dir).and_then(|directory| directory.sync_all()).map_err(unwritable)?;
+    Ok(identity)
 }
 
 #[cfg(test)]
