@@ -22,6 +22,7 @@ use super::{
     signed::{self, Claim, Signed},
     token,
 };
+use arctic_cluster::membership;
 use arctic_core::{
     model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet, lock},
     wire::request::{REVOCATIONS, check_clock},
@@ -116,7 +117,7 @@ async fn admit_and_handle(
     r.check_plain_http()?;
     r.check_size()?;
     r.check_proxied()?;
-    r.check_rate()?;
+    r.endpoint.rate.map_or(Ok(()), |class| r.take_rate(class))?;
     let recovery = r.recovery()?;
     r.check_license(recovery)?;
     let (proven, body) = r.authenticate(recovery, body).await?;
@@ -219,10 +220,6 @@ impl Request {
 
     fn declared_bytes(&self) -> Option<u64> {
         self.headers.get(CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse().ok())
-    }
-
-    fn check_rate(&self) -> Result<(), Refused> {
-        self.endpoint.rate.map_or(Ok(()), |class| self.take_rate(class))
     }
 
     fn take_rate(&self, class: RateClass) -> Result<(), Refused> {
@@ -348,26 +345,24 @@ impl Request {
         let key = self.key_of_sender(&signed.claim)?;
         let own_id = self.node().identity().ok_or_else(not_bootstrapped)?.peer_id;
         let reading = read_body(body, self.endpoint.body_max_bytes);
-        let body = self.api.unproven_bodies.read(self.source, self.declared_bytes(), reading).await?;
+        let body =
+            signed::read_unproven(&self.api.unproven_bodies, self.source, self.declared_bytes(), reading).await?;
         signed.check_signature((self.method.as_str(), self.path_and_query(), &body), own_id, &key)?;
         check_clock(&signed.claim)?;
         signed.check_nonce(&mut lock(&self.api.nonces), self.node().env().clock.mono())?;
         Ok((signed.claim, body.into()))
     }
 
+    /// Returns the key of the peer that a request claims to come from, and fails if that peer is not trusted. If it was
+    /// removed from the cluster, the error's `details` list the revocations, which say who removed it. The details also
+    /// tell this error apart from that of a malformed request.
     fn key_of_sender(&self, claim: &Claim) -> Result<PublicKey, Refused> {
-        match self.trusted_key(claim.sender)? {
-            Some(key) => Ok(key),
-            None => Err(self.not_trusted(claim.sender)?),
+        let peer = claim.sender;
+        if let Some(key) = self.trusted_key(peer)? {
+            return Ok(key);
         }
-    }
-
-    /// Builds the error for a request from an untrusted peer. If that peer was removed from the cluster, the error's
-    /// `details` list the revocations, which say who removed it. The details also tell this error apart from that of a
-    /// malformed request.
-    fn not_trusted(&self, peer: PeerId) -> Result<Refused, Refused> {
-        let grounds = self.node().grounds_against(peer)?;
-        Ok(unauthorized(format!("this agent does not trust {peer}")).with_details(json!({ REVOCATIONS: grounds })))
+        let grounds = self.node().store().read(|v| membership::grounds(v, peer))?;
+        Err(unauthorized(format!("this agent does not trust {peer}")).with_details(json!({ REVOCATIONS: grounds })))
     }
 
     fn trusted_key(&self, id: PeerId) -> Result<Option<PublicKey>, Refused> {
@@ -404,7 +399,7 @@ impl Request {
     fn check_api_access(&self) -> Result<(), Refused> {
         let login = self.endpoint.access == Access::Login;
         let operator = self.caller.is_operator() && self.endpoint.access != Access::PublicUnlessInternal;
-        if (login || operator) && self.is_internal() {
+        if (login || operator) && self.node().config().api_access == ApiAccess::Internal {
             return Err(Refused::new(
                 Code::ApiAccessInternal,
                 "this agent does not accept operator requests (API_ACCESS=internal)",
@@ -412,10 +407,6 @@ impl Request {
             .with_hint("connect to another agent of the cluster, or use the recovery token on this agent's host"));
         }
         Ok(())
-    }
-
-    fn is_internal(&self) -> bool {
-        self.node().config().api_access == ApiAccess::Internal
     }
 
     fn check_scope(&self) -> Result<(), Refused> {

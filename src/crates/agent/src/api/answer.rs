@@ -122,7 +122,7 @@ impl ApiAnswer {
     pub(super) fn object(&self) -> Option<&str> {
         self.object.as_deref()
     }
-    /// Forbids caching, for a response that contains a secret.
+    /// Forbids caching, for a stream or for a response that contains a secret.
     pub(super) fn uncached(self) -> Self {
         self.with(CACHE_CONTROL, HeaderValue::from_static("no-store"))
     }

@@ -46,14 +46,10 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
         requests.spawn(async move {
             let reply =
                 if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
-            (peer, name, reply)
+            Vec::from_iter(shown(peer, &name, reply))
         });
     }
-    let mut waiting_for = Vec::new();
-    for (peer, name, reply) in requests.join_all().await {
-        waiting_for.extend(shown(peer, &name, reply));
-    }
-    Ok(answer.with_fields(outcome(waiting_for)))
+    Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
 }
 
 /// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to

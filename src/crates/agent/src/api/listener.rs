@@ -10,7 +10,6 @@ use super::{
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::model::{Code, Refused, lock};
 use bytes::Bytes;
-use hyper::header::{CACHE_CONTROL, HeaderValue};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::{OwnedSemaphorePermit, mpsc, watch},
@@ -57,8 +56,7 @@ pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
     let (chunks, received) = mpsc::channel(CHUNKS_MAX);
     let listener = Listener { api: r.api.clone(), caller: r.caller.clone(), feed, chunks, _place: place };
     tokio::spawn(listener.run(from));
-    let answer = ApiAnswer::of_type("text/event-stream", "").streaming(received);
-    Ok(answer.with(CACHE_CONTROL, HeaderValue::from_static("no-store")))
+    Ok(ApiAnswer::of_type("text/event-stream", "").streaming(received).uncached())
 }
 
 /// Returns the sequence number after which an event or log stream starts, given the id of the `last` entry that the

@@ -78,7 +78,7 @@ pub struct Api {
     used: Mutex<credentials::LastUses>,
     old_secrets: Mutex<credentials::OldSecrets>,
     /// Limits how many large request bodies are buffered before their peer signatures are verified.
-    unproven_bodies: signed::UnprovenBodies,
+    unproven_bodies: slots::Slots,
     proxied: proxy::InFlight,
     /// Limits the number of open event and log streams.
     streams: Arc<Semaphore>,
@@ -99,7 +99,7 @@ impl Api {
             nonces: Mutex::default(),
             used: Mutex::default(),
             old_secrets: Mutex::default(),
-            unproven_bodies: signed::UnprovenBodies::default(),
+            unproven_bodies: slots::Slots::new(signed::UNPROVEN_BODIES_MAX),
             proxied: proxy::InFlight::default(),
             streams: Arc::new(Semaphore::new(listener::STREAMS_MAX)),
             stopping: CancellationToken::new(),

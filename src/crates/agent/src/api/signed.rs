@@ -21,7 +21,7 @@ use std::net::IpAddr;
 
 /// The maximum number of large peer-signed request bodies that are read at the same time. A signature can be verified
 /// only after the whole body is read, so this limits the memory that unverified senders can use.
-const UNPROVEN_BODIES_MAX: usize = 16;
+pub(super) const UNPROVEN_BODIES_MAX: usize = 16;
 const SMALL_BODY_BYTES: u64 = 64 * 1024;
 
 /// The nonces of earlier peer-signed requests, which are kept to detect replays. Requests that a peer makes for its
@@ -33,32 +33,22 @@ pub(super) struct Nonces {
     on_behalf: NonceMemory,
 }
 
-/// Limits the memory used by large request bodies whose peer signatures are not verified yet. Peer ids are public, so
-/// anyone can claim to be a peer.
-pub(super) struct UnprovenBodies(Slots);
-
-impl Default for UnprovenBodies {
-    fn default() -> Self {
-        Self(Slots::new(UNPROVEN_BODIES_MAX))
+/// Reads a request body whose peer signature is not verified yet. Peer ids are public, so anyone can claim to be a
+/// peer. A large body therefore needs one of the `slots`, which limits the memory that such senders can use.
+pub(super) async fn read_unproven<T>(
+    slots: &Slots,
+    source: IpAddr,
+    declared_bytes: Option<u64>,
+    reading: impl Future<Output = Result<T, Refused>>,
+) -> Result<T, Refused> {
+    if declared_bytes.is_some_and(|bytes| bytes <= SMALL_BODY_BYTES) {
+        return reading.await;
     }
-}
-
-impl UnprovenBodies {
-    pub(super) async fn read<T>(
-        &self,
-        source: IpAddr,
-        declared_bytes: Option<u64>,
-        reading: impl Future<Output = Result<T, Refused>>,
-    ) -> Result<T, Refused> {
-        if declared_bytes.is_some_and(|bytes| bytes <= SMALL_BODY_BYTES) {
-            return reading.await;
-        }
-        let crowded = || {
-            Refused::new(Code::RateLimited, "too many large requests are arriving at the same time; try again in 1 s")
-                .with_details(json!({ RETRY_AFTER_S: 1 }))
-        };
-        self.0.take(source).ok_or_else(crowded)?.run(reading).await.ok_or_else(crowded)?
-    }
+    let crowded = || {
+        Refused::new(Code::RateLimited, "too many large requests are arriving at the same time; try again in 1 s")
+            .with_details(json!({ RETRY_AFTER_S: 1 }))
+    };
+    slots.take(source).ok_or_else(crowded)?.run(reading).await.ok_or_else(crowded)?
 }
 
 /// The headers in which a peer says who makes an API request, parsed but not yet verified.

@@ -49,7 +49,7 @@ where
     let (author, requester) = (r.identity()?, requester(r));
     let remote_at = is_remote(r, author.peer_id).await?.then(|| r.now());
     let value = write(r, move |tx| tx.tracked(&author, requester, remote_at, f)).await?;
-    r.node().sites().save_guards();
+    r.node().cluster().sites.save_guards();
     Ok(value)
 }
 

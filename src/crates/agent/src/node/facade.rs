@@ -1,34 +1,12 @@
 //! The methods that the API, the CLI and the simulator call on a [`Node`]. Each method forwards to the component that
-//! does the work, and is documented there.
+//! does the work, and is documented there. `src/released` needs the public ones. Code in this crate can also reach a
+//! component directly, as in `node.cluster().sites`.
 
 use super::{
-    Node,
-    cluster::{
-        gossip::SyncOutcome,
-        invite::Invited,
-        join::{AddPeer, Added, examine::Examined},
-        lock::{LockOptions, LockView},
-        membership::{
-            bootstrap::{BootstrapRequest, Bootstrapped},
-            init::ClusterInit,
-        },
-        view::{ClusterView, PeerHealth},
-    },
-    diagnostics::{
-        figures::{PeerFigures, PeerInterval},
-        perf::{MeasuredCall, PathPerf, PerfOptions},
-        ping::Plane,
-    },
-    events::{audit::AuditEntry, history::History, log::EventLog},
-    process::{config::Config, identity::Identity},
-    reachability::{
-        Reachability,
-        peer_client::{PeerAnswer, PeerRequest},
-        relay::Purpose,
-        switched::Switched,
-    },
+    AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, Cluster, ClusterInit, ClusterView, Config, Diagnostics,
+    EventLog, Examined, History, Identity, Invited, LockOptions, LockView, Node, PathPerf, PeerAnswer, PeerHealth,
+    PeerRequest, PerfOptions, Plane, Reachability, Switched, SyncOutcome, UplinkStatus, reachability::relay::Purpose,
     state::peers,
-    uplinks::UplinkStatus,
 };
 use crate::{
     reconcile::Status,
@@ -66,6 +44,14 @@ use tokio::sync::{mpsc, watch};
 
 /// Methods that access the agent's state and logs, and that query the engines.
 impl Node {
+    pub(crate) fn cluster(&self) -> &Cluster {
+        &self.inner.cluster
+    }
+
+    pub(crate) fn diagnostics(&self) -> &Diagnostics {
+        &self.inner.diagnostics
+    }
+
     pub fn is_contested(&self) -> bool {
         peers::is_contested(self.store())
     }
@@ -106,12 +92,14 @@ impl Node {
         self.inner.shared.engines.traffic()
     }
 
+    /// Returns the flows through this agent, including those that were rejected.
     pub fn flows(&self, filter: &FlowFilter) -> Flows {
-        self.inner.shared.engines.flows(filter)
+        self.inner.shared.engines.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
+    /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
     pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
-        self.inner.shared.engines.arrivals_of(peer)
+        self.inner.shared.engines.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
     }
 
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
@@ -225,12 +213,8 @@ impl Node {
     }
 }
 
-/// Methods for joining and leaving a cluster.
+/// Methods for joining and leaving a cluster, and for renewing its license.
 impl Node {
-    pub(crate) async fn check_editable(&self, is_edited: impl Fn(&str) -> bool) -> Result<(), Refused> {
-        self.inner.cluster.upkeep.check_editable(is_edited).await
-    }
-
     pub async fn leave_cluster(&self) -> Result<Deactivation, Refused> {
         self.inner.cluster.membership.leave_cluster().await
     }
@@ -247,29 +231,12 @@ impl Node {
         self.inner.cluster.membership.check_bootstrap(request)
     }
 
-    pub(crate) fn check_unbootstrapped(&self) -> Result<(), Refused> {
-        self.inner.cluster.membership.check_unbootstrapped()
-    }
-
     pub async fn init_cluster(&self, force: bool, dry_run: bool) -> Result<ClusterInit, Refused> {
         self.inner.cluster.membership.init_cluster(force, dry_run).await
     }
-}
 
-/// Methods for renewing the license.
-impl Node {
     pub async fn update_license(&self, document: &Value, dry_run: bool) -> Result<Arc<Entitlement>, Refused> {
         self.inner.cluster.licensing.update_license(document, dry_run).await
-    }
-
-    #[cfg(test)]
-    pub(crate) async fn tick_license(&self) {
-        self.inner.cluster.licensing.tick_license().await;
-    }
-
-    #[cfg(test)]
-    pub(crate) async fn persist_license_clock(&self) {
-        self.inner.cluster.licensing.persist_license_clock().await;
     }
 }
 
@@ -308,10 +275,6 @@ impl Node {
         self.inner.cluster.sites.offers().await
     }
 
-    pub(crate) fn sites(&self) -> &super::cluster::sites::Sites {
-        &self.inner.cluster.sites
-    }
-
     pub fn policy_refusals(&self) -> std::collections::BTreeMap<String, u64> {
         self.inner.shared.engines.questions().map(|engines| engines.policy_refusals()).unwrap_or_default()
     }
@@ -331,10 +294,10 @@ impl Node {
     }
 }
 
-/// Methods for handshakes, and for approving hosts that ask to join.
+/// Methods for adding and removing peers, and for approving hosts that ask to join.
 impl Node {
     pub async fn add_peer(&self, request: AddPeer) -> Result<Added, Refused> {
-        self.inner.cluster.handshakes.add_peer(request).await
+        self.add_peer_with(request, false).await
     }
 
     pub async fn add_peer_with(&self, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
@@ -353,11 +316,6 @@ impl Node {
         self.inner.cluster.handshakes.examine_peer(request).await
     }
 
-    #[cfg(test)]
-    pub fn open_handshakes(&self) -> usize {
-        self.inner.cluster.handshakes.open_handshakes()
-    }
-
     pub fn hold_call_back(&self, session: SessionId, switched: impl Into<Switched>) -> Result<(), Refused> {
         self.inner.cluster.handshakes.hold_call_back(session, switched.into())
     }
@@ -373,16 +331,9 @@ impl Node {
     pub async fn reject_host(&self, host: &WaitingHost) -> Result<(), Refused> {
         self.inner.cluster.handshakes.reject_host(host).await
     }
-}
 
-/// Methods for removing other peers from the cluster.
-impl Node {
     pub async fn remove_peer(&self, peer: PeerId) -> Result<(), Refused> {
         self.inner.cluster.decisions.remove_peer(peer).await
-    }
-
-    pub(crate) fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
-        self.inner.cluster.decisions.grounds_against(peer)
     }
 
     pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
@@ -396,22 +347,8 @@ impl Node {
         self.inner.cluster.gossip.gossip_message(from, op, body).await
     }
 
-    pub(crate) fn gossip(&self) -> &super::cluster::gossip::GossipDriver {
-        &self.inner.cluster.gossip
-    }
-
     pub fn tell_who_waits(&self, peer: PeerId, key: &RecordKey) -> Result<(), StoreError> {
         self.inner.cluster.gossip.tell_who_waits(peer, key)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
-        self.inner.cluster.gossip.believes(peer, request, answer, instance)
-    }
-
-    #[cfg(test)]
-    pub(crate) fn is_signed_conflict(&self, peer: PeerId, request: &[u8], answer: &[u8]) -> bool {
-        self.inner.cluster.gossip.is_signed_conflict(peer, request, answer)
     }
 
     pub async fn sync(&self) -> SyncOutcome {
@@ -426,38 +363,16 @@ impl Node {
         self.inner.cluster.health.peer_health(peer)
     }
 
-    pub(crate) fn peer_figures(&self, peer: PeerId) -> Option<PeerFigures> {
-        self.inner.diagnostics.figures.of(peer)
-    }
-
     /// Returns the address at which a peer has proved its key, for a request that came inside the session or a relay.
     pub(crate) fn address_of(&self, peer: PeerId) -> Option<IpAddr> {
-        let of_session =
-            || Some(self.inner.shared.engines.questions()?.session(peer)?.preferred()?.path.remote()?.ip());
+        let of_session = || Some(self.session(peer)?.preferred()?.path.remote()?.ip());
         of_session()
             .or_else(|| self.reachability().proven_addresses().borrow().get(&peer).copied()?)
             .map(|ip| ip.to_canonical())
     }
 
-    /// Returns the delay that queues add to the RTT of the session with a peer.
-    pub(crate) fn queue_delay(&self, peer: PeerId) -> Option<Duration> {
-        self.inner.shared.engines.questions()?.session(peer)?.queue_delay()
-    }
-
-    pub(crate) fn peer_history(&self, peer: PeerId) -> Vec<PeerInterval> {
-        self.inner.diagnostics.figures.history_of(peer)
-    }
-
-    pub(crate) fn total_history(&self) -> Vec<PeerInterval> {
-        self.inner.diagnostics.figures.total_history()
-    }
-
     pub(crate) fn session(&self, peer: PeerId) -> Option<arctic_core::model::SessionReport> {
         self.inner.shared.engines.questions()?.session(peer)
-    }
-
-    pub(crate) fn clock_offset(&self, peer: PeerId) -> Option<f64> {
-        self.inner.cluster.health.clock_offset(peer)
     }
 
     pub(crate) fn reports(&self) -> &super::Reports {
@@ -557,14 +472,6 @@ impl Node {
 
     pub async fn perf(&self, peer: PeerId, options: PerfOptions) -> Result<PathPerf, Refused> {
         self.inner.diagnostics.perf.perf(peer, options).await
-    }
-
-    pub(crate) async fn perf_call(&self, peer: PeerId, options: PerfOptions) -> Result<Vec<MeasuredCall>, Refused> {
-        self.inner.diagnostics.perf.perf_call(peer, options).await
-    }
-
-    pub(crate) async fn probe_peer(&self, peer: PeerId) -> Option<bool> {
-        self.inner.diagnostics.liveness.probe_peer(peer).await
     }
 
     pub(crate) async fn probe_others(&self) -> Result<Vec<Finding>, StoreError> {

@@ -66,7 +66,7 @@ impl Node {
         let Shared { env, config, events, lifecycle, .. } = &self.inner.shared;
         let addr = config.api_bind;
         let listener = env.net.listen(addr).await.map_err(|source| RunError::Bind { addr, source })?;
-        let listener = self.inner.reachability.listen_both_ways(listener);
+        let listener = self.inner.reachability.arrivals.join(listener);
         let _links = EndLinks(&self.inner.reachability);
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
         events.record([NewEvent::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);

@@ -65,7 +65,7 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
         return Ok(());
     }
     // Scripts rely on this error to recognise an agent that is already set up, whichever address they call from.
-    r.node().check_unbootstrapped()?;
+    r.node().cluster().membership.check_unbootstrapped()?;
     let reason = match (&config.bootstrap_from, config.api_access) {
         (Some(_), _) => "the agent's BOOTSTRAP_FROM setting does not list this address",
         (None, ApiAccess::Internal) => "the agent has API_ACCESS=internal",

@@ -48,19 +48,9 @@ async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Re
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
     let mut pending: Vec<PendingChange> = here.iter().map(|here| received(&shown(own_id, here))).collect();
-    let mut unreached = Vec::new();
-    if !is_local(r)? {
-        let (answers, silent) = ask_other_peers::<PendingList>(r, Method::GET, "").await?;
-        pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
-        unreached = silent;
-    }
+    let (answers, unreached) = ask_other_peers::<PendingList>(r, Method::GET, "").await?;
+    pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
     Ok((pending, unreached))
-}
-
-/// Returns whether a request to `/v1/cluster/pending-confirm` concerns only this agent rather than the whole cluster.
-/// That is the case if the request has `local=true` or another peer forwarded it.
-fn is_local(r: &Request) -> Result<bool, Refused> {
-    Ok(r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false))
 }
 
 /// Sends a request for `/v1/cluster/pending-confirm` to every other trusted peer, and returns the responses and the
@@ -71,6 +61,10 @@ async fn ask_other_peers<T: FromJson>(
     method: Method,
     more: &str,
 ) -> Result<(Vec<T>, Vec<PeerId>), Refused> {
+    // A request that has `local=true`, or that another peer has forwarded, concerns only this agent.
+    if r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false) {
+        return Ok((Vec::new(), Vec::new()));
+    }
     let own_id = r.identity()?.peer_id;
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let others = peers.into_iter().map(|p| p.peer_id).filter(|id| *id != own_id);
@@ -125,7 +119,7 @@ pub(in crate::api) async fn begin(r: Request) -> ApiResult {
     let named = r.node().store().read(|v| membership::keep_services(v, &author, &services))?;
     let ids = named.iter().filter_map(|kept| Some(kept.was.as_ref()?.id.to_string()));
     let ids = Vec::from_iter(ids.chain(site.then(|| own_id.to_string())));
-    r.node().check_editable(|id| ids.iter().any(|named| named == id)).await?;
+    r.node().cluster().upkeep.check_editable(|id| ids.iter().any(|named| named == id)).await?;
     let (now, requester) = (r.now(), transaction::requester(&r));
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
@@ -164,7 +158,7 @@ pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
         return Err(invalid("parameter `id` must be the id of a pending change"));
     }
     let more = wanted.as_ref().map_or(String::new(), |id| format!("&id={id}"));
-    let (own_id, wanted) = (r.identity()?.peer_id, wanted);
+    let own_id = r.identity()?.peer_id;
     let here = transaction::write(&r, move |tx| {
         let pending = tx.pending_confirm()?.filter(|p| wanted.as_ref().is_none_or(|id| *id == p.id));
         if pending.is_some() {
@@ -174,12 +168,8 @@ pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
     });
     let mut confirmed: Vec<PendingChange> =
         here.await?.iter().map(|pending| received(&shown(own_id, pending))).collect();
-    let mut unreached = Vec::new();
-    if !is_local(&r)? {
-        let dry = if r.dry_run { "&dry_run=true" } else { "" };
-        let (answers, silent) = ask_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
-        confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
-        unreached = silent;
-    }
+    let dry = if r.dry_run { "&dry_run=true" } else { "" };
+    let (answers, unreached) = ask_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
+    confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
     ApiAnswer::ok(&sorted(&ConfirmedView { confirmed, unreached }))
 }

@@ -32,7 +32,7 @@ pub(in crate::api) async fn handshake_finish(r: Request) -> ApiResult {
 pub(in crate::api) async fn heartbeat(r: Request) -> ApiResult {
     let caller = r.peer()?;
     if r.channel_key.is_some() {
-        let gossip = r.node().gossip();
+        let gossip = &r.node().cluster().gossip;
         let changed = match r.headers.get(HEADER_UNCHANGED).map(|text| text.to_str().unwrap_or_default()) {
             Some(fingerprints) => {
                 gossip.unchanged_heartbeat(caller, fingerprints, Claim::read(&r.headers)?.timestamp).await?
@@ -53,7 +53,7 @@ pub(in crate::api) async fn heartbeat(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn roster(r: Request) -> ApiResult {
-    Ok(ApiAnswer::encoded(r.node().gossip().serve_roster(r.peer()?, &r.body)?))
+    Ok(ApiAnswer::encoded(r.node().cluster().gossip.serve_roster(r.peer()?, &r.body)?))
 }
 
 pub(in crate::api) async fn reconcile(r: Request) -> ApiResult {

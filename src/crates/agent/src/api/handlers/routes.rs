@@ -116,7 +116,7 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
-    r.node().check_editable(|id| id == service.id.to_string()).await?;
+    r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let mut warnings = warnings(&requests, &host.networks());
     let added = transaction::configure(&r, move |tx| {
@@ -236,7 +236,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
-    r.node().check_editable(|id| id == service.id.to_string()).await?;
+    r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await?;
     let updated = transaction::configure(&r, move |tx| {
         let mut service = tx.service_record(service.id)?.ok_or_else(just_deleted)?;
         let at = position(&service.body, id)?;
@@ -297,7 +297,7 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
-    r.node().check_editable(|id| id == service.id.to_string()).await?;
+    r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await?;
     let left = transaction::configure(&r, move |tx| {
         let mut body = tx.service(service.id)?.ok_or_else(just_deleted)?.body;
         let at = position(&body, id)?;

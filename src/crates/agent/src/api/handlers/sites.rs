@@ -45,10 +45,10 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let author = r.identity()?;
     let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
-    let editable = r.node().check_editable(|id| id == author.peer_id.to_string()).await;
+    let editable = r.node().cluster().upkeep.check_editable(|id| id == author.peer_id.to_string()).await;
     if options.forget.is_some() {
         // The offers are applied first, because the network to forget may have lost its route only a moment ago.
-        r.node().sites().follow_offers().await?;
+        r.node().cluster().sites.follow_offers().await?;
     }
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
     let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
@@ -79,8 +79,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     });
     let site = site.await?;
     // The guard is in the automatic services. If they cannot be written now, their driver reports that and tries again.
-    if sets_guard && r.node().sites().follow_offers().await.is_ok() {
-        r.node().sites().save_guards();
+    if sets_guard && r.node().cluster().sites.follow_offers().await.is_ok() {
+        r.node().cluster().sites.save_guards();
     }
     respond(&r, site)
 }

@@ -43,10 +43,8 @@ pub(super) fn parameter(name: &str) -> Value {
         "target_peer_id" => (id(), "List only services with this target peer. Fallback targets do not count."),
         "service_id" => (id(), "List only flows of this service."),
         "state" => (json!({"enum": FlowState::ALL}), "List only flows in this state."),
-        "from" => {
-            (json!({"type": "string", "format": "date-time"}), "Begin with this hour; the default is midnight UTC.")
-        }
-        "to" => (json!({"type": "string", "format": "date-time"}), "End at this time; the default is now."),
+        "from" => (at(), "Begin with this hour; the default is midnight UTC."),
+        "to" => (at(), "End at this time; the default is now."),
         "by" => (
             json!({"type": "array", "minItems": 1, "items": {"enum": crate::node::usage::Dimension::ALL}}),
             "Group by these comma-separated fields; the default is client.",

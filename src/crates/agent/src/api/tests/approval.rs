@@ -167,7 +167,7 @@ async fn an_identity_conflict_counts_only_if_the_peer_signed_it_for_this_request
     add(&a, &b).await.expect(201);
     let counts = |details: Value| {
         let answer = json!({"error": "conflict", "code": "IDENTITY_CONFLICT", "details": details});
-        a.node.is_signed_conflict(b.id(), b"heartbeat", answer.to_string().as_bytes())
+        a.node.cluster().gossip.is_signed_conflict(b.id(), b"heartbeat", answer.to_string().as_bytes())
     };
     let signed =
         |key: &SigningKey, request: &[u8]| json!({"signature": conflict_transcript(a.id(), request).sign(key)});
@@ -191,7 +191,7 @@ async fn only_a_signed_heartbeat_response_can_announce_a_new_instance_of_a_peer(
         }
         let answer =
             crate::node::PeerAnswer { status: 200, headers, body: "answer".into(), round_trip: Default::default() };
-        a.node.believes(b.id(), b"heartbeat", &answer, "another instance")
+        a.node.cluster().gossip.believes(b.id(), b"heartbeat", &answer, "another instance")
     };
     let key = b.node.identity().unwrap().key.clone();
     assert!(counts(Some((&key, b"heartbeat"))));

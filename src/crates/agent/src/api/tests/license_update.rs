@@ -319,7 +319,7 @@ async fn every_license_state_survives_a_restart_even_if_the_clock_is_set_back() 
         let agent = Agent::bootstrapped().await;
         // Advance both clocks, so that the agent suspects no clock jump. A new state is saved as soon as it is reached.
         agent.clock.advance(u32::try_from(365 + days).unwrap() * DAY);
-        agent.node.tick_license().await;
+        agent.node.cluster().licensing.tick_license().await;
         assert_eq!(agent.node.entitlement().unwrap().state, state);
         agent.clock.set_unix(START.minus(20 * 365 * DAY));
         let agent = agent.restarted(|_| {}).await;
@@ -332,21 +332,21 @@ async fn every_license_state_survives_a_restart_even_if_the_clock_is_set_back() 
 async fn a_restart_preserves_clock_suspicion_high_water_mark_and_warning_time() {
     let kept = |agent: &Agent| -> Value { agent.node.store().read(|v| v.license_clock()).unwrap().unwrap() };
     let agent = Agent::expired_for(1).await;
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     let warned = kept(&agent)["warned_at"].clone();
     assert!(warned.is_string(), "{warned}");
     agent.clock.advance(DAY / 2);
     let agent = agent.restarted(|_| {}).await;
-    agent.node.tick_license().await;
-    agent.node.persist_license_clock().await;
+    agent.node.cluster().licensing.tick_license().await;
+    agent.node.cluster().licensing.persist_license_clock().await;
     assert_eq!(kept(&agent)["warned_at"], warned, "the last warning was less than a day ago");
     agent.clock.advance(DAY / 2);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_ne!(kept(&agent)["warned_at"], warned);
 
     let mark = kept(&agent)["mark"].clone();
     agent.clock.jump(100 * DAY);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_eq!(
         agent.node.entitlement().unwrap().state,
         State::ReadOnly,
@@ -355,8 +355,8 @@ async fn a_restart_preserves_clock_suspicion_high_water_mark_and_warning_time() 
     let mut agent = agent;
     for hours in [0, 8, 8] {
         agent.clock.advance(hours * DAY / 24);
-        agent.node.tick_license().await;
-        agent.node.persist_license_clock().await;
+        agent.node.cluster().licensing.tick_license().await;
+        agent.node.cluster().licensing.persist_license_clock().await;
         agent = agent.restarted(|_| {}).await;
         assert!(agent.node.entitlement().unwrap().clock_suspect, "after {hours} h more");
         assert_eq!(kept(&agent)["mark"], mark);
@@ -364,7 +364,7 @@ async fn a_restart_preserves_clock_suspicion_high_water_mark_and_warning_time() 
     let lead = agent.node.store().read::<_, StoreError>(|v| v.license_clock::<ClockSnapshot>()).unwrap().unwrap().lead;
     assert!(lead.is_some());
     agent.clock.advance(8 * DAY / 24);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_eq!(agent.node.entitlement().unwrap().state, State::Suspended, "24 h of uptime, over three starts");
     assert_ne!(kept(&agent)["mark"], mark);
 }
@@ -374,12 +374,12 @@ async fn the_start_and_end_of_clock_suspicion_survive_an_immediate_crash() {
     let agent = Agent::bootstrapped().await;
     let in_doubt = |agent: &Agent| agent.node.entitlement().unwrap().clock_suspect;
     agent.clock.jump(100 * DAY);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_eq!((agent.node.entitlement().unwrap().state, in_doubt(&agent)), (State::Valid, true));
     let agent = agent.restarted(|_| {}).await;
     assert!(in_doubt(&agent));
     agent.clock.set_unix(START);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert!(!in_doubt(&agent));
     let agent = agent.restarted(|_| {}).await;
     assert!(!in_doubt(&agent));
@@ -390,14 +390,14 @@ async fn a_corrected_clock_restores_the_state_and_its_warning() {
     let agent = Agent::bootstrapped().await;
     let before = agent.caller.get("/v1/license").await.expect(200);
     agent.clock.jump(3650 * DAY);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     // By this clock, the access token expired long ago.
     let recovery = [("x-arctic-recovery", RECOVERY)];
     let shown = agent.caller.send(Method::GET, "/v1/license", &recovery, "").await.expect(200);
     assert_eq!((&shown["state"], &shown["clock_suspect"]), (&json!("read_only"), &json!(true)));
     assert!(shown["warnings"].as_array().unwrap().iter().any(|w| w.as_str().unwrap().contains("clock")), "{shown}");
     agent.clock.set_unix(START);
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_eq!(agent.caller.get("/v1/license").await.expect(200), before);
 }
 

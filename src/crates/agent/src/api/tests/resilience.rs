@@ -184,14 +184,14 @@ async fn the_keys_of_an_unfinished_handshake_are_wiped_on_a_timer() {
         api_port: handshake::default_api_port(),
     };
     agent.caller.post("/v1/handshake/init", serde_json::to_value(init).unwrap()).await.expect(200);
-    assert_eq!(agent.node.open_handshakes(), 1);
+    assert_eq!(agent.node.cluster().handshakes.open_handshakes(), 1);
     // The sync makes the gossip task reset its timer, which then fires without a further request.
     let moment = Duration::from_millis(200);
     clock.advance(SESSION_LIFETIME - moment);
     agent.caller.post("/v1/cluster/sync", json!({})).await.expect(200);
-    assert_eq!(agent.node.open_handshakes(), 1);
+    assert_eq!(agent.node.cluster().handshakes.open_handshakes(), 1);
     clock.advance(2 * moment);
-    until(|| agent.node.open_handshakes() == 0).await;
+    until(|| agent.node.cluster().handshakes.open_handshakes() == 0).await;
 }
 
 #[tokio::test]

@@ -93,10 +93,10 @@ async fn a_suspected_clock_jump_is_saved_immediately() {
     let marked = |at: UnixTime| (at, None);
     let start = agent.clock.unix();
     agent.clock.advance(Duration::from_secs(60));
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert_eq!((kept().mark, kept().lead), marked(start), "a normal tick within the hour writes nothing");
     agent.clock.jump(Duration::from_secs(3 * 86_400));
-    agent.node.tick_license().await;
+    agent.node.cluster().licensing.tick_license().await;
     assert!(kept().lead.is_some());
     assert!(agent.node.entitlement().unwrap().clock_suspect);
 }

@@ -9,7 +9,7 @@ use crate::{
             identity::Identity,
             lifecycle::{Exit, Lifecycle, Phase},
         },
-        reachability::targets::PathWatcher,
+        reachability::{Reachability, targets::PathWatcher},
         state::{EngineHandle, LocalPeer, Shared},
     },
     reconcile::{
@@ -22,7 +22,7 @@ use arctic_core::{
     routing::{Forwarding, Paths},
 };
 use arctic_host::{
-    env::{Detours, EngineSetup, Env, InterceptPorts, RunningEngines, TunnelState, UsageMeter},
+    env::{EngineSetup, Env, InterceptPorts, RunningEngines, TunnelState, UsageMeter},
     kernel::{Intercept, Kernel, KernelError, MarkMask, PolicyRouting},
 };
 use std::{
@@ -78,19 +78,13 @@ pub struct Applier {
     engines: Arc<EngineHandle>,
     status: Arc<watch::Sender<Status>>,
     usage: Arc<UsageMeter>,
-    detours: Arc<dyn Detours>,
     paths: Arc<PathWatcher>,
     predecessors: Arc<Predecessors>,
     wake: Notify,
 }
 
 impl Applier {
-    pub fn new(
-        shared: &Shared,
-        detours: Arc<dyn Detours>,
-        paths: &Arc<PathWatcher>,
-        predecessors: &Arc<Predecessors>,
-    ) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, predecessors: &Arc<Predecessors>) -> Arc<Self> {
         Arc::new(Self {
             env: shared.env.clone(),
             config: shared.config.clone(),
@@ -105,8 +99,7 @@ impl Applier {
             engines: shared.engines.clone(),
             status: shared.status.clone(),
             usage: shared.usage.clone(),
-            detours,
-            paths: paths.clone(),
+            paths: PathWatcher::new(shared, reachability),
             predecessors: predecessors.clone(),
             wake: Notify::default(),
         })
@@ -239,8 +232,8 @@ impl Applier {
         };
         drop(reserved);
         let setup = engine_setup(&self.config, &identity, self.findings.clone());
-        let retired = self.predecessors.engines();
-        let setup = EngineSetup { detours: self.detours.clone(), usage: self.usage.clone(), retired, ..setup };
+        let (detours, retired) = (self.paths.reachability.detours(), self.predecessors.engines());
+        let setup = EngineSetup { detours, usage: self.usage.clone(), retired, ..setup };
         let mut pause = ENGINE_RETRY_FIRST;
         loop {
             let started = self.env.engines.start(setup.clone(), forwarding.clone()).await;
@@ -270,9 +263,7 @@ impl Applier {
             addresses.send_if_modified(|known| std::mem::replace(known, found.clone()) != found);
             tokio::select! {
                 biased;
-                changed = revision.changed() => if changed.is_err() {
-                    return std::future::pending().await;
-                },
+                Ok(()) = revision.changed() => {}
                 () = self.wake.notified() => addresses.send_modify(|_| ()),
                 () = tokio::time::sleep(RESOLVE_INTERVAL) => {}
             }

@@ -6,12 +6,7 @@ pub mod boot;
 pub mod confirm;
 pub mod kernel;
 
-use super::{
-    process::handover::Predecessors,
-    reachability::{Reachability, targets::PathWatcher},
-    state::Shared,
-    uplinks::Uplinks,
-};
+use super::{process::handover::Predecessors, reachability::Reachability, state::Shared, uplinks::Uplinks};
 use applied::ApplyProgress;
 use confirm::ConfirmTimer;
 use kernel::Applier;
@@ -30,9 +25,8 @@ impl Apply {
         predecessors: &Arc<Predecessors>,
         uplinks: &Arc<Uplinks>,
     ) -> Self {
-        let paths = PathWatcher::new(shared, reachability);
         Self {
-            applier: Applier::new(shared, reachability.detours(), &paths, predecessors),
+            applier: Applier::new(shared, reachability, predecessors),
             progress: ApplyProgress::new(shared, reachability),
             confirm: ConfirmTimer::new(shared, reachability, uplinks),
         }

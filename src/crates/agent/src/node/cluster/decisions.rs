@@ -5,7 +5,7 @@ use crate::{
     node::state::{LocalPeer, Shared, SharedMember},
     store::{Store, StoreError, Tx},
 };
-use arctic_cluster::membership::{self, FollowUp, Member, Own, VOUCHER_CHECK_INTERVAL};
+use arctic_cluster::membership::{FollowUp, Member, Own, VOUCHER_CHECK_INTERVAL};
 use arctic_core::{
     model::{Code, PeerId, Refused, UnixTime},
     wire::record::Record,
@@ -77,13 +77,8 @@ impl Decisions {
         Ok(())
     }
 
-    /// Returns the signed records, such as revocations, that explain why this agent does not trust `peer`.
-    pub fn grounds_against(&self, peer: PeerId) -> Result<Vec<Record>, StoreError> {
-        self.store.read(|v| membership::grounds(v, peer))
-    }
-
     /// Gossips the tombstone with which this agent deleted a service whose owning peer has left the cluster.
-    /// [`membership::delete_service_of_departed`] writes such tombstones.
+    /// [`arctic_cluster::membership::delete_service_of_departed`] writes such tombstones.
     pub fn tell_of_tombstone(&self, tombstone: &Record) -> Result<(), Refused> {
         Ok(self.follow(vec![FollowUp::Trust(vec![tombstone.clone()])])?)
     }

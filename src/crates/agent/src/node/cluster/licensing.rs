@@ -58,10 +58,6 @@ impl Licensed {
         Arc::new(Entitlement::new(self.document.clone(), &self.clock))
     }
 
-    pub fn document(&self) -> Arc<LicenseDocument> {
-        self.document.clone()
-    }
-
     pub fn kept(&self) -> KeptLicensing {
         KeptLicensing { clock: self.clock.snapshot(), warned_at: self.warned_at }
     }

@@ -345,9 +345,7 @@ impl ClusterLock {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                changed = revision.changed() => if changed.is_err() {
-                    return;
-                },
+                Ok(()) = revision.changed() => {}
                 () = tokio::time::sleep(wait.unwrap_or(IDLE_WAIT)) => {}
             }
         }

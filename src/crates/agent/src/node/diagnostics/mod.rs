@@ -33,15 +33,14 @@ impl Diagnostics {
         health: &Arc<HealthView>,
         uplinks: &Arc<super::Uplinks>,
     ) -> Self {
-        let pinger = Pinger::new(shared, reachability);
-        let perf = PerfRunner::new(shared, reachability, health, &pinger);
+        let perf = PerfRunner::new(shared, reachability, health);
         Self {
             throttling: ThrottleWatcher::new(shared, reachability, &perf),
             doctor: Doctor::new(shared, health),
             figures: Figures::new(shared, reachability, uplinks),
             liveness: Liveness::new(shared, reachability),
+            pinger: Pinger::new(shared, reachability),
             perf,
-            pinger,
         }
     }
 }

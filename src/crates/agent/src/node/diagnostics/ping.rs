@@ -7,7 +7,7 @@ use crate::node::{
 use arctic_core::model::{PeerId, Transport};
 use arctic_host::env::{Echo, EchoError};
 use serde::Serialize;
-use std::{io, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 
 /// The pause between two probes of `arctic ping` over the same transport.
@@ -111,7 +111,7 @@ impl ProbeResults {
 }
 
 /// Probes a peer over the API, one transport or the IP tunnel.
-pub struct Prober<'a> {
+struct Prober<'a> {
     pinger: &'a Pinger,
     peer: PeerId,
     by: By,
@@ -126,11 +126,7 @@ enum By {
     Tunnel,
 }
 
-impl<'a> Prober<'a> {
-    pub fn to_api(pinger: &'a Pinger, peer: PeerId) -> Self {
-        Self { pinger, peer, by: By::Api, line: None }
-    }
-
+impl Prober<'_> {
     async fn probe_repeatedly(mut self, count: u32) -> ProbeResults {
         let mut results = ProbeResults::default();
         let asked = async {
@@ -155,7 +151,8 @@ impl<'a> Prober<'a> {
     async fn ask(&mut self) -> Result<(Echo, Option<String>), EchoError> {
         let by = match self.by {
             By::Api => {
-                let (round_trip, host) = self.probe_api().await.map_err(|e| EchoError::Silent(e.to_string()))?;
+                let probed = self.pinger.reachability.probe_api(self.peer, &mut self.line).await;
+                let (round_trip, host) = probed.map_err(|e| EchoError::Silent(e.to_string()))?;
                 return Ok((Echo { round_trip, at: None, mtu: None, sent: 1, lost: 0 }, Some(host)));
             }
             By::Transport(transport) => Some(transport),
@@ -165,14 +162,6 @@ impl<'a> Prober<'a> {
         let echo = questions.echo(self.peer, by).await?;
         let at = echo.at.map(|at| at.to_string());
         Ok((echo, at))
-    }
-
-    /// Probes the peer's API. Returns the RTT and the endpoint that responded.
-    pub async fn probe_api(&mut self) -> io::Result<(Duration, String)> {
-        match self.pinger.reachability.link(self.peer) {
-            Some(link) => link.probe().await,
-            None => self.pinger.reachability.probe_in_plain_http(self.peer, &mut self.line).await,
-        }
     }
 }
 

@@ -157,9 +157,7 @@ fn after<T>(kept: &VecDeque<Arc<Numbered<T>>>, number: u64) -> impl Iterator<Ite
 
 impl Files {
     fn older(&self) -> PathBuf {
-        let mut name = self.current.clone().into_os_string();
-        name.push(".1");
-        name.into()
+        self.current.with_added_extension("1")
     }
 
     fn append<T: Serialize>(&mut self, batch: &[Arc<Numbered<T>>], lines_max: usize) -> io::Result<()> {

@@ -419,12 +419,7 @@ impl Observer {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                changed = revision.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    is_stale = true;
-                }
+                Ok(()) = revision.changed() => is_stale = true,
                 _ = entitlement.changed() => {}
                 _ = status.changed() => {}
                 () = self.events.wake.notified() => {}

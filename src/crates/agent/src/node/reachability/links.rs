@@ -21,7 +21,7 @@ use arctic_core::{
     routing::is_site_private,
     wire::channel::{Frame, Hello},
 };
-use arctic_host::env::{BoxStream, Detours};
+use arctic_host::env::BoxStream;
 use arctic_host::log::peer_span;
 use std::{
     collections::BTreeMap,
@@ -409,7 +409,7 @@ async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
         }
         if let Some(this) = this.upgrade() {
             changes.into_iter().for_each(|(change, skipped)| this.record_path_change(change, skipped));
-            let detours = (this.relays(link.peer), this.neighbour_address(link.peer));
+            let detours = (this.session_relays(link.peer), this.neighbour(link.peer));
             if let Some(engines) = this.engines.questions().filter(|_| detours != told) {
                 told = detours;
                 engines.on_detours_changed(link.peer);

@@ -45,13 +45,8 @@ use arctic_cluster::{
     link::{ChannelPath, Need},
     membership::{Detour, Reached},
 };
-use arctic_core::{
-    model::{Code, Endpoint, PathChange, PeerId, Refused, lock},
-    wire::detour::DatagramPort,
-};
-use arctic_host::env::{
-    BoxFuture, BoxListener, BoxStream, Clock, Detours, EgressWatch, Net, Upkeep, UsageMeter, no_uplinks,
-};
+use arctic_core::model::{Code, Endpoint, PathChange, PeerId, Refused, lock};
+use arctic_host::env::{BoxFuture, BoxStream, Clock, Detours, EgressWatch, Net, Upkeep, UsageMeter, no_uplinks};
 use connections::Arrivals;
 use handshake::CallBacks;
 use links::Links;
@@ -59,18 +54,19 @@ use peer_client::PeerClient;
 use relay::{Purpose, Relayed};
 use std::{
     io,
-    net::{IpAddr, SocketAddr},
+    net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, Weak},
     time::Duration,
 };
 use switched::Tickets;
 use tls::Tls;
 use tokio::sync::watch;
+#[cfg(feature = "compat")]
+use {arctic_core::wire::detour::DatagramPort, std::net::SocketAddr};
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
-    /// A weak reference from this `Reachability` to itself. Its methods for the trait [`Detours`] receive only `&self`,
-    /// but start tasks that need an `Arc`.
+    /// A weak reference to this value, for the tasks and handles that must not keep it alive.
     this: Weak<Self>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -83,14 +79,14 @@ pub struct Reachability {
     lifecycle: Arc<Lifecycle>,
     /// Signals that a path of some session has changed.
     pub path_changes: watch::Sender<()>,
-    client: PeerClient,
+    pub client: PeerClient,
     tls: Tls,
     pub meter: ConnectionMeter,
     pub links: Links,
     contacts: Mutex<std::collections::BTreeMap<PeerId, arctic_cluster::gossip::Contact>>,
     pub budget: budget::DialBudget,
     pub tickets: Tickets,
-    arrivals: Arrivals,
+    pub arrivals: Arrivals,
     call_backs: CallBacks,
     relayed: Relayed,
     reserve: Mutex<reserve::Reserve>,
@@ -155,11 +151,6 @@ impl Reachability {
         })
     }
 
-    /// Returns a listener that accepts the connections of `port`, and those that this agent dials for its peers.
-    pub fn listen_both_ways(&self, port: BoxListener) -> BoxListener {
-        self.arrivals.join(port)
-    }
-
     pub fn view(&self, peer: PeerId) -> PathView {
         let Some(link) = self.links.get(peer) else {
             let reached = self.reached();
@@ -185,6 +176,10 @@ impl Reachability {
             };
             state.offered.as_ref().filter(is_used)?.ip()
         })
+    }
+
+    fn session_relays(&self, peer: PeerId) -> Vec<PeerId> {
+        self.links.get(peer).map(|link| link.read(|state| state.session_relays.clone())).unwrap_or_default()
     }
 
     /// Returns whether the peer responds in its session although no TCP connection to it works.
@@ -227,10 +222,6 @@ impl Reachability {
         *self.reached() = Reached::default();
     }
 
-    pub fn client(&self) -> &PeerClient {
-        &self.client
-    }
-
     /// Locks and returns the table that records, for each peer without a link, the endpoint, reverse connection or relay
     /// over which the peer last responded.
     pub fn reached(&self) -> MutexGuard<'_, Reached> {
@@ -244,48 +235,52 @@ impl Reachability {
     }
 }
 
-impl Detours for Reachability {
+/// A weak handle through which the engines use reverse connections and relays. Once the [`Reachability`] has been
+/// dropped, as after a reload, the handle reports that no reverse connection or relay is available.
+struct WeakDetours(Weak<Reachability>);
+
+impl Detours for WeakDetours {
     fn upkeep(&self, peer: PeerId) -> Upkeep {
-        contacts::upkeep_of(self.contact(peer))
+        self.0.upgrade().map_or(Upkeep::OnDemand, |this| contacts::upkeep_of(this.contact(peer)))
     }
 
     fn has_detour(&self, peer: PeerId) -> bool {
-        self.view(peer).detour.is_some()
+        self.0.upgrade().is_some_and(|this| this.view(peer).detour.is_some())
     }
 
     fn serves(&self, peer: PeerId) -> bool {
-        match self.links.get(peer) {
-            Some(_) if self.view(peer).detour.is_some() => !self.is_trying_endpoint(peer),
-            Some(_) => self.neighbour(peer).is_some(),
-            None => self.reached().is_called_around(peer, self.clock.mono()),
-        }
+        self.0.upgrade().is_some_and(|this| match this.links.get(peer) {
+            Some(_) if this.view(peer).detour.is_some() => !this.is_trying_endpoint(peer),
+            Some(_) => this.neighbour(peer).is_some(),
+            None => this.reached().is_called_around(peer, this.clock.mono()),
+        })
     }
 
     #[cfg(feature = "compat")]
     fn keeps_open(&self, peer: PeerId) -> bool {
-        match self.links.get(peer) {
+        self.0.upgrade().is_some_and(|this| match this.links.get(peer) {
             Some(link) => link.read(|state| state.machine.is_closed_to_peer()),
-            None => self.released.reverse.is_wished(peer),
-        }
+            None => this.released.reverse.is_wished(peer),
+        })
     }
 
     #[cfg(feature = "compat")]
     fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.datagram_address(peer, port)
+        self.0.upgrade()?.datagram_address(peer, port)
     }
 
     #[cfg(feature = "compat")]
     fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.open_bridge(peer, port)
+        self.0.upgrade()?.open_bridge(peer, port)
     }
 
     fn datagram_relay(&self, peer: PeerId) -> Option<PeerId> {
-        self.links.get(peer)?.read(|state| state.machine.datagram_relay())
+        self.0.upgrade()?.links.get(peer)?.read(|state| state.machine.datagram_relay())
     }
 
     fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
         Box::pin(async move {
-            let this = self.this.upgrade().ok_or(io::ErrorKind::NotConnected)?;
+            let this = self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?;
             let connected = match this.link(peer) {
                 Some(_) => this.open_connection(peer, Purpose::Flow).await,
                 None => this.connect_around(peer, Purpose::Flow).await.map(|(connection, _)| connection),
@@ -295,28 +290,31 @@ impl Detours for Reachability {
     }
 
     fn take_call(&self, stream: BoxStream) {
-        self.arrivals.take_call(stream);
+        if let Some(this) = self.0.upgrade() {
+            this.arrivals.take_call(stream);
+        }
     }
 
     fn lacks_tcp(&self, peer: PeerId) -> bool {
-        self.has_only_session(peer)
+        self.0.upgrade().is_some_and(|this| this.has_only_session(peer))
     }
 
     fn relays(&self, peer: PeerId) -> Vec<PeerId> {
-        self.links.get(peer).map(|link| link.read(|state| state.session_relays.clone())).unwrap_or_default()
+        self.0.upgrade().map(|this| this.session_relays(peer)).unwrap_or_default()
     }
 
     fn neighbour_address(&self, peer: PeerId) -> Option<IpAddr> {
-        self.neighbour(peer)
+        self.0.upgrade()?.neighbour(peer)
     }
 
     fn egress(&self) -> EgressWatch {
-        self.net.egress()
+        self.0.upgrade().map_or_else(no_uplinks, |this| this.net.egress())
     }
 
     fn on_path_change(&self, change: PathChange) {
-        self.path_changes.send_replace(());
-        if let Some(link) = self.links.get(change.peer).or_else(|| self.link(change.peer)) {
+        let Some(this) = self.0.upgrade() else { return };
+        this.path_changes.send_replace(());
+        if let Some(link) = this.links.get(change.peer).or_else(|| this.link(change.peer)) {
             link.update(|state, now| {
                 state.path_events.push(change, now);
                 if change.is_preferred {
@@ -324,72 +322,6 @@ impl Detours for Reachability {
                     state.machine.request_probe(now);
                 }
             });
-        }
-    }
-}
-
-/// A weak handle through which the engines use reverse connections and relays. Once the underlying [`Detours`] has been
-/// dropped, as after a reload, the handle reports that no reverse connection or relay is available.
-struct WeakDetours(Weak<dyn Detours>);
-
-impl Detours for WeakDetours {
-    fn upkeep(&self, peer: PeerId) -> Upkeep {
-        self.0.upgrade().map_or(Upkeep::OnDemand, |detours| detours.upkeep(peer))
-    }
-
-    fn has_detour(&self, peer: PeerId) -> bool {
-        self.0.upgrade().is_some_and(|detours| detours.has_detour(peer))
-    }
-
-    fn serves(&self, peer: PeerId) -> bool {
-        self.0.upgrade().is_some_and(|detours| detours.serves(peer))
-    }
-
-    fn keeps_open(&self, peer: PeerId) -> bool {
-        self.0.upgrade().is_some_and(|detours| detours.keeps_open(peer))
-    }
-
-    fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.0.upgrade()?.datagrams_to(peer, port)
-    }
-
-    fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.0.upgrade()?.fallback_for_datagrams(peer, port)
-    }
-
-    fn datagram_relay(&self, peer: PeerId) -> Option<PeerId> {
-        self.0.upgrade()?.datagram_relay(peer)
-    }
-
-    fn connect(&self, peer: PeerId) -> BoxFuture<'_, io::Result<BoxStream>> {
-        Box::pin(async move { self.0.upgrade().ok_or(io::ErrorKind::NotConnected)?.connect(peer).await })
-    }
-
-    fn take_call(&self, stream: BoxStream) {
-        if let Some(detours) = self.0.upgrade() {
-            detours.take_call(stream);
-        }
-    }
-
-    fn lacks_tcp(&self, peer: PeerId) -> bool {
-        self.0.upgrade().is_some_and(|detours| detours.lacks_tcp(peer))
-    }
-
-    fn relays(&self, peer: PeerId) -> Vec<PeerId> {
-        self.0.upgrade().map(|detours| detours.relays(peer)).unwrap_or_default()
-    }
-
-    fn neighbour_address(&self, peer: PeerId) -> Option<IpAddr> {
-        self.0.upgrade()?.neighbour_address(peer)
-    }
-
-    fn egress(&self) -> EgressWatch {
-        self.0.upgrade().map_or_else(no_uplinks, |detours| detours.egress())
-    }
-
-    fn on_path_change(&self, change: PathChange) {
-        if let Some(detours) = self.0.upgrade() {
-            detours.on_path_change(change);
         }
     }
 }

@@ -238,11 +238,12 @@ impl PeerClient {
         connection: Connection,
         request: &PeerRequest,
     ) -> Result<BoxStream, RequestError> {
+        let via = Via::Plain(connection);
         let mut headers =
-            signed.map_or_else(Vec::new, |(author, target)| self.signature(author, target, request, None));
+            signed.map_or_else(Vec::new, |(author, target)| self.credentials(author, target, &via, request, None));
         headers.extend([("connection", "upgrade".to_owned()), ("upgrade", SWITCHED_PROTOCOL.to_owned())]);
         let switching = async {
-            let (response, _, _open) = self.ask(Via::Plain(connection), request, headers).await?;
+            let (response, _, _open) = self.ask(via, request, headers).await?;
             let status = response.status();
             if status != StatusCode::SWITCHING_PROTOCOLS {
                 let body = Limited::new(response.into_body(), UNPROVEN_ANSWER_MAX_BYTES).collect().await;
@@ -260,7 +261,7 @@ impl PeerClient {
         timeout(request.answer_timeout, switching).await.map_err(|_| RequestError::NoAnswer)?
     }
 
-    /// Returns the headers that say who makes a request.
+    /// Returns the headers that say who makes a request. Only plain HTTP needs a signature among them.
     fn credentials(
         &self,
         author: &Author,
@@ -269,29 +270,19 @@ impl PeerClient {
         request: &PeerRequest,
         on_behalf: Option<&OnBehalf>,
     ) -> Vec<(&'static str, String)> {
-        if matches!(via, Via::Plain(_)) {
-            return self.signature(author, target, request, on_behalf);
+        let (sender, timestamp) = (author.peer_id, self.env.clock.unix());
+        if matches!(via, Via::Channel(_)) {
+            let own = [(HEADER_PEER, sender.to_string()), (HEADER_TIMESTAMP, timestamp.as_ms().to_string())];
+            return own.into_iter().chain(on_behalf.map(|client| (HEADER_ON_BEHALF, client.header()))).collect();
         }
-        let own =
-            [(HEADER_PEER, author.peer_id.to_string()), (HEADER_TIMESTAMP, self.env.clock.unix().as_ms().to_string())];
-        own.into_iter().chain(on_behalf.map(|client| (HEADER_ON_BEHALF, client.header()))).collect()
-    }
-
-    fn signature(
-        &self,
-        author: &Author,
-        target: PeerId,
-        request: &PeerRequest,
-        on_behalf: Option<&OnBehalf>,
-    ) -> Vec<(&'static str, String)> {
         let nonce = mint_nonce(&mut super::lock(&self.nonces));
         let signed = SignedRequest {
             method: request.method.as_str(),
             path: &request.path,
             body: &request.body,
-            timestamp: self.env.clock.unix(),
+            timestamp,
             nonce,
-            sender: author.peer_id,
+            sender,
             target,
             on_behalf,
         };

@@ -4,6 +4,7 @@ use super::{
     Reachability,
     link::{Need, PeerLink},
     peer_client::{PeerAnswer, PeerRequest, RequestError, Via},
+    released::Line,
 };
 use crate::node::state::not_bootstrapped;
 use arctic_cluster::link::ChannelPath;
@@ -61,6 +62,15 @@ impl Reachability {
         match self.link(peer) {
             Some(link) => ask_on(&link, Need::Confirmed, false, ask).await,
             None => self.ask_in_plain_http(peer, false, ask).await,
+        }
+    }
+
+    /// Probes the peer's API, and returns the RTT and the endpoint that responded. If the peer has no link, `line`
+    /// keeps the connection open for the next probe.
+    pub async fn probe_api(self: &Arc<Self>, peer: PeerId, line: &mut Option<Line>) -> io::Result<(Duration, String)> {
+        match self.link(peer) {
+            Some(link) => link.probe().await,
+            None => self.probe_in_plain_http(peer, line).await,
         }
     }
 

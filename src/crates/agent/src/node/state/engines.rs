@@ -1,8 +1,8 @@
 //! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
 
 use crate::reconcile::Publisher;
-use arctic_core::model::{PeerId, Transport, lock};
-use arctic_host::env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic};
+use arctic_core::model::{PeerId, lock};
+use arctic_host::env::{Choice, CutOff, Dialled, Questions, RunningEngines, Traffic};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -47,16 +47,6 @@ impl EngineHandle {
     /// Returns the traffic that the engines have carried for each service since they started.
     pub fn traffic(&self) -> Traffic {
         self.questions().map(|engines| engines.traffic()).unwrap_or_default()
-    }
-
-    /// Returns the flows through this agent, including those that were rejected.
-    pub fn flows(&self, filter: &FlowFilter) -> Flows {
-        self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
-    }
-
-    /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
-    pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
-        self.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
     }
 
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.

@@ -57,16 +57,12 @@ struct Kept {
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct RemoteChange {
-    at: UnixTime,
+    pub at: UnixTime,
     requester: Requester,
     differences: Vec<Difference>,
 }
 
 impl RemoteChange {
-    pub fn at(&self) -> UnixTime {
-        self.at
-    }
-
     pub fn is_of_uplinks(&self) -> bool {
         self.differences.iter().any(|difference| difference.object == Object::Uplinks)
     }

@@ -126,53 +126,38 @@ fn own_page(r: &Request) -> Result<String, Refused> {
 }
 
 fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
-    let own = r.node().identity().map(|i| i.peer_id);
-    let peers = r.node().store().read(|v| v.trusted_peers())?;
+    let (node, own) = (r.node(), r.node().peer_id());
+    let peers = node.store().read(|v| v.trusted_peers())?;
     let others = peers.iter().filter(|p| Some(p.peer_id) != own);
-    let rows: Vec<(String, String, PeerHealth, Option<PeerFigures>)> = others
-        .clone()
-        .map(|p| {
-            (p.peer_id.to_string(), p.display_name(), r.node().peer_health(p.peer_id), r.node().peer_figures(p.peer_id))
-        })
-        .collect();
-    let samples = |value: fn(&PeerHealth) -> Option<f64>| {
-        rows.iter().filter_map(move |(id, name, health, _)| {
-            Some((vec![("peer", id.as_str()), ("name", name.as_str())], value(health)?))
+    let rows: Vec<(String, String, PeerId, PeerHealth)> =
+        others.map(|p| (p.peer_id.to_string(), p.display_name(), p.peer_id, node.peer_health(p.peer_id))).collect();
+    // Builds one sample for each peer that has a value.
+    let samples = |value: fn(&Node, PeerId, &PeerHealth) -> Option<f64>| {
+        rows.iter().filter_map(move |(id, name, peer, health)| {
+            Some((vec![("peer", id.as_str()), ("name", name.as_str())], value(node, *peer, health)?))
         })
     };
-    let up = |h: &PeerHealth| Some(f64::from(u8::from(h.status == PeerStatus::Healthy)));
-    page.add("peer_up", "gauge", "Whether a trusted peer is healthy (1) or not (0).", samples(up));
-    page.add(
-        "peer_last_seen_timestamp_seconds",
-        "gauge",
-        "Unix time at which a peer was last known to be alive.",
-        samples(|h| Some(h.last_seen?.as_ms() as f64 / 1000.0)),
-    );
-    let rtt = samples(|h| Some(h.rtt_ms? / 1000.0));
+    let up = samples(|_, _, h| Some(f64::from(u8::from(h.status == PeerStatus::Healthy))));
+    page.add("peer_up", "gauge", "Whether a trusted peer is healthy (1) or not (0).", up);
+    let seen = samples(|_, _, h| Some(h.last_seen?.as_ms() as f64 / 1000.0));
+    let help = "Unix time at which a peer was last known to be alive.";
+    page.add("peer_last_seen_timestamp_seconds", "gauge", help, seen);
+    let rtt = samples(|_, _, h| Some(h.rtt_ms? / 1000.0));
     page.add("peer_rtt_seconds", "gauge", "RTT of the last request to a peer, in seconds.", rtt);
-    let offsets = others.clone().zip(&rows).filter_map(|(peer, (id, name, ..))| {
-        Some((vec![("peer", id.as_str()), ("name", name.as_str())], r.node().clock_offset(peer.peer_id)?))
-    });
-    page.add(
-        "peer_clock_offset_seconds",
-        "gauge",
-        "How far a peer's clock is ahead of this host's, in seconds.",
-        offsets,
-    );
-    let delays = others.zip(&rows).filter_map(|(peer, (id, name, ..))| {
-        Some((vec![("peer", id.as_str()), ("name", name.as_str())], r.node().queue_delay(peer.peer_id)?.as_secs_f64()))
-    });
+    let offsets = samples(|node, peer, _| node.cluster().health.clock_offset(peer));
+    let help = "How far a peer's clock is ahead of this host's, in seconds.";
+    page.add("peer_clock_offset_seconds", "gauge", help, offsets);
+    let delays = samples(|node, peer, _| Some(node.session(peer)?.queue_delay()?.as_secs_f64()));
     let help = "Delay under load: how far the RTT of the session with a peer is above its minimum, in seconds.";
     page.add("peer_queue_delay_seconds", "gauge", help, delays);
-    let measured = || {
-        rows.iter()
-            .filter_map(|(id, name, _, figures)| Some(([("peer", id.as_str()), ("name", name.as_str())], (*figures)?)))
-    };
-    let loss = measured().filter_map(|(labels, figures)| Some((labels.to_vec(), figures.loss_percent? / 100.0)));
+    let measured = Vec::from_iter(rows.iter().filter_map(|(id, name, peer, _)| {
+        Some(([("peer", id.as_str()), ("name", name.as_str())], node.diagnostics().figures.of(*peer)?))
+    }));
+    let loss = measured.iter().filter_map(|(labels, figures)| Some((labels.to_vec(), figures.loss_percent? / 100.0)));
     let help = "Share of the packets on the path to a peer that were lost in the last minute.";
     page.add("peer_loss_ratio", "gauge", help, loss);
     let directed = |values: fn(PeerFigures) -> [u64; 2]| {
-        measured().flat_map(move |(labels, figures)| {
+        measured.iter().copied().flat_map(move |(labels, figures)| {
             let sample = move |(direction, n)| ([&labels[..], &[("direction", direction)]].concat(), n as f64);
             ["sent", "received"].into_iter().zip(values(figures)).map(sample)
         })

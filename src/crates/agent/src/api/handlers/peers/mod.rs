@@ -35,13 +35,14 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
-    let responds = if r.prefers("probe") { r.node().probe_peer(row.peer_id).await } else { None };
+    let responds =
+        if r.prefers("probe") { r.node().diagnostics().liveness.probe_peer(row.peer_id).await } else { None };
     ApiAnswer::ok(&with_delay(&r, PeerView { responds, ..view(&r, &row)? }))
 }
 
 fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> {
-    let queue_delay_ms = r.node().queue_delay(view.id).map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let session = r.node().session(view.id).unwrap_or_default();
+    let queue_delay_ms = session.queue_delay().map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
     let session_path = best.map(|best| match best.path {
         Path::Udp { .. } => "udp",
@@ -65,11 +66,11 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
 }
 
 pub(in crate::api) async fn history(r: Request) -> ApiResult {
-    intervals(r.node().peer_history(find(&r)?.peer_id))
+    intervals(r.node().diagnostics().figures.history_of(find(&r)?.peer_id))
 }
 
 pub(in crate::api) async fn total_history(r: Request) -> ApiResult {
-    intervals(r.node().total_history())
+    intervals(r.node().diagnostics().figures.total_history())
 }
 
 fn intervals(history: Vec<PeerInterval>) -> ApiResult {
@@ -225,7 +226,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
     let body = peer.body.as_ref();
     let endpoints = peer.all_endpoints();
     let arrivals = r.node().arrivals_of(peer.peer_id);
-    let figures = r.node().peer_figures(peer.peer_id);
+    let figures = r.node().diagnostics().figures.of(peer.peer_id);
     Ok(PeerView {
         id: peer.peer_id,
         name: peer.display_name(),

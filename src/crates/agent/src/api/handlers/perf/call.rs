@@ -16,7 +16,7 @@ use arctic_core::model::CallQuality;
 pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let options = read_options(&Fields::parse(&r.body)?.only(&["seconds", "max_mbps"])?)?;
-    let calls = r.node().perf_call(peer.peer_id, options).await?;
+    let calls = r.node().diagnostics().perf.perf_call(peer.peer_id, options).await?;
     ApiAnswer::ok(&sorted(&CallPerfView {
         peer_id: peer.peer_id,
         peer_name: peer.display_name(),

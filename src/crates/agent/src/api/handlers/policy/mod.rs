@@ -57,7 +57,7 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     });
     let ((policy, intent, summary), removed, name) = written.await?;
     if !r.dry_run {
-        r.node().sites().save_guards();
+        r.node().cluster().sites.save_guards();
         let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
         r.node().events().record([policy_changed(data, removed)], r.now());
     }
@@ -79,7 +79,7 @@ pub(in crate::api) async fn put_of_cluster(r: Request) -> ApiResult {
         Ok((policy, (id, intent), tx.trusted_peers()?, tx.members_without_cluster_policy()?))
     });
     let (policy, edit, mut absent, too_old) = written.await?;
-    r.node().sites().save_guards();
+    r.node().cluster().sites.save_guards();
     let late = enforce(&r).await;
     absent.retain(|peer| {
         matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)

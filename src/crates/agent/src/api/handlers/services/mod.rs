@@ -155,7 +155,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     if service.body.source_peer_id != author.peer_id {
         return to_source(&r, &service).await;
     }
-    let editable = r.node().check_editable(|id| id == service.id.to_string()).await;
+    let editable = r.node().cluster().upkeep.check_editable(|id| id == service.id.to_string()).await;
     let updated = transaction::configure(&r, move |tx| {
         let current = tx.service_record(service.id)?.ok_or_else(|| unknown(&service.id.to_string()))?;
         check_version(if_match, current.version)?;

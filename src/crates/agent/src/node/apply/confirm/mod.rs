@@ -67,9 +67,7 @@ impl ConfirmTimer {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                changed = revision.changed() => if changed.is_err() {
-                    return;
-                },
+                Ok(()) = revision.changed() => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }

@@ -54,7 +54,7 @@ impl ConfirmTimer {
         let mut changes = self.store.read(|v| v.remote_changes())?;
         let of_uplinks = changes.values().any(|change| change.is_of_uplinks());
         let Some((key, latest)) = changes.pop_last() else { return Ok(false) };
-        let judged_at = latest.at();
+        let judged_at = latest.at;
         let left = judged_at.plus(HEARD_WITHIN).saturating_since(self.clock.unix()).clamp(RECONNECT, HEARD_WITHIN);
         if let Ok(heard) = timeout(left, self.hear_administrator(author.peer_id, of_uplinks)).await {
             heard?;
@@ -63,7 +63,7 @@ impl ConfirmTimer {
         }
         // A change that has arrived meanwhile is judged first, and gets the rest of its own minute.
         let Some((key, latest)) = self.store.read(|v| v.remote_changes())?.pop_last() else { return Ok(false) };
-        let rest = latest.at().saturating_since(judged_at).min(HEARD_WITHIN);
+        let rest = latest.at.saturating_since(judged_at).min(HEARD_WITHIN);
         if timeout(rest, self.hear_administrator(author.peer_id, of_uplinks || latest.is_of_uplinks())).await.is_ok() {
             return Ok(true);
         }

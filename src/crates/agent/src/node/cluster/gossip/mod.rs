@@ -182,12 +182,7 @@ impl GossipDriver {
                 },
                 Some(_) = joins.join_next() => {}
                 Some(_) = fetches.join_next() => {}
-                changed = revision.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    is_behind = true;
-                }
+                Ok(()) = revision.changed() => is_behind = true,
                 _ = entitlement.changed() => {
                     // If the store cannot be read now, the next iteration reads it again or logs the error.
                     is_behind |= self.refresh_facts().is_err();

@@ -158,21 +158,16 @@ impl Handshakes {
 
     /// Drops the cached handshake context, which holds the key and the license, when this peer leaves its cluster.
     pub fn forget_context(&self) {
-        *self.cached_context() = None;
+        *lock(&self.context) = None;
     }
 
     fn responder(&self) -> MutexGuard<'_, Responder> {
         lock(&self.responder)
     }
 
-    /// Adds a peer for `peers add`. Returns when the handshake has succeeded or its last attempt has failed.
-    pub async fn add_peer(self: &Arc<Self>, request: AddPeer) -> Result<Added, Refused> {
-        self.add_peer_with(request, false).await
-    }
-
-    /// Adds a peer like [`Self::add_peer`]. Set `may_reveal_license` if the API client that asked for this may read the
-    /// secret license. This agent may then send the license itself to an agent of an older release, which cannot verify
-    /// a proof of the license (cluster.md §4).
+    /// Adds a peer for `peers add`, and returns when the handshake has succeeded or its last attempt has failed. Set
+    /// `may_reveal_license` if the API client may read the secret license. This agent may then send the license itself
+    /// to an agent of an older release, which cannot verify a proof of the license (cluster.md §4).
     pub async fn add_peer_with(self: &Arc<Self>, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         let target = self.target_of(&request, Purpose::Add).await?;
         // An agent without peers has not published an address change yet, so do that first.
@@ -341,7 +336,7 @@ impl Handshakes {
         endpoint: &Endpoint,
         meant: Option<PeerId>,
     ) -> Result<Connection, RequestError> {
-        let Some(peer) = meant else { return self.reachability.client().connect(endpoint).await };
+        let Some(peer) = meant else { return self.reachability.client.connect(endpoint).await };
         if self.is_reported_closed(peer)
             && let Ok((connection, _)) = self.reachability.connect_around(peer, Use::Request).await
         {
@@ -350,7 +345,7 @@ impl Handshakes {
         let clock = &self.clock;
         let mut failed = None;
         if !self.reachability.reached().is_called_around(peer, clock.mono()) {
-            match self.reachability.client().connect(endpoint).await {
+            match self.reachability.client.connect(endpoint).await {
                 Ok(connection) => return Ok(connection),
                 Err(e) => failed = Some(e),
             }
@@ -376,7 +371,7 @@ impl Handshakes {
         };
         tracing::debug!(endpoint = %outgoing.endpoint, path = outgoing.request.path(), "sending a handshake request");
         let connection = self.connect_for_handshake(&outgoing.endpoint, meant).await.map_err(dial_failure)?;
-        let answer = self.reachability.client().send_over(connection, &http).await.map_err(dial_failure)?;
+        let answer = self.reachability.client.send_over(connection, &http).await.map_err(dial_failure)?;
         Ok(Reply::decode(&outgoing.request, answer.status, &answer.body))
     }
 
@@ -445,7 +440,7 @@ impl Handshakes {
         // The first callback response that decides the handshake ends both the direct and the reverse attempt. They
         // return `Err` to make `try_join!` stop early.
         let at_endpoints = async {
-            call_back_at(&*self.net, self.reachability.client(), pending, &mut answers).await;
+            call_back_at(&*self.net, &self.reachability.client, pending, &mut answers).await;
             if answers.last().is_some_and(|last| pending.is_decided_by(last)) {
                 return Err(());
             }
@@ -482,7 +477,7 @@ impl Handshakes {
 
     async fn ask_by_reverse(&self, session: SessionId) -> Option<Result<PeerIdentity, Reason>> {
         let connection = self.reachability.take_call_back(session).await?;
-        Some(identity_in(self.reachability.client().send_over(connection, &PeerRequest::get(IDENTITY_PATH)).await))
+        Some(identity_in(self.reachability.client.send_over(connection, &PeerRequest::get(IDENTITY_PATH)).await))
     }
 
     /// Returns the data about this agent that a handshake needs, such as its key and license. The data is cached until
@@ -490,19 +485,15 @@ impl Handshakes {
     fn handshake_context(&self, participant: &Participant) -> Result<Arc<HandshakeContext>, StoreError> {
         // Read the revision before the store, so that a commit in between invalidates the cache.
         let revision = *self.store.revision().borrow();
-        let known = self.cached_context().clone();
+        let known = lock(&self.context).clone();
         if let Some(known) = known.filter(|known| known.is_of(revision, &participant.entitlement)) {
             return Ok(known.context);
         }
         let context = self.store.read(|v| membership::handshake_context(v, self.local.own(participant)))?;
         let context = Arc::new(context.ok_or(StoreError::NotAMember)?);
         let entitlement = participant.entitlement.clone();
-        *self.cached_context() = Some(CachedContext { revision, entitlement, context: context.clone() });
+        *lock(&self.context) = Some(CachedContext { revision, entitlement, context: context.clone() });
         Ok(context)
-    }
-
-    fn cached_context(&self) -> MutexGuard<'_, Option<CachedContext>> {
-        lock(&self.context)
     }
 
     /// Stores an agent that has passed the handshake as a trusted peer. `address` is that agent's address or host name,
@@ -565,11 +556,7 @@ async fn has_address(net: &dyn Net, endpoint: &Endpoint) -> bool {
 }
 
 fn identity_in(answer: Result<PeerAnswer, RequestError>) -> Result<PeerIdentity, Reason> {
-    decode_identity(&answer.map_err(dial_failure)?.body)
-}
-
-pub fn decode_identity(body: &[u8]) -> Result<PeerIdentity, Reason> {
-    decode(body).map_err(|_| Reason::ConnectionFailed)
+    decode(&answer.map_err(dial_failure)?.body).map_err(|_| Reason::ConnectionFailed)
 }
 
 pub fn dial_failure(e: RequestError) -> Reason {

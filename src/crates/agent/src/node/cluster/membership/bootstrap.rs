@@ -79,8 +79,8 @@ impl Membership {
             max_nodes: license.max_nodes(),
             max_services: license.max_services(),
         };
-        let licensed = Licensed::new(license, clock);
-        let (author, document, kept) = (identity.clone(), licensed.document(), licensed.kept());
+        let licensed = Licensed::new(license.clone(), clock);
+        let (author, kept) = (identity.clone(), licensed.kept());
         let saved = self.guards.read().filter(|saved| saved.peer_id == identity.peer_id);
         self.store
             .write(move |tx| -> Result<(), StoreError> {
@@ -89,7 +89,7 @@ impl Membership {
                     tx.note_loss(&saved, now)?;
                 }
                 birth.write(tx, &author)?;
-                tx.set_license(document.as_value())?;
+                tx.set_license(license.as_value())?;
                 tx.set_license_clock(&kept)
             })
             .await?;
@@ -180,7 +180,7 @@ impl Membership {
         for endpoint in &invitation.endpoints {
             let asking = Asking::new(invitation, &own.key, &mut rng);
             let request = PeerRequest::post(REDEEM_PATH, serde_json::to_vec(&asking.ask).map_err(Refused::internal)?);
-            let reason = match self.reachability.client().send(endpoint, &request).await {
+            let reason = match self.reachability.client.send(endpoint, &request).await {
                 Err(e) => dial_failure(e),
                 Ok(answer) => match decode::<Redeemed>(&answer.body) {
                     Ok(redeemed) => match asking.license_in(&redeemed) {

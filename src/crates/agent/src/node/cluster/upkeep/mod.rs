@@ -87,12 +87,7 @@ impl StoreUpkeep {
             tokio::select! {
                 biased;
                 () = stop.cancelled() => return,
-                changed = revision.changed() => {
-                    if changed.is_err() {
-                        return;
-                    }
-                    is_settled = false;
-                }
+                Ok(()) = revision.changed() => is_settled = false,
                 () = tokio::time::sleep(pause) => {
                     let is_unwritten = self.is_start_unwritten.load(Ordering::SeqCst);
                     if !is_settled || is_unwritten || self.store.is_refused() {

@@ -6,7 +6,6 @@ mod call;
 
 pub use call::{Load, MeasuredCall};
 
-use super::ping::{Pinger, Prober};
 use crate::{
     node::{
         cluster::view::HealthView,
@@ -106,7 +105,7 @@ enum Over {
 }
 
 /// Why the throughput measurement of one transport has no result.
-enum Failure {
+pub(super) enum Failure {
     /// The whole throughput measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
@@ -221,18 +220,12 @@ pub struct PerfRunner {
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
     health: Arc<HealthView>,
-    pinger: Arc<Pinger>,
     /// The lock that is held during a throughput measurement, so that only one runs at a time.
     measuring: Arc<Mutex<()>>,
 }
 
 impl PerfRunner {
-    pub fn new(
-        shared: &Shared,
-        reachability: &Arc<Reachability>,
-        health: &Arc<HealthView>,
-        pinger: &Arc<Pinger>,
-    ) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, health: &Arc<HealthView>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             data_plane: shared.env.engines.clone(),
@@ -240,7 +233,6 @@ impl PerfRunner {
             engines: shared.engines.clone(),
             reachability: reachability.clone(),
             health: health.clone(),
-            pinger: pinger.clone(),
             measuring: Arc::default(),
         })
     }
@@ -256,11 +248,6 @@ impl PerfRunner {
     /// Returns whether this agent is measuring a path for an operator or for a peer.
     pub(super) fn is_measuring(&self) -> bool {
         self.measuring.try_lock().is_err()
-    }
-
-    /// Opens a connection for [`Self::start_transfer`] over a transport.
-    pub(super) async fn connect_for_transfer(&self, peer: PeerId, transport: Transport) -> io::Result<Connection> {
-        Ok(self.connect_by(peer, transport).await?)
     }
 
     /// Starts a transfer of test data, which the caller sends or reads until it drops the stream.
@@ -344,9 +331,9 @@ impl PerfRunner {
     /// Measures the RTT to the peer's API `count` times and appends the samples to `round_trips`. The probes use their
     /// own connection, so they can run during a throughput measurement.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
-        let mut way = Prober::to_api(&self.pinger, peer);
+        let mut line = None;
         for _ in 0..count {
-            match way.probe_api().await {
+            match self.reachability.probe_api(peer, &mut line).await {
                 Ok((round_trip, _)) => round_trips.push(round_trip),
                 Err(e) => tracing::debug!(%peer, error = %e, "an RTT probe failed"),
             }
@@ -438,7 +425,8 @@ impl PerfRunner {
         }
     }
 
-    async fn connect_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
+    /// Opens a connection over a transport, for a transfer of test data.
+    pub(super) async fn connect_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
         let questions =
             self.engines.questions().ok_or_else(|| Failure::Transport("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {

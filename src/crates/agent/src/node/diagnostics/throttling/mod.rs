@@ -121,7 +121,7 @@ impl ThrottleWatcher {
     async fn compare(&self, engine: &dyn Questions, peer: PeerId, comparison: &mut Comparison) -> io::Result<Outcome> {
         let connect = |transport| {
             let perf = self.perf.clone();
-            AbortOnDropHandle::new(tokio::spawn(async move { perf.connect_for_transfer(peer, transport).await }))
+            AbortOnDropHandle::new(tokio::spawn(async move { perf.connect_by(peer, transport).await }))
         };
         let mut ahead = None;
         loop {
