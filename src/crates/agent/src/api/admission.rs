@@ -208,7 +208,7 @@ impl Request {
         }
     }
 
-    /// Rejects a request that asks to be proxied to another peer if its API endpoint can only be called directly.
+    /// Rejects a request that asks to be proxied to another peer if its API endpoint accepts only direct requests.
     fn check_proxied(&self) -> Result<(), Refused> {
         if self.target.is_none() || self.endpoint.is_proxied() {
             return Ok(());
@@ -304,9 +304,9 @@ impl Request {
         Ok((self.bearer()?, body))
     }
 
-    /// Authenticates the client on whose behalf a peer calls this agent. Either the peer is proxying the request
-    /// because the client named this agent with `--peer`, or the peer is forwarding it because this agent owns the
-    /// object. Only some API endpoints accept forwarded requests.
+    /// Authenticates the client on whose behalf a peer sends a request. Either the peer is proxying the request because
+    /// the client named this agent with `--peer`, or the peer is forwarding it because this agent owns the object. Only
+    /// some API endpoints accept forwarded requests.
     fn forwarded(&self, claim: Claim) -> Result<Caller, Refused> {
         let by = claim.sender;
         if by.is_restricted() {

@@ -72,7 +72,8 @@ pub(super) async fn wait_for_own_policy(r: &Request, answer: ApiAnswer, intent: 
     Ok(answer.with_fields(outcome(shown(own_id, &name, reply).collect())))
 }
 
-/// Delays the API response until every member that can enforces an edit of the cluster's policy, if the client asked to wait.
+/// If the client asked to wait, delays the API response until the members enforce an edit of the cluster's policy.
+/// Members whose release has no such policy are skipped.
 pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit: (EditId, Intent)) -> ApiResult {
     let (Some(within), Some((cluster_policy_at, _)), false) =
         (r.wait, r.node().store().read(|v| v.policy_state())?.stamp(), r.dry_run)

@@ -15,9 +15,9 @@ pub(super) enum Caller {
     },
     /// An operator who presented this host's recovery token.
     Recovery,
-    /// A trusted peer that calls on its own behalf.
+    /// A trusted peer that sends a request on its own behalf.
     Peer(PeerId),
-    /// A trusted peer that calls on behalf of a client.
+    /// A trusted peer that sends a request on behalf of a client.
     Forwarded {
         by: PeerId,
         client: OnBehalf,
@@ -36,7 +36,7 @@ impl Caller {
 
     /// Returns the client id and scopes to send along when this agent passes the client's request to another peer.
     /// `proxied` is true if the client named that peer with `--peer`, and false if that peer owns the object. Fails
-    /// unless the client called this agent directly with an access token, so a request is passed on at most once.
+    /// unless the client sent it directly to this agent with an access token, so a request is passed on at most once.
     pub(super) fn on_behalf(&self, proxied: bool) -> Result<OnBehalf, Refused> {
         match self {
             Self::Client { client_id, scopes } => {

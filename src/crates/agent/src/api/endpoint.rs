@@ -20,24 +20,24 @@ pub(super) const WAITING_DEADLINE: Duration = Duration::from_secs(DEADLINE.as_se
 /// The callers that an API endpoint accepts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Access {
-    /// Anyone may call the API endpoint without authentication.
+    /// Anyone may use the API endpoint without authentication.
     Public,
-    /// Anyone may call the API endpoint to get an access token, unless this agent has `API_ACCESS=internal`.
+    /// Anyone may use the API endpoint to get an access token, unless this agent has `API_ACCESS=internal`.
     Login,
-    /// Client addresses that the `METRICS_FROM` setting allows may call the API endpoint without authentication. Any
+    /// Client addresses that the `METRICS_FROM` setting allows may use the API endpoint without authentication. Any
     /// other caller needs a valid access token.
     PublicUnlessInternal,
-    /// Any client with a valid access token may call the API endpoint.
+    /// Any client with a valid access token may use the API endpoint.
     Client,
-    /// Only a client whose token has the given scope may call the API endpoint.
+    /// Only a client whose token has the given scope may use the API endpoint.
     Scoped(Scope),
-    /// A client whose token has the given scope may call the API endpoint, either directly or via a trusted peer that
+    /// A client whose token has the given scope may use the API endpoint, either directly or via a trusted peer that
     /// forwards the request (cluster.md §5).
     ScopedOrForwarded(Scope),
-    /// A client with any write scope may call the API endpoint, either directly or via a trusted peer that forwards the
+    /// A client with any write scope may use the API endpoint, either directly or via a trusted peer that forwards the
     /// request.
     WriterOrForwarded,
-    /// Only a trusted peer that has signed the request may call the API endpoint.
+    /// Only a trusted peer that has signed the request may use the API endpoint.
     Peer,
 }
 
@@ -72,7 +72,7 @@ pub(super) struct Endpoint {
     pub(super) method: Method,
     pub(super) path: &'static str,
     /// The group of API endpoints to which this endpoint belongs. The group decides in which license states, such as
-    /// read-only or suspended, the endpoint may be called (licensing.md §3).
+    /// read-only or suspended, the endpoint may be used (licensing.md §3).
     pub(super) group: EndpointGroup,
     pub(super) access: Access,
     /// The OpenAPI operation id, such as `createService`, which the audit log also records as the action (`verb`).
@@ -103,7 +103,7 @@ pub(super) struct Endpoint {
     pub(super) is_versioned: bool,
     /// Whether the API endpoint changes the cluster as a whole, which a restricted member may not do (sites.md §3).
     pub(super) is_cluster_wide: bool,
-    /// Whether only root on this host may call the API endpoint, which it proves with the recovery token.
+    /// Whether only root on this host may use the API endpoint, which it proves with the recovery token.
     pub(super) needs_root: bool,
     /// Whether a client may retry the request on another agent. The default is `Always` for GET and `Never` for every
     /// other method.
@@ -159,12 +159,12 @@ impl Endpoint {
             || (self.access == Access::Public && self.group == EndpointGroup::Probe)
     }
     /// Returns whether this API endpoint is meant for authenticated operators, as opposed to a public endpoint, the
-    /// token endpoint, `/metrics` or an endpoint that only peers call.
+    /// token endpoint, `/metrics` or an endpoint that only peers use.
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
-    /// Returns whether agents call this API endpoint for themselves, or health checks do. Agents of earlier releases
-    /// can do that only in plain HTTP.
+    /// Returns whether agents use this API endpoint for themselves, or health checks do. Agents of earlier releases can
+    /// do that only in plain HTTP.
     pub(super) fn is_for_agents(&self) -> bool {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer, Probe};
         matches!(self.group, Gossip | HandshakeKnownPeer | HandshakeNewPeer | Probe)

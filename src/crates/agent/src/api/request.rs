@@ -98,7 +98,7 @@ impl Request {
     pub(super) fn identity(&self) -> Result<Arc<Identity>, Refused> {
         self.node().identity().ok_or_else(not_bootstrapped)
     }
-    /// Returns the calling peer, for an API endpoint that only peers may call.
+    /// Returns the peer that sent the request, for an API endpoint that only peers may use.
     pub(super) fn peer(&self) -> Result<PeerId, Refused> {
         match self.caller {
             Caller::Peer(id) => Ok(id),

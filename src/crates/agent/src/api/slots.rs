@@ -1,8 +1,8 @@
 //! Limits concurrent API connections or request bodies to a fixed number of slots, which source addresses share fairly.
 //!
 //! One source may use every slot while no other source needs one. When all slots are taken, a new request evicts the
-//! oldest slot of the source that holds the most. No client can therefore lock others out, not even a peer that calls
-//! from the same address.
+//! oldest slot of the source that holds the most. No client can therefore lock others out, not even a peer that
+//! connects from the same address.
 
 use arctic_cluster::handshake::SourcePrefix;
 use arctic_core::model::lock;

@@ -170,7 +170,8 @@ impl Node {
     }
 }
 
-/// While the result lives, an agent that is alone takes the policy of the peer that it meets, even if that is alone too.
+/// Marks this agent as the joining side until the result is dropped. If neither side of a handshake has peers, the
+/// joining side takes the other's cluster policy.
 pub fn joining(node: &Node) -> impl Send + use<> {
     node.inner.cluster.handshakes.joins.token()
 }

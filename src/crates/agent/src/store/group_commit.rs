@@ -84,7 +84,7 @@ impl Tx<'_> {
 }
 
 impl Store {
-    /// Wakes the watchers of the revision if a write has not, and returns whether that was so.
+    /// Wakes the watchers of the revision if [`Tx::announce_later`] has left them asleep, and returns whether it had.
     pub(crate) fn announce(&self) -> bool {
         self.writer.revision.send_if_modified(|_| self.writer.is_unannounced.swap(false, SeqCst))
     }

@@ -30,7 +30,7 @@ const INVITATIONS: &str = "invitations";
 const UPLINKS: &str = "uplinks";
 const UPLINK_TALLIES: &str = "uplink_tallies";
 
-/// The key that an unconfirmed change has in the store besides those of [`PendingConfirm`].
+/// The services' earlier options, which are stored in the same JSON object as the fields of [`PendingConfirm`].
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct KeptClasses {

@@ -38,7 +38,7 @@ pub(crate) fn names_of(peers: &[PeerRow]) -> String {
     Vec::from_iter(peers.iter().map(PeerRow::display_name)).join(", ")
 }
 
-/// Names the holder of a budget, whom the data plane knows only by its id.
+/// Replaces peer ids with names in the `flows.budget` findings, because the data plane knows only the ids.
 pub(crate) fn with_names(mut findings: Vec<Finding>, peers: &[PeerRow]) -> Vec<Finding> {
     for Finding { cause, .. } in findings.iter_mut().filter(|finding| finding.id == "flows.budget") {
         peers.iter().for_each(|peer| *cause = cause.replace(&peer.peer_id.to_string(), &peer.display_name()));

@@ -14,7 +14,7 @@ use std::{
 /// outside a transaction, sees what the database contains.
 #[derive(Default)]
 pub(super) struct ParsedRecords {
-    /// They are ordered by id and owner.
+    /// The services, ordered by id and owner.
     pub services: Mutex<Vec<super::services::Parsed>>,
     pub peers: Mutex<BTreeMap<String, super::peers::Parsed>>,
 }

@@ -17,7 +17,8 @@ impl View<'_> {
         Ok(self.meta(OWN_SITE)?.unwrap_or_default())
     }
 
-    /// Runs [`OwnSite::yield_to_wider_offers`]. Nobody stands in for a peer with a policy, which a detour would evade.
+    /// Runs [`OwnSite::yield_to_wider_offers`]. A peer with a policy never counts as down here, because its traffic
+    /// would evade that policy by moving to another peer's wider offer.
     pub(crate) fn yield_to_wider_offers(
         &self,
         own: PeerId,

@@ -1,5 +1,5 @@
-//! The handshake and gossip API endpoints that agents call on each other (cluster.md §4, §6). `Node` interprets the
-//! bodies.
+//! The handshake and gossip API endpoints to which other agents send requests (cluster.md §4, §6). `Node` interprets
+//! the bodies.
 
 use crate::{
     api::{

@@ -25,7 +25,8 @@ pub(in crate::api) async fn create_restricted(r: Request) -> ApiResult {
     invite(r, true, InvitationTerms::default()).await
 }
 
-/// This has a path of its own, because earlier releases ignore the body on the others.
+/// Creates an invitation with custom terms. It has its own URL, because an earlier release would ignore the terms on
+/// the other two URLs and create an ordinary invitation.
 pub(in crate::api) async fn create_custom(r: Request) -> ApiResult {
     let request = InvitationRequest::read(&Fields::parse(&r.body)?.only(InvitationRequest::KEYS)?)?;
     let is_restricted = request.restricted.unwrap_or(false);

@@ -145,7 +145,7 @@ async fn only_operator_endpoints_and_probes_are_proxied() {
     }
 }
 
-/// Checks cluster.md §10 for every API endpoint, called directly, via a proxy and with the recovery token.
+/// Checks cluster.md §10 for every API endpoint, requested directly, via a proxy and with the recovery token.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators() {
     let (a, b) = joined(LiveAgent::bootstrapped(1, 1).await, LiveAgent::internal(2, 1).await).await;

@@ -1,4 +1,4 @@
-//! Tests `DELETE /v1/peers/self`: who may call it, its response, and the state that remains.
+//! Tests `DELETE /v1/peers/self`: who may use it, its response, and the state that remains.
 
 use super::{
     agent::{Agent, RECOVERY, Reply, license, terms, token_form},

@@ -56,9 +56,9 @@ impl Invites {
         })
     }
 
-    /// Creates an invitation, and also returns its short id. It lists the endpoints in the setting `ADVERTISE_ENDPOINTS`.
-    /// Without that setting, it lists the endpoint at which the operator called this agent, this agent's known
-    /// endpoints, and the host's addresses.
+    /// Creates an invitation, and also returns its short id. It lists the endpoints in the setting
+    /// `ADVERTISE_ENDPOINTS`. Without that setting, it lists the endpoint at which the operator reached this agent,
+    /// this agent's known endpoints, and the host's addresses.
     pub async fn invite(
         &self,
         called_at: Option<Endpoint>,

@@ -19,7 +19,7 @@ pub struct AuditEntry {
     /// there is none.
     pub actor_name: Option<String>,
     /// The address from which the audited API request came. In the entry for a peer that joined in a handshake which
-    /// this agent began, it is the address or host name that this agent called.
+    /// this agent began, it is the address or host name that this agent dialled.
     pub source: String,
     pub verb: String,
     pub object: String,

@@ -193,7 +193,7 @@ pub fn restore_from(
         // not be reverted.
         tx.set_pending_confirm(None)?;
         tx.confirm_remote_changes(None)?;
-        // They may have been revoked or used up since.
+        // The invitations may have been revoked or used up since.
         tx.set_invitations(&Default::default())?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;
         let Some((license, own)) = newer_license.as_ref().zip(tx.peer(backup.identity.peer_id)?) else { return Ok(()) };

@@ -1,5 +1,5 @@
-//! The reverse connection of a handshake (cluster.md §4). The responder calls the initiator back on it if it cannot dial
-//! the initiator.
+//! The reverse connection of a handshake (cluster.md §4). The responder sends its callback on it if it cannot dial the
+//! initiator.
 
 use super::{
     Reachability,
@@ -85,7 +85,7 @@ impl Reachability {
         ready.await.map(Connection::to_caller)
     }
 
-    /// Offers the responder of a handshake a connection on which to call this agent back.
+    /// Offers the responder of a handshake a connection on which to send its callback to this agent.
     pub async fn offer_call_back(&self, connection: Connection, session: SessionId) -> Result<(), RequestError> {
         let body = serde_json::to_vec(&HandshakeReverse { session }).expect("a session number serializes");
         let mut stream = self.client.switch(None, connection, &PeerRequest::post(HANDSHAKE_REVERSE_PATH, body)).await?;

@@ -116,8 +116,8 @@ impl PathWatcher {
         Target { link, _task: AbortOnDropHandle::new(task), choice: None }
     }
 
-    /// Has the paths tested to every target of the services that were active since the last call. The fallback targets are
-    /// tested too, so that a service never fails over to one that has died unnoticed.
+    /// Makes the links and the sessions test the paths to every target of the services that were active since the last
+    /// call. The fallback targets are tested too, so that a service never fails over to one that has died unnoticed.
     fn report_traffic(
         &self,
         own_id: PeerId,

@@ -1,4 +1,5 @@
-//! Takes the place of `released.rs` in a build without the feature `compat`, which cannot reach a peer that has no link.
+//! Takes the place of the module `released` in a build without the feature `compat`, which cannot reach a peer that has
+//! no link.
 
 use super::{Reachability, peer_client::Via, requests::unreachable, switched::Switched};
 use arctic_core::{

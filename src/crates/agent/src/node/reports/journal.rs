@@ -11,7 +11,8 @@ use std::{
 };
 
 const BEGIN_AFTER: Duration = Duration::from_secs(30);
-/// How long a problem must be absent. An agent that has just started notices a silent peer sooner than that.
+/// How long a problem must be absent to count as ended. A restarted agent notices a silent peer sooner than that, so a
+/// restart does not end that problem.
 const END_AFTER: Duration = Duration::from_secs(45);
 const END_AFTER_MAX: Duration = Duration::from_secs(30 * 60);
 /// A problem that returns within this time must stay away four times as long before it ends again.
@@ -29,7 +30,7 @@ pub struct Notice {
     pub name: String,
     pub problem: Problem,
     pub is_open: bool,
-    /// It is later than that of the notice which this one replaces, whatever the clocks say.
+    /// The time of the notice. It is later than that of the notice which this one replaces, whatever the clocks say.
     at: UnixTime,
     flaps: u32,
 }

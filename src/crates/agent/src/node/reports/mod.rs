@@ -291,7 +291,7 @@ impl Reports {
         self.reachability
             .set_peers_on_reserve(hosts.iter().filter(|host| host.report.on_reserve).map(|host| host.id).collect());
         for Host { id, name, as_of, report, .. } in hosts {
-            // The event about a host's silence saves this time.
+            // This time is not worth a write of its own. It is saved when the host falls silent, with that event.
             if let Some(((_, at), as_of)) = self.known.lock().reports.get_mut(&id).zip(as_of) {
                 *at = as_of;
             }

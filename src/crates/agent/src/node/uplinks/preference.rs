@@ -18,7 +18,8 @@ pub(super) fn choose(uplinks: &[UplinkStatus], current: Option<u8>) -> Option<u8
         (Reverse(uplink.preferred_by), is_other && uplink.preferred_by == 0, is_silent, uplink.cost(), is_other)
     };
     let best = uplinks.iter().filter(|uplink| uplink.state.is_usable()).min_by_key(rank)?;
-    // A session bridges even a short pause with a backup. That is not worth new TCP connections there.
+    // A session moves to a backup uplink even for a short pause. TCP connections would have to be dialled again, so the
+    // current uplink stays preferred while it is cheaper and sound.
     let is_sound =
         |uplink: &UplinkStatus| uplink.state.is_working() && uplink.paths.silent == 0 && uplink.degradation.is_none();
     let stays =

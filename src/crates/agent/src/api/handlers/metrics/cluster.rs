@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use std::{io::Read, time::Duration};
 use tokio::time::timeout;
 
-/// This is below Prometheus's default timeout, so that it gets the reason.
+/// This is below Prometheus's default timeout, so that Prometheus gets an error that says why a scrape failed.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(8);
 const PAGE_MAX_BYTES: u64 = 4 << 20;
 
@@ -90,7 +90,8 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
     }
 }
 
-/// Responds to an administrator. The page is compressed, because it may cross a metered uplink, and is short on the reserve.
+/// Responds to an administrator. The page is compressed, because it may cross a metered uplink. It has only the metrics
+/// of the host and its uplinks while this host is reached through an uplink that has used up its allowance.
 pub(super) fn for_peer(r: &Request) -> ApiResult {
     let page = if r.node().reachability().is_on_reserve() {
         let mut page = Page::default();

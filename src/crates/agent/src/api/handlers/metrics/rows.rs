@@ -1,4 +1,5 @@
-//! Chooses the services that get series of their own. A restricted member must not decide how many another host has.
+//! Chooses the services that get series of their own. Their number is limited for each restricted member, which could
+//! otherwise flood the metrics of another host by creating services.
 
 use arctic_core::model::{PeerId, Service};
 use arctic_host::env::{ServiceTraffic, Traffic};
@@ -13,7 +14,7 @@ pub(super) fn labels<'a>(((id, name), ..): &'a Row) -> Vec<(&'static str, &'a st
     vec![("service", id), ("name", name)]
 }
 
-/// The further services of a restricted member share one row, which has that member's id.
+/// A restricted member's services beyond the limit share one row, which has that member's id.
 pub(super) fn rows(own: PeerId, services: &[Service], mut traffic: Traffic) -> Vec<Row<'_>> {
     let (mut rows, mut counts, mut sums) = (vec![], BTreeMap::new(), BTreeMap::<PeerId, Row>::new());
     for service in services.iter().filter(|service| service.body.has_end(own)) {

@@ -19,7 +19,7 @@ impl Handshakes {
         let context = self.handshake_context(&self.local.participant()?)?;
         let hosts = self.responder().waiting.list(self.clock.mono());
         let with_approval = |host: WaitingHost| match context.held.ground_for(&host.peer_id, &host.public_key) {
-            // A new peer can call before its voucher has arrived. Such a peer needs no approval.
+            // A new peer can begin a handshake before its voucher has arrived. Such a peer needs no approval.
             Some(Ground::Voucher) => None,
             _ if context.held.is_revoked(&host.peer_id, &host.public_key) => None,
             ground => Some((host, ground.is_some())),

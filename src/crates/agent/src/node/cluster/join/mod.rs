@@ -48,8 +48,8 @@ use tokio::time::timeout;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument;
 
-/// The timeout for resolving one host name while the responder of a handshake calls the initiator back. It counts
-/// towards the callback's total time, [`REVERSE_BUDGET`].
+/// The timeout for resolving one host name while the responder of a handshake sends its callback. It counts towards the
+/// callback's total time, [`REVERSE_BUDGET`].
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An operator's request to add another agent to the cluster.
@@ -87,7 +87,7 @@ impl CachedContext {
 
 /// Runs handshakes, as either the initiator or the responder. A handshake makes two agents trust each other.
 pub struct Handshakes {
-    /// The running calls of `up --join`.
+    /// The running requests of `up --join`. See [`crate::node::joining`].
     pub joins: tokio_util::task::TaskTracker,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -144,7 +144,7 @@ impl Handshakes {
     }
 
     /// Handles `POST /v1/handshake/reverse`, with which the initiator of a handshake in progress offers a reverse
-    /// connection. This agent, as the responder, keeps the connection so that it can call the initiator back over it.
+    /// connection. This agent, as the responder, keeps the connection so that it can send its callback over it.
     pub fn hold_call_back(&self, session: SessionId, switched: Switched) -> Result<(), Refused> {
         let responder = self.responder();
         self.reachability.hold_call_back(session, switched, |session| responder.knows(session))
@@ -395,7 +395,7 @@ impl Handshakes {
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// Handles `POST /v1/handshake/finish`: verifies the initiator, calls it back, and stores it as a peer.
+    /// Handles `POST /v1/handshake/finish`: verifies the initiator, sends it the callback, and stores it as a peer.
     pub async fn handshake_finish(self: &Arc<Self>, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
         let finish: Finish = decode(body).map_err(malformed)?;
         let participant = self.local.participant()?;
@@ -431,9 +431,9 @@ impl Handshakes {
         serde_json::to_value(response).map_err(Refused::internal)
     }
 
-    /// Calls the initiator of a handshake back, to check that this agent, the responder, can reach it. The initiator's
-    /// endpoints are tried first, and then a reverse connection that the initiator opens. Returns the result, and
-    /// whether the reverse connection was used.
+    /// Sends the callback to the initiator of a handshake, to check that this agent, the responder, can reach it. The
+    /// initiator's endpoints are tried first, and then a reverse connection that the initiator opens. Returns the
+    /// result, and whether the reverse connection was used.
     pub async fn call_back(&self, pending: &PendingReverse) -> (ReverseAnswer, bool) {
         let (mut answers, mut by_reverse) = (Vec::new(), None);
         let have_failed = CancellationToken::new();

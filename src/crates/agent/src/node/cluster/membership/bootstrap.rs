@@ -149,8 +149,8 @@ impl Membership {
         Err(Refused::new(Code::Forbidden, text).with_hint(hint))
     }
 
-    /// Returns this peer's initial endpoints: the configured ones, else those in the request, else the address that the
-    /// operator called (cluster.md §2). A later handshake may add more.
+    /// Returns this peer's initial endpoints: the configured ones, else those in the request, else the address to which
+    /// the operator sent the request (cluster.md §2). A later handshake may add more.
     fn first_endpoints(&self, request: &BootstrapRequest) -> Vec<Endpoint> {
         let configured = &self.config.advertise_endpoints;
         if !configured.is_empty() {

@@ -90,7 +90,7 @@ impl Membership {
             self.store.read::<_, StoreError>(|v| Ok((v.cluster()?, v.license()?, v.license_clock()?)))?;
         if cluster.is_none() {
             if let Some(saved) = self.guards.read() {
-                // A host that leaves its cluster keeps its counters.
+                // A host that has left its cluster keeps its version counter, so 0 means that the database was lost.
                 if self.store.read(|v| v.own_version())? == 0
                     && identity.is_some_and(|own| own.peer_id == saved.peer_id)
                 {

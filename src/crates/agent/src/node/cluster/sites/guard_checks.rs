@@ -1,4 +1,4 @@
-//! Reports what has changed without an operator's say, and what would make a recovery hard.
+//! Reports settings that were undone, lost or merged automatically, and setups that would make a recovery hard.
 
 use crate::store::{PeerRow, StoreError, View, names_of};
 use arctic_core::model::{Finding, PeerId, UnixTime, name_key, relations::refuses_everything};

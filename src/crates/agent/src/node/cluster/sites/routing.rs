@@ -45,7 +45,7 @@ impl RoutingWatch {
         let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
         let new_routes = routes.iter().filter(|route| !first.contains(route)).cloned().collect();
         let proven = self.proven.borrow().clone();
-        // A member that calls through an administrator's relay or service arrives from that host's address.
+        // A member that connects through an administrator's relay or service arrives from that host's address.
         let borrowed: BTreeSet<IpAddr> =
             proven.iter().filter(|(peer, _)| !peer.is_restricted()).filter_map(|(_, at)| *at).collect();
         for (member, address) in proven.iter().filter(|(peer, _)| members.contains(peer)) {
@@ -80,7 +80,8 @@ impl RoutingWatch {
         Ok(routes)
     }
 
-    /// A member on the link can also be the router of a route.
+    /// Returns the next hops towards a member. A member on an attached network has no gateway, but a route may name it
+    /// as the gateway, so both forms are returned.
     async fn next_hops(&self, address: IpAddr) -> Result<Vec<NextHop>, KernelError> {
         let hop = self.kernel.next_hop(address).await?;
         Ok(hop.into_iter().flat_map(|hop| [hop, NextHop { gateway: hop.gateway.or(Some(address)), ..hop }]).collect())

@@ -39,7 +39,8 @@ pub enum Purpose {
 }
 
 impl Relayed {
-    /// Takes a place for a connection. Only its caller knows the purpose, so the reserve has shares too.
+    /// Takes a place for a connection. The relay cannot verify the purpose that a member claims, so each member gets
+    /// only a share of the reserved places too.
     pub(super) fn take(&self, purpose: Purpose, from: PeerId, to: Option<PeerId>) -> Result<Place, Refused> {
         let place = match self.shared.take(from, to) {
             None if purpose == Purpose::Request => self.reserved.take(from, to),
@@ -130,7 +131,7 @@ impl Reachability {
                 sleep(CHANNELS_KEPT_FOR).await;
                 return "a reload has replaced this process";
             }
-            // The table may not list a new member yet.
+            // The table may not list a new member yet, so wait until it lists both ends, and then until it drops one.
             let mut table = engines.forwarding.subscribe();
             for are_listed in [true, false] {
                 drop(table.wait_for(|table| ends.iter().all(|end| table.peers.contains_key(end)) == are_listed).await);
