@@ -56,10 +56,13 @@ type Known = (&'static str, String, &'static str);
 
 /// Returns every field that `arctic explain` can describe.
 fn all() -> Vec<Known> {
+    // The view has `routes` last, as its JSON does. Here the options that a service shares with its routes come last.
+    let mut service = ServiceView::ABOUT.to_vec();
+    service.sort_by_key(|(name, _)| matches!(*name, "class" | "fail_open" | "direct"));
     let api = [
         ("peer", PeerView::ABOUT),
         ("peer", PeerDelayView::ABOUT),
-        ("service", ServiceView::ABOUT),
+        ("service", service.as_slice()),
         ("route", RouteView::ABOUT),
         ("traffic", TrafficView::ABOUT),
         ("flow", FlowView::ABOUT),
