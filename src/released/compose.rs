@@ -25,28 +25,30 @@ pub fn read(
     Ok((ClusterFile::of(file), found))
 }
 
-/// Returns an error for each setting without which this model would capture traffic that the file exempts. Every later
-/// option of a service is refused too, except for its class.
+/// Returns an error for each setting that this model lacks, and without which the cluster would carry or admit other
+/// traffic than the file says. Every later option of a service counts as such, except for its class.
 #[inline]
 fn refusals(file: &own::ClusterFile) -> Vec<String> {
-    let mut refused = vec![];
+    let mut refused = Vec::from_iter(file.policy.iter().map(|_| "the policy of the cluster".to_owned()));
+    for peer in &file.peers {
+        let is_on = |key: &&str| peer.options.get(*key) == Some(&Value::Bool(true));
+        let guards = ["fail_closed", "avoid_metered"].into_iter().filter(is_on);
+        refused.extend(guards.map(|key| format!("`{key}` of peer {}", peer.name)));
+    }
     for service in &file.services {
         let options = service.options.keys().filter(|key| *key != "class").map(|key| format!("`{key}`"));
         let direct = service.routes.iter().filter(|r| r.direct).map(|r| format!("the direct route {}", r.words()));
-        refused.extend(options.chain(direct).map(|what| {
-            format!("`arctic::compose` cannot express {what} of service {}; use `arctic compose`", service.name)
-        }));
+        refused.extend(options.chain(direct).map(|what| format!("{what} of service {}", service.name)));
     }
-    refused
+    refused.iter().map(|what| format!("`arctic::compose` cannot express {what}; use `arctic compose`")).collect()
 }
 
-/// Describes the other settings that this model lacks. Earlier releases accept a file with them, so they only cause warnings.
+/// Describes the other settings that this model lacks. The same traffic passes without them, so they only warn.
 #[inline]
 fn left_out(file: &own::ClusterFile) -> Vec<String> {
-    let policy = file.policy.iter().map(|_| "the policy of the cluster".to_owned());
     let sites = file.peers.iter().flat_map(|p| p.options.keys().map(|key| format!("`{key}` of peer {}", p.name)));
     let classes = file.services.iter().filter(|s| !s.options.is_empty() || s.routes.iter().any(|r| r.class.is_some()));
-    policy.chain(sites).chain(classes.map(|service| format!("the classes of service {}", service.name))).collect()
+    sites.chain(classes.map(|service| format!("the classes of service {}", service.name))).collect()
 }
 
 #[inline]

@@ -13,8 +13,7 @@ use serde_json::json;
 use std::process::ExitCode;
 
 const FILE: &str = "version: v1
-policy: [deny from b]
-peers: [{ name: a, endpoints: [a], accept_routes: true, fail_closed: true }, { name: b, endpoints: [b] }]
+peers: [{ name: a, endpoints: [a], accept_routes: true, keep_addresses: true }, { name: b, endpoints: [b] }]
 services:
   - { name: s, source_peer: a, target_peer: b, class: background, routes: [{ dest_cidr: 10.0.0.0/8, class: realtime }] }
 ";
@@ -88,6 +87,9 @@ fn the_released_model_refuses_a_file_whose_traffic_it_would_send_another_way() {
     for (key, changed) in [
         ("direct", FILE.replace("class: realtime", "direct: true")),
         ("fail_open", FILE.replace("class: background", "fail_open: true")),
+        ("policy", FILE.replace("services:", "policy: [deny from b]\nservices:")),
+        ("fail_closed", FILE.replace("keep_addresses", "fail_closed")),
+        ("avoid_metered", FILE.replace("keep_addresses", "transport_type: kcp, avoid_metered")),
     ] {
         let document = compose::parse(&changed).unwrap();
         let found = compose::read(&document, Rules::Full, &|_| None).unwrap_err();
@@ -101,22 +103,27 @@ fn the_released_model_refuses_a_file_whose_traffic_it_would_send_another_way() {
 #[test]
 fn the_released_model_warns_of_the_settings_that_it_leaves_out() {
     let (_, found) = compose::read(&compose::parse(FILE).unwrap(), Rules::Full, &|_| None).unwrap();
-    for left_out in ["the policy of the cluster", "`fail_closed` of peer a", "the classes of service s"] {
+    for left_out in ["`keep_addresses` of peer a", "the classes of service s"] {
         assert!(found.iter().any(|found| found.message.contains(left_out)), "{found:?}");
     }
 }
 
 #[test]
 fn a_saved_plan_keeps_its_format_and_passes_whole_through_the_released_type() {
-    let (file, _) = own::read(&own::parse(FILE).unwrap(), Rules::Full, &|_| None).unwrap();
-    let saved = json!(own::SavedPlan::new("/".into(), &file, &own::Live::default(), &NEW, false));
+    let save = |text: &str| {
+        let (file, _) = own::read(&own::parse(text).unwrap(), Rules::Full, &|_| None).unwrap();
+        let saved = json!(own::SavedPlan::new("/".into(), &file, &own::Live::default(), &NEW, false));
+        assert_eq!(own::SavedPlan::parse(&saved.to_string()).unwrap().file, file);
+        saved
+    };
+    let guarded = format!("{}policy: [deny from b]\n", FILE.replace("keep_addresses", "fail_closed"));
     let extras = json!({"classes": {"s": {"class": "background", "route_classes": {"0": "realtime"}}},
         "sites": {"a": {"fail_closed": true}}, "cluster_policy": ["deny from b"]});
-    assert_eq!(saved["extras"], extras);
+    assert_eq!(save(&guarded)["extras"], extras);
+    let saved = save(FILE);
     let released = SavedPlan::parse(&saved.to_string()).unwrap();
     assert_eq!(json!(released), saved);
     assert_eq!(released.moved(&Live::default(), &[NEW[0], Contact::Unreachable]), ["b"]);
-    assert_eq!(own::SavedPlan::parse(&saved.to_string()).unwrap().file, file);
 }
 
 #[test]
