@@ -20,7 +20,7 @@ pub fn omit_default_flags(body: &mut Map<String, Value>) {
 /// whereas it rejects a plan with an unknown key at the top.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedSettings {
-    /// The id of a route is its index in the file's list.
+    /// The options of each service by its name. A file's routes have no ids, so their indices stand in for those.
     classes: BTreeMap<String, ServiceOptions>,
     sites: BTreeMap<String, SiteKeys>,
     cluster_policy: Option<Vec<String>>,

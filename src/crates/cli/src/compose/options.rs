@@ -43,7 +43,7 @@ fn options_from(mut value_of: impl FnMut(&'static Field) -> Value) -> ServiceKey
 }
 
 impl Service {
-    /// The id of a route is its index in the file's list.
+    /// Returns the options of the service and its routes. A file's routes have no ids, so their indices stand in.
     pub(super) fn all_options(&self) -> ServiceOptions {
         let routes = || (0..).zip(&self.routes);
         ServiceOptions {

@@ -29,12 +29,12 @@ enum Stage {
     Retire,
     /// Changes existing services in the ways that capture more.
     Extend,
-    /// At a limit, deletes the services whose traffic no new service takes over.
+    /// If the license or a source peer has no room, deletes the old services whose traffic no new one takes over.
     MakeRoom,
-    /// At a limit, replaces services in the transactions that need no further room.
+    /// If room is still lacking, replaces a source peer's services in one transaction, unless their number grows.
     Swap,
     Create,
-    /// Adds direct routes, turns guards off and withdraws offers.
+    /// Makes the changes that capture less: adds direct routes, turns `fail_closed` off and withdraws offers.
     Relax,
     Delete,
 }
@@ -131,7 +131,7 @@ struct Deletion<'a> {
     old: &'a LiveService,
     source: &'a str,
     step: Step,
-    /// [`Stage::Swap`] stands for any transaction that also creates services.
+    /// When to delete. [`Stage::Swap`] means in one transaction with the new services, in whichever stage that runs.
     stage: Stage,
 }
 
@@ -206,7 +206,7 @@ impl<'a> Order<'a> {
 
     /// Moves deletions forward if the new services do not fit beside the old ones.
     fn choose_stages(&self, creations: &[Creation<'_>], deletions: &mut [Deletion<'_>], spare: Option<u64>) {
-        // The service of a departed peer guards nothing, and it cannot be renamed.
+        // A service whose source peer has left captures nothing and cannot be renamed, so it is deleted first.
         deletions.iter_mut().filter(|d| self.live.peer(d.old.source).is_none()).for_each(|d| d.stage = Stage::Retire);
         let lacks_room = |deletions: &[Deletion<'_>]| {
             let remaining = || deletions.iter().filter(|d| d.stage == Stage::Delete);
@@ -276,7 +276,8 @@ impl<'a> Order<'a> {
     fn place_deletion(&mut self, Deletion { change_index, old, source, step: mut deletion, stage }: Deletion<'_>) {
         let scope = Scope::Source(source.to_owned());
         let is_late = stage == Stage::Delete;
-        // The route that now takes a part of this traffic may be deleted before this service is, even to make room.
+        // A direct route of this service exempts its traffic from the routes that remain. It is deleted early, because
+        // another route that captures a part of that traffic today may be deleted before this service is.
         let hiding = old
             .routes
             .iter()

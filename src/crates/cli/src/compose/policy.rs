@@ -18,7 +18,8 @@ use std::{collections::BTreeSet, sync::LazyLock};
 pub(super) fn parse_offline<'a>(lines: impl IntoIterator<Item = &'a str>) -> Result<Policy, PolicyError> {
     static KEY: LazyLock<PublicKey> = LazyLock::new(|| SigningKey::from_seed([0; 32]).public());
     Policy::parse(lines, &|name| {
-        // With a restricted id, a bare address is read as a network.
+        // The parser takes an IP address for a peer's name unless that peer is restricted. Every name is found here, so
+        // the id is made restricted, and an address is then read as a network.
         let id = PeerId::from_bytes(u128::from(short_digest(name)).to_le_bytes()).restricted();
         Ok((id, PolicyPeer { name: name.to_owned(), public_key: *KEY }))
     })

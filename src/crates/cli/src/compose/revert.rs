@@ -38,7 +38,8 @@ fn revert(present: Rules, before: Rules, after: Rules) -> Rules {
     if present.as_deref().map(keys) == after.as_deref().map(keys) {
         return before;
     }
-    // Without the rules of a policy that the run has started, the later ones would mean something else.
+    // If the run created the policy and others have edited it since, it stays whole, because their edits rely on its
+    // rules.
     let (mut rules, before) = match (present, before) {
         (Some(rules), Some(before)) => (rules, before),
         (present, _) => return present,
@@ -46,7 +47,7 @@ fn revert(present: Rules, before: Rules, after: Rules) -> Rules {
     let (old, written) = (keys(&before), keys(after.as_deref().unwrap_or_default()));
     rules.retain(|rule| old.contains(&rule_key(rule)) || !written.contains(&rule_key(rule)));
     let remaining = &keys(&rules) | &written;
-    // Whoever has started a new policy relies on it to refuse what it does not allow.
+    // If the run removed the policy, somebody else created the present one. The old `allow` rules would widen it.
     let may_return = |rule: &String| after.is_some() || !rule.starts_with("allow");
     rules.extend(before.into_iter().filter(|rule| !remaining.contains(&rule_key(rule)) && may_return(rule)));
     Some(rules)

@@ -117,7 +117,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
             return write(&session, path, replacement(path, &None, version_of(&old))).await;
         }
     };
-    // A script cannot answer, and earlier releases did not ask.
+    // Without a terminal, the change goes ahead unconfirmed, because scripts written for earlier releases lack `--yes`.
     if !was_closed && allows_nothing(&rules) && must_ask(globals).unwrap_or(false) {
         let question = format!(
             "A policy refuses whatever no rule allows, and this one would allow nothing.\nMake {} refuse all traffic from other peers?",

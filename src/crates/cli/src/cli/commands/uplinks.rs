@@ -79,7 +79,7 @@ pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Resu
         let uplink: Uplink = session.write(ApiRequest::put(path_of(name.trim()), &json!({})).no_failover()).await?;
         session.log.hint(&format!("{} is an uplink with the role {}.", uplink.name, uplink.role));
         session.log.warn_all(uplink.reason.iter());
-        // Those about the first uplink name the lines that are still to come.
+        // Only the last warnings are shown, because earlier ones are about interfaces that this loop adds next.
         warnings = uplink.warnings;
     }
     session.log.warn_all(warnings.iter().flatten());

@@ -33,7 +33,8 @@ impl Trust {
         }
     }
 
-    /// A member learns nothing from the credential if it runs on this host, or if every administrator rejects it.
+    /// Returns whether `member` issued the credential, or `None` if that is unknown. It counts as the issuer if it runs
+    /// on this host or if every administrator rejects the credential, because it then gains nothing by receiving it.
     async fn is_issuer(&self, entry: &ClusterEntry, member: &PeerEntry, limit: Duration, log: Log) -> Option<bool> {
         if let Some(address) = member.addresses().first()
             && is_of_this_host(address).await

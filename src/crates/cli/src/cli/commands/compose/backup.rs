@@ -130,7 +130,8 @@ pub fn policy_edits_since(cluster_id: &str, path: &Path, text: &str) -> Result<V
 /// Returns the edit that followed a backup, if there was one. Returns `None` if the backup is damaged.
 fn policy_edit(text: &str) -> Option<Option<PolicyEdit>> {
     let after = text.lines().rev().find_map(|line| line.strip_prefix(POLICY_AFTER));
-    // An earlier release has noted only its first changes, among which the policy comes before sites and services.
+    // A backup of an earlier release lists only the first changes of its run, in which the policy precedes sites and
+    // services. So the policy is unchanged if the list lacks it, and is complete or has reached a site or a service.
     let is_ruled_out = |brief: &str| {
         !brief.contains(" policy cluster")
             && (!brief.ends_with(" more") || brief.contains(" site ") || brief.contains(" service "))

@@ -432,7 +432,7 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
 }
 
 pub fn view_of(row: &PeerRow) -> View {
-    // Shaping counts as enabled if the response lacks the field.
+    // Bandwidth limits apply if the response lacks the field `qos_enabled`.
     View { name: row.name.clone(), qos_enabled: row.qos_enabled || !row.has(key!(PeerRow.qos_enabled)) }
 }
 

@@ -30,7 +30,7 @@ impl PolicyGuard {
             members.next().is_some_and(|member| listed.is_none_or(|peer| ids.get(&peer.name) == Some(&member.id)))
                 && members.next().is_none()
         };
-        // A revert is prepared only once all peers have joined.
+        // With `--confirm-within`, the policy must follow the joins, because its revert is scheduled only after them.
         let precedes_joins = live.policy_version.is_some()
             && live.peers.len() > 1
             && job.confirm_within.is_none()

@@ -211,7 +211,7 @@ impl<'a> Run<'a> {
         let mut revert = None;
         let armed_at = self.clock.unix();
         if self.job.confirm_within.is_some() && self.total > on_peers.len() && self.may_go_on().await.is_ok() {
-            // The remaining time lets the last request arrive before the revert.
+            // Removals stop a little before the revert is due, so that the last request still arrives before it.
             let usable = |within: Duration| within - (within / 4).min(REVERT_MARGIN_MAX);
             self.removes_until = self.job.confirm_within.map(|within| armed_at.plus(usable(within)));
             // Every peer must have stored its revert before any site or service changes.

@@ -65,7 +65,8 @@ impl Run<'_> {
         }
         let followed = async {
             self.session.send::<Value>(self.at(ApiRequest::sync(), id)).await?;
-            // An agent updates its automatic services before it forgets held networks, even if the list is empty.
+            // This request changes nothing, but the agent updates its automatic services before it answers any
+            // `forget`.
             self.session.send::<Value>(self.at(ApiRequest::put("/v1/site", &json!({ "forget": [] })), id)).await
         };
         match followed.await {
