@@ -132,7 +132,10 @@ impl StreamHeader {
 fn put_addr(out: &mut Vec<u8>, addr: SocketAddr) {
     let ip = addr.ip().to_canonical();
     out.push(if ip.is_ipv4() { 4 } else { 6 });
-    out.extend(super::ip::octets(ip));
+    match ip {
+        IpAddr::V4(ip) => out.extend(ip.octets()),
+        IpAddr::V6(ip) => out.extend(ip.octets()),
+    }
     out.extend(addr.port().to_be_bytes());
 }
 

@@ -14,7 +14,7 @@ use arctic_host::env::{BoxFuture, BoxStream, EngineSetup};
 use arctic_transport::{datagrams::Received, iptun::packet::Header};
 use std::{fmt, io, sync::Arc, time::Duration};
 
-/// A released peer is silent once a response has taken this long and three RTTs.
+/// A peer of version 0.2.0 or earlier counts as silent once it has not responded for this long plus three RTTs.
 const OVERDUE: Duration = Duration::from_millis(500);
 
 pub(crate) async fn bind(config: &EngineSetup, predecessors: Vec<BoxStream>, limit: Duration) -> io::Result<Bound> {

@@ -377,7 +377,8 @@ impl Receiving {
             spare.take(&mut self.buffer);
         }
         self.read += n as u64;
-        // The initial window is larger than what a stream keeps when the budget has nothing for it.
+        // A new stream may receive `WINDOW_INITIAL_BYTES`, but its window then falls to `WINDOW_MIN_BYTES` if the memory
+        // budget grants it nothing. Free the capacity that those first bytes needed.
         let kept = self.max_data.saturating_sub(self.read).max(self.window()) as usize;
         if self.read < WINDOW_UNPROVEN_BYTES && self.buffer.capacity() > kept + kept / 4 {
             self.buffer.shrink_to(kept);

@@ -104,7 +104,7 @@ pub struct Reports {
     uplinks: Arc<Uplinks>,
     started_at: Mono,
     known: Saved<Known>,
-    /// When each host was last cut off, for `SETTLING_TIME`.
+    /// When each host was last unreachable. An entry is kept for `SETTLING_TIME`.
     unsettled: Mutex<BTreeMap<PeerId, Mono>>,
     sightings: Mutex<Sightings>,
 }
@@ -168,7 +168,8 @@ impl Reports {
         let mut clocks = self.doctor.clock_checks(own, &peers);
         let mut hosts: Vec<Host> =
             peers.iter().map(|peer| self.host(own, peer, clocks.remove(&peer.peer_id))).collect();
-        // A host that is cut off is one problem, and not one more for each of its paths.
+        // A host that is unreachable, or has only an uplink whose allowance is used up, counts as one problem. The problems
+        // between it and other peers are hidden until it has been back for `SETTLING_TIME`.
         let mut unsettled = lock(&self.unsettled);
         let now = self.clock.mono();
         unsettled.retain(|_, at| now - *at < SETTLING_TIME);

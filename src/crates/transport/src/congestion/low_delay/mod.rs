@@ -170,7 +170,7 @@ impl LowDelay {
         Limits { rate, target: f64::MAX, window, bound: f64::MAX, burst: rate * CATCH_UP, only_bursts: false }
     }
 
-    /// Returns whether the limits have changed, because the queue should be drained by now.
+    /// Stops draining once the queue should be empty. Returns true if it has just stopped, so that the caller updates the pacer.
     pub fn ends_drain(&mut self, now: Mono) -> bool {
         now >= self.settled_at && std::mem::take(&mut self.is_draining)
     }
