@@ -300,3 +300,18 @@ fn deleting_a_wide_route_leaves_the_lock_of_a_narrow_one() {
     assert!(of_network.iter().any(|rule| rule.contains("ipproto udp")), "{rules}");
     assert!(of_network.iter().all(|rule| rule.contains("ipproto")), "{rules}");
 }
+
+/// Without that rule, a reply through the next device would offload its IPv6 flow with the plain route.
+#[test]
+fn the_rule_for_offloaded_flows_outlasts_the_device() {
+    require!(PRODUCT);
+    let world = carrying("successor", "");
+    let london = &world.sites.london;
+    let mut has_lost_rule = false;
+    london.sh("ip link delete arctic-tun0").unwrap();
+    wait("the agent has a new device", DEADLINE, || {
+        has_lost_rule |= !london.ip("-6 rule")?.contains("oif arctic-tun0");
+        london.ip("link show arctic-tun0").map(drop)
+    });
+    assert!(!has_lost_rule);
+}

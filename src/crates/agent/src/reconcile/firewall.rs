@@ -123,6 +123,9 @@ impl Firewall {
         let Some(control) = kernel.leak_control() else { return Ok(false) };
         let before = self.lock.take();
         let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
+        // The rules for a lost device stay. A reply through its successor could otherwise offload its flow with the plain route.
+        let tunnel = ruleset.tunnel.clone().or_else(|| self.adaptation.lost_device.clone());
+        let ruleset = &Ruleset { tunnel, ..ruleset.clone() };
         let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports));
         let has_changed = control.set_routing_lock(&lock).await?;
         // Without locked destinations, the lock has only the route to the tunnel's device. The kernel deletes that route with the

@@ -18,7 +18,7 @@ use crate::reconcile::{
 use arctic_core::model::{Mono, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{KernelError, TcpEntry},
+    kernel::{KernelError, Ruleset, TcpEntry},
 };
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
@@ -143,6 +143,14 @@ impl<S: Source> Reconcile<S> {
         let mut outcome = Ok(());
         let is_same = (before.as_ref(), self.firewall.adaptation()) == (Some(&ruleset), &adaptation);
         let there = rewrite == Rewrite::IfChanged && intact && is_same;
+        // A new device needs its routes of the lock before the rules let its replies offload any flow. After an error, the lock
+        // is written again below.
+        if let Some(before) =
+            before.as_ref().filter(|before| ruleset.tunnel.is_some() && before.tunnel != ruleset.tunnel)
+        {
+            let moved = Ruleset { tunnel: ruleset.tunnel.clone(), ..before.clone() };
+            _ = self.firewall.lock_routing(&*self.kernel, &moved).await;
+        }
         for step in plan(before.as_ref(), &ruleset) {
             if there && matches!(step, FirewallStep::Tables(_)) {
                 continue;
