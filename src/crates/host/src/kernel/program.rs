@@ -11,6 +11,31 @@ pub struct Table {
     pub chains: Vec<Chain>,
 }
 
+impl Table {
+    /// Moves each run of rules that begin with the same rare condition from a base chain into a chain of its own. Most packets
+    /// then fail that condition once instead of once for each rule, and all get the same verdict as before.
+    pub(crate) fn group_rare_rules(&mut self) {
+        let condition = |rule: &Rule| match rule.matches.first() {
+            Some(first @ (Match::EnteredBy(_) | Match::LeavesBy(_) | Match::Answering)) => Some(first.clone()),
+            _ => None,
+        };
+        let mut groups = vec![];
+        for chain in self.chains.iter_mut().filter(|chain| chain.base.is_some_and(|base| base.kind != ChainKind::Nat)) {
+            let rules = std::mem::take(&mut chain.rules);
+            for run in rules.chunk_by(|a, b| condition(a).is_some() && condition(a) == condition(b)) {
+                let Some(shared) = condition(&run[0]).filter(|_| run.len() > 1) else {
+                    chain.rules.extend_from_slice(run);
+                    continue;
+                };
+                let name = format!("{}_part{}", chain.name, chain.rules.len() + 1);
+                chain.rules.push(Rule::new([shared], Action::Jump(name.clone()), "apply the rules for such packets"));
+                groups.push(Chain::regular(&name, run.to_vec()));
+            }
+        }
+        self.chains.extend(groups);
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Set {
     pub name: String,

@@ -31,7 +31,8 @@ impl Ruleset {
     pub(super) fn drop_misrouted(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
         let skip =
             |link: &str| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "skip a packet for the agent");
-        let mut postrouting = Vec::from_iter(self.tunnel.iter().map(|tunnel| skip(&tunnel.device)));
+        let mut postrouting = vec![self.skip_own()];
+        postrouting.extend(self.tunnel.iter().map(|tunnel| skip(&tunnel.device)));
         // On a target peer, conntrack translates the destination of a server's reply to the client's alias, even after the
         // service and its policy rules have gone. Such a reply would take plain routing, so it is dropped.
         postrouting
@@ -112,10 +113,11 @@ impl Ruleset {
         let unmarked = || Match::Mark { value: 0, mask };
         let skip = Rule::new([unmarked()], Action::Accept, "skip a packet that is not captured");
         let noting: Vec<_> = [skip].into_iter().chain(noting).collect();
+        let starting = [self.skip_own()].into_iter().chain(noting.clone()).collect();
         let arriving = discard([Match::Priority(WAS_MARKED), unmarked(), Match::EnteredFromOutside]);
         table.chains.extend([
-            Chain::base("marked", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CAPTURE, noting.clone()),
-            Chain::base("marked_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CAPTURE, noting),
+            Chain::base("marked", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CAPTURE, noting),
+            Chain::base("marked_output", ChainKind::Filter, Hook::Output, PRIORITY_AFTER_CAPTURE, starting),
             Chain::base("overwritten", ChainKind::Filter, Hook::Prerouting, PRIORITY_LAST, vec![arriving]),
         ]);
         discard([Match::Priority(WAS_MARKED), unmarked()])
@@ -127,6 +129,12 @@ impl Ruleset {
         of_services
             .chain([(self.mask.established(), self.mask.bits())])
             .map(|(value, mask)| Match::Mark { value, mask })
+    }
+
+    /// Returns the rule that spares the agent's own packets the rest of a chain. On a busy gateway, they are most of the output.
+    fn skip_own(&self) -> Rule {
+        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
+        Rule::new([own], Action::Accept, "skip a packet of the agent")
     }
 
     fn clear_mark(&self) -> Action {

@@ -263,6 +263,8 @@ impl Ruleset {
         self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);
         self.mark_exempt_from_lock(&mut tunnel, shape);
+        tcp.group_rare_rules();
+        tunnel.group_rare_rules();
         [tcp, tunnel]
     }
 

@@ -27,6 +27,7 @@ impl Ruleset {
             Rule::new([marked, Match::NotOpening], Action::SetPriority(WAS_CAPTURED), comment)
         };
         let noting = vec![
+            skip(Match::ConnectionMark { value: 0, mask }),
             skip(Match::ProtocolIsNot(TCP)),
             skip(Match::Priority(VOUCHING_PRIORITY)),
             note(Match::Captured { mask }),
@@ -52,6 +53,7 @@ impl Ruleset {
         // A traffic shaper may also overwrite the packet priority in which the mark was noted. These rules therefore also take a
         // connection for captured if it crosses loopback with another host's address.
         let restoring = |by_loopback: Match| {
+            let is_leaving = matches!(by_loopback, Match::LeavesBy(_));
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
             let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
                 let into_tunnel = || Match::LeavesBy(tunnel.device.clone());
@@ -61,7 +63,7 @@ impl Ruleset {
                     matches: vec![into_tunnel(), Match::Dest(alias_network(family))],
                     ..skip(into_tunnel())
                 });
-                let entering = to_alias.into_iter().chain([restore(&[into_tunnel()])]);
+                let entering = to_alias.into_iter().chain([restore(&[into_tunnel()])]).filter(|_| is_leaving);
                 // These chains run after source NAT, when a packet from an alias has an address of this host. `SourceNotLocal`
                 // leaves such packets out.
                 let with_real_source = self.carry_from(tunnel).map(|mut rule| {
@@ -72,11 +74,12 @@ impl Ruleset {
             });
             let of_tcp = [
                 skip(Match::ProtocolIsNot(TCP)),
+                restore(&[by_loopback.clone(), Match::SourceNotLocal]),
+                restore(&[by_loopback, Match::DestForwarded]),
+                skip(Match::Priority(0)),
                 restore(&[Match::Priority(WAS_CAPTURED)]),
                 restore(&[Match::Priority(VOUCHING_PRIORITY)]),
                 restore(&[Match::Priority(WAS_MARKED), Match::NotOpening]),
-                restore(&[by_loopback.clone(), Match::SourceNotLocal]),
-                restore(&[by_loopback, Match::DestForwarded]),
             ];
             [skip(Match::ConnectionMarkIsNot { value: 0, mask })].into_iter().chain(tunnelled).chain(of_tcp).collect()
         };
@@ -127,7 +130,13 @@ impl Ruleset {
                 "remember that the connection is captured, in case another program erases its mark",
             )
         });
-        Chain::base("captured", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CONNTRACK, rules.into())
+        let skip = Rule::new(
+            [Match::ConnectionMark { value: 0, mask }],
+            Action::Accept,
+            "skip a connection that is not captured",
+        );
+        let rules = [skip].into_iter().chain(rules).collect();
+        Chain::base("captured", ChainKind::Filter, Hook::Prerouting, PRIORITY_AFTER_CONNTRACK, rules)
     }
 
     /// Returns the rule that restores an erased connection mark. Without it, a segment that matches no socket would take plain
