@@ -343,3 +343,14 @@ fn syn(port: u16) -> Vec<u8> {
     tcp[16..18].copy_from_slice(&sum.to_be_bytes());
     [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0][..], &addresses, &tcp].concat()
 }
+
+#[test]
+fn rp_filter_drops_no_replies_on_a_host_without_a_route_to_the_server() {
+    require!(PRODUCT);
+    let world = World::new("routeless", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let london = &world.sites.london;
+    london.sh("ip route flush proto boot && sysctl -w net.ipv4.conf.all.rp_filter=2").unwrap();
+    assert_eq!(london.ip(&format!("route show match {SERVER}")).unwrap().trim(), "");
+    assert_eq!(ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap(), TOKYO_LAN);
+}

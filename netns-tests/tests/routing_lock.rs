@@ -296,7 +296,8 @@ fn deleting_a_wide_route_leaves_the_lock_of_a_narrow_one() {
     routes(&add);
     routes(&["delete", "--route", "4", "--yes"]);
     let rules = world.sites.london.sh("ip rule").unwrap();
-    let of_network: Vec<_> = rules.lines().filter(|rule| rule.contains("10.71.9.0/24")).collect();
+    let of_network: Vec<_> =
+        rules.lines().filter(|rule| rule.contains("10.71.9.0/24") && !rule.contains("lookup 611")).collect();
     assert!(of_network.iter().any(|rule| rule.contains("ipproto udp")), "{rules}");
     assert!(of_network.iter().all(|rule| rule.contains("ipproto")), "{rules}");
 }

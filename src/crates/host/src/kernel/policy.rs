@@ -1,6 +1,6 @@
 //! Policy routing, which decides where marked packets go.
 
-use super::{Family, ForeignRule, MarkMask, Ruleset, alias_network};
+use super::{Capture, Family, ForeignRule, MarkMask, Ruleset, alias_network};
 use arctic_core::routing::is_default_route;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
@@ -107,24 +107,24 @@ fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
         // Route replies to the target peer's alias addresses back into the tunnel.
         rules.push(PolicyRule::LookupDest { net: alias_network(family), table });
         items.push(PolicyItem::DeviceDefault { family, table, device: tunnel.index });
-        if family == Family::V6 {
-            items.extend(last_resorts(ruleset));
-        }
+        items.extend(last_resorts(ruleset, family));
     }
     let priority = ruleset.place;
     items.extend(rules.into_iter().map(|rule| PolicyItem::Rule { family, priority, rule }));
     items
 }
 
-/// Returns the rules that give the host itself a route to the captured IPv6 networks. Many providers offer no IPv6, and
-/// without any route a program's `connect` fails before nftables sees a packet.
-fn last_resorts(ruleset: &Ruleset) -> impl Iterator<Item = PolicyItem> {
-    let whole = ruleset.captures.iter().filter(|c| c.source.is_none() && c.ports.is_any() && !c.blocks());
-    let networks = whole.filter_map(|c| c.dest).filter(|net| net.addr().is_ipv6() && !is_default_route(*net));
+/// Returns the rules that give the host a route to the captured networks if it has no other. Without any route, a program's
+/// `connect` fails before nftables sees a packet, and even a loose `rp_filter` drops the IPv4 replies from the tunnel.
+fn last_resorts(ruleset: &Ruleset, family: Family) -> impl Iterator<Item = PolicyItem> {
+    // IPv6 has no `rp_filter`, so a route for only some of the traffic leaves the rest its error "network unreachable".
+    let needs_rule = |c: &&Capture| !c.blocks() && (family == Family::V4 || c.source.is_none() && c.ports.is_any());
+    let networks = ruleset.captures.iter().filter(needs_rule).filter_map(|c| c.dest);
+    let networks = networks.filter(|net| Family::of(net.addr()) == family && !is_default_route(*net));
     let mut networks = IpNet::aggregate(&networks.collect());
     networks.sort_by_key(IpNet::prefix_len);
-    networks.into_iter().take(LAST_RESORTS_MAX).map(|net| PolicyItem::Rule {
-        family: Family::V6,
+    networks.into_iter().take(LAST_RESORTS_MAX).map(move |net| PolicyItem::Rule {
+        family,
         priority: POLICY_LAST_RESORT,
         rule: PolicyRule::LookupDest { net, table: TABLE_TUNNEL_DEVICE },
     })
@@ -164,7 +164,6 @@ impl PolicyChange {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::Capture;
 
     fn ruleset(marks: &[u32]) -> Ruleset {
         let mut ruleset = crate::kernel::sample_rulesets().remove(5);
