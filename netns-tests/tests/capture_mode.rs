@@ -58,11 +58,11 @@ fn stored_mode(agent: &Agent) -> String {
     serde_json::from_str(&stored.unwrap()).unwrap()
 }
 
-/// Restarts an agent with a database that has no capture mode, like that of 0.3.0.
+/// Restarts an agent with a database that has neither a capture mode nor a delivery mode, like that of 0.3.0.
 fn upgraded(agent: Agent, settings: AgentSettings) -> Agent {
     let host = agent.host().clone();
     assert!(agent.stop().unwrap().success());
-    database(&settings).execute("DELETE FROM meta WHERE key = 'tcp_capture'", []).unwrap();
+    database(&settings).execute("DELETE FROM meta WHERE key IN ('tcp_capture', 'delivery_mode')", []).unwrap();
     Agent::start(&host, settings).unwrap()
 }
 
@@ -246,23 +246,37 @@ fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_f
 }
 
 #[test]
-fn forward_rules_that_restrict_the_tunnel_at_the_target_are_reported_until_it_has_a_policy() {
+fn an_upgraded_target_keeps_the_earlier_delivery_if_its_firewall_could_drop_some() {
     require!(PRODUCT);
-    let world = World::new("farend", Profile::CLEAN);
+    let mut world = World::new("farend", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
-    let tokyo = &world.sites.tokyo;
-    let root = Cli::new(tokyo, &world.sites.lab.scratch().join("root")).unwrap();
-    let token = world.cluster.tokyo.settings().recovery_token().display().to_string();
-    root.ok(&["up", "--recovery-token-file", &token]).unwrap();
-    for (forward, expected) in [
-        ("iifname \"arctic-tun*\" oifname to-server accept;", "pass"),
-        ("ct state invalid drop; ether saddr 2:0:0:0:0:1 drop; limit rate over 900/second drop; accept;", "pass"),
-        (&format!("ip daddr {SERVER} drop; accept;"), "warn"),
-        ("tcp dport 22 reject; accept;", "warn"),
+    let (client, tokyo, settings) = (&world.sites.client, &world.sites.tokyo, world.cluster.tokyo.settings().clone());
+    let on_tokyo = |command: &[&str]| world.cluster.operator.run(&[command, &["--peer", "tokyo"]].concat()).unwrap();
+    let delivery =
+        || serde_json::from_str::<Value>(&on_tokyo(&["capture", "get", "-j"]).stdout).unwrap()["delivery"].take();
+    let warns = || on_tokyo(&["doctor"]).stdout.contains("the delivery mode is output");
+    assert_eq!(delivery(), "forward");
+    let from_tunnel = "iifname \"arctic-tun*\" accept;";
+    for (input, forward, expected) in [
+        (from_tunnel, from_tunnel, "forward"),
+        ("", from_tunnel, "output"),
+        (from_tunnel, "tcp dport 22 reject; accept;", "output"),
+        (from_tunnel, "ip saddr 251.97.0.0/16 accept; meta nfproto ipv6 accept;", "output"),
+        (from_tunnel, "meta l4proto udp accept;", "output"),
     ] {
-        firewall(tokyo, "", forward);
-        assert_eq!(check(&root, "fw.delivery_open")["status"], expected, "{forward}");
+        firewall(tokyo, input, forward);
+        world.cluster.tokyo = upgraded(world.cluster.tokyo, settings.clone());
+        wait_for_tcp(client);
+        ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
+        assert_eq!((delivery(), warns()), (expected.into(), expected == "output"), "{input} {forward}");
     }
-    root.ok(&["policy", "allow", "--to", SERVER_NET, "--ports", "tcp/443", "--recovery-token-file", &token]).unwrap();
-    assert_eq!(check(&root, "fw.delivery_open")["status"], "pass");
+
+    let tried = on_tokyo(&["capture", "set", "--delivery", "forward", "--dry-run"]);
+    assert_eq!(delivery(), "output");
+    tokyo.sh(fix_in(&tried.stderr)).unwrap();
+    assert_eq!(on_tokyo(&["capture", "set", "--delivery", "forward", "--wait"]).exit, 0);
+    wait_for_tcp(client);
+    assert!(!warns());
+    firewall(tokyo, from_tunnel, "meta l4proto udp accept;");
+    assert!(seen_from_within(client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
 }

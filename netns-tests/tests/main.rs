@@ -76,6 +76,7 @@ mod settings;
 mod sites;
 mod small_hosts;
 mod support;
+mod target_firewall;
 mod tcp_sockets;
 mod ten_faults;
 mod three_agents;

@@ -15,6 +15,7 @@ pub const MWAN3_TABLE: &str = "1";
 const TUNNEL: &str = "\"arctic-tun*\"";
 const CONNECTED: [(Address, &str); 3] = [(PROVIDER, "wan"), (LAPTOP, "lan"), (GUEST, "guests")];
 const PORT: &str = "meta l4proto { tcp, udp } th dport";
+const MASQUERADED_INTO_TUNNEL: &str = "oifname != { lo, lan, guests }";
 const ESTABLISHED: &str = "ct state established,related accept";
 
 pub struct Configuration {
@@ -88,6 +89,8 @@ impl Configuration {
         prerouting(dice, &mut firewall, &settings);
         settings.forwards_port = nat(dice, &mut firewall);
         settings.saves_marks = marks(dice, &mut firewall);
+        let is_masqueraded = firewall.0.iter().any(|rule| rule.contains(MASQUERADED_INTO_TUNNEL));
+        far_end(&mut Dice::new(seed, Purpose::FarEnd), &mut far_firewall, is_masqueraded);
         far_forward(dice, &mut far_firewall);
         input(dice, &mut far_firewall);
         marks(dice, &mut far_firewall);
@@ -155,6 +158,22 @@ fn random_rule(dice: &mut Dice) -> String {
     format!("{from} {to} {what} {}", if dice.one_in(3) { "accept" } else { dice.refusal() })
 }
 
+/// Adds the far end's rules for its own ports and for single clients, its port forward, and its MSS clamping. If the gateway
+/// masquerades what enters a plain tunnel, no rule can name a client.
+fn far_end(dice: &mut Dice, table: &mut Table, is_masqueraded: bool) {
+    table.chain("own_ports", "filter hook input priority filter - 1");
+    table.rule_if(!dice.one_in(4), format!("iifname {TUNNEL} {PORT} {} {}", port::BLOCKED_AT_FAR_END, dice.refusal()));
+    table.chain("clients", "filter hook forward priority filter - 1");
+    table.rule_if(dice.one_in(2), "tcp flags syn tcp option maxseg size set 1200");
+    table.rule_if(dice.one_in(2), ESTABLISHED);
+    if !is_masqueraded && !dice.one_in(4) {
+        let (client, verdict) = (dice.pick(&[LAPTOP, CAMERA, GUEST]), dice.refusal());
+        table.rules(|family| format!("{} {PORT} {} {verdict}", address(family, "saddr", client), port::FILTERED[1]));
+    }
+    table.chain("destination_nat", "nat hook prerouting priority dstnat");
+    table.rules(|family| dnat(family, port::FORWARDED_AT_FAR_END, SERVER, port::OPEN));
+}
+
 fn far_forward(dice: &mut Dice, table: &mut Table) {
     table.chain("forward", "filter hook forward priority filter");
     table.rule(ESTABLISHED);
@@ -202,12 +221,13 @@ fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     }
 }
 
+fn dnat(family: Family, from: u16, to: Address, port: u16) -> String {
+    let to = std::net::SocketAddr::new(to.ip(family), port);
+    format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
+}
+
 /// Returns whether the rules include the port forward.
 fn nat(dice: &mut Dice, table: &mut Table) -> bool {
-    let dnat = |family: Family, from: u16, to: Address, port: u16| {
-        let to = std::net::SocketAddr::new(to.ip(family), port);
-        format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
-    };
     table.chain("destination_nat", "nat hook prerouting priority dstnat");
     let forwards_port = !dice.one_in(4);
     if forwards_port {
@@ -217,7 +237,7 @@ fn nat(dice: &mut Dice, table: &mut Table) -> bool {
         table.rules(|family| format!("iifname lan {}", dnat(family, port::LOCAL, GATEWAY_LAN, port::LOCAL)));
     }
     table.chain("source_nat", "nat hook postrouting priority srcnat");
-    let which = dice.pick(&["oifname wan", "oifname wan meta nfproto ipv4", "oifname != { lo, lan, guests }"]);
+    let which = dice.pick(&["oifname wan", "oifname wan meta nfproto ipv4", MASQUERADED_INTO_TUNNEL]);
     table.rule_if(!dice.one_in(4), format!("{which} masquerade"));
     forwards_port
 }
@@ -351,6 +371,7 @@ pub struct Dice(Rng);
 pub enum Purpose {
     Gateway,
     Scenario,
+    FarEnd,
 }
 
 impl Dice {

@@ -67,7 +67,7 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "`forward` rules see only the first packet of a TCP connection.",
+        row: "The source peer's `forward` rules see only the first packet of a TCP connection.",
         explains: |d| {
             (d.situation == Situation::BlockedWhileOpen || d.probe.port == port::WITH_QUOTA)
                 && d.is_tcp()
@@ -75,8 +75,12 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "The target peer's `forward` rules do not see TCP.",
-        explains: |d| d.probe.port == port::BLOCKED_AT_FAR_END && d.is_tcp() && d.only_arctic_delivers(),
+        row: "A TCP connection that the target peer's firewall rejects can open first, or get another error.",
+        explains: |d| {
+            [port::BLOCKED_AT_FAR_END, port::FILTERED[1]].contains(&d.probe.port)
+                && d.is_tcp()
+                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)))
+        },
     },
     Known {
         row: "`prerouting` rules see a client's SYN a second time, from `lo`.",

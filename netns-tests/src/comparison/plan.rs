@@ -97,6 +97,8 @@ pub mod port {
     pub const FORWARDED_TO_ECHO: u16 = 7104;
     /// Inbound connections come from these ports, so that a route with ports covers their replies too.
     pub const INBOUND_SOURCES: std::ops::Range<u16> = 6000..OPEN;
+    /// DNAT at the far end leads this port of its own address to the server.
+    pub const FORWARDED_AT_FAR_END: u16 = 7105;
     pub const TFTP: u16 = 69;
     /// The port from which the TFTP server replies.
     pub const TFTP_DATA: u16 = 7102;

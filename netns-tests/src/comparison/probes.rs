@@ -23,7 +23,7 @@ type Step = fn(&mut Pair) -> Result<()>;
 /// These steps run at the start, and again after each change of a host.
 const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_servers, dscp, reply_from_another_port];
 /// These steps run once, because they are costly or use up a limit.
-const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules];
+const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules, later_rule_at_far_end];
 
 const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
 const LARGE_STREAM_BYTES: usize = 100_000;
@@ -124,6 +124,8 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
     pair.compare("the host's routes", &laptop(REROUTED, port::OPEN))?;
     pair.compare("a rule for a mark", &laptop(SERVER, port::BLOCKED_BY_MARK))?;
     pair.compare("a rule at the far end", &laptop(SERVER, port::BLOCKED_AT_FAR_END))?;
+    pair.compare("an input rule at the far end", &laptop(FAR_LAN, port::BLOCKED_AT_FAR_END))?;
+    pair.compare("a port forward at the far end", &laptop(FAR_LAN, port::FORWARDED_AT_FAR_END))?;
     pair.compare("an output rule", &probes(&[Tcp], &[LAPTOP, GATEWAY_WAN], SERVER, port::BLOCKED_IN_OUTPUT))
 }
 
@@ -216,6 +218,23 @@ fn later_block_rules(pair: &mut Pair) -> Result<()> {
         pair.ask(what, if server_sends_first { BlockedWhileOpen } else { Ordinary }, &mut flows)?;
     }
     Ok(())
+}
+
+/// Blocks open flows at the far end. A TCP connection may still get responses until its verdict has expired.
+fn later_rule_at_far_end(pair: &mut Pair) -> Result<()> {
+    let mut flows = pair.flows(&probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::OPEN))?;
+    pair.ask("before a block rule at the far end", Ordinary, &mut flows)?;
+    for flow in flows.as_flattened() {
+        let rule = format!("meta l4proto {{ tcp, udp }} th sport {} {DROP}", flow.source_port);
+        flow.network.far.sh(&format!("nft 'insert rule inet host forward {rule}'"))?;
+    }
+    for [_, arctic] in flows.iter_mut().filter(|[_, arctic]| arctic.is_connected() && arctic.probe.kind == Tcp) {
+        poll(DEADLINE, || match arctic.ask()? {
+            Outcome::Answered { .. } => bail!("{}: a later rule at the far end does not stop it", arctic.probe),
+            _ => Ok(()),
+        })?;
+    }
+    pair.ask("a later block rule at the far end", Ordinary, &mut flows).map(drop)
 }
 
 /// Opens flows, and then drops their packets. Each of `places` is a chain and the field that has the client's port.

@@ -9,6 +9,7 @@
 //! | `proxy` | Forwards captured TCP connections from the source peer to the target peer (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
+//! | `firewall` | Asks the host's firewall about the TCP connections that a target peer opens (dataplane.md §7). | `Firewall` |
 //! | `protocols` | Chooses between the session and the protocols of released agents. | `Protocols` |
 //! | `session` | Drives the session with each peer, which carries `kcp` streams and IP packets. | `Sessions`, `Driver` |
 //! | `tcp` | The transport with one TLS connection for each stream (dataplane.md §2). | `Pools` |
@@ -35,6 +36,7 @@ mod buffers;
 mod call;
 mod diagnostics;
 mod engine;
+mod firewall;
 mod host;
 mod lifecycle;
 mod permits;

@@ -248,11 +248,36 @@ pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: 
     })
 }
 
+/// Creates the entry of an established TCP connection, unless there is one.
+pub(crate) fn create_established(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
+    netlink.change(CHANGE, NLM_F_CREATE, "creating a tracked connection".to_owned(), |w| {
+        select_tcp(w, TUPLE_ORIGINAL, source, dest);
+        write_tcp_tuple(w, TUPLE_REPLY, dest, source);
+        w.be32(STATUS, STATUS_KEPT);
+        w.be32(TIMEOUT, 1);
+        w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));
+    })
+}
+
+pub(crate) fn delete_tcp(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
+    let select = |w: &mut Writer| select_tcp(w, TUPLE_ORIGINAL, source, dest);
+    match netlink.change(DELETE, 0, "deleting a tracked connection".to_owned(), select) {
+        // The reset with which a firewall rejects a segment can end the entry.
+        Err(e) if e.is_missing() => Ok(()),
+        deleted => deleted,
+    }
+}
+
 /// Begins a request about the TCP connection that has these ends in the given direction.
 fn select_tcp(w: &mut Writer, direction: u16, source: SocketAddr, dest: SocketAddr) {
-    let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
-    let (family, index) = if to.is_ipv4() { (libc::AF_INET, 0) } else { (libc::AF_INET6, 1) };
+    let family = if dest.ip().to_canonical().is_ipv4() { libc::AF_INET } else { libc::AF_INET6 };
     w.raw(&[family as u8, 0, 0, 0]);
+    write_tcp_tuple(w, direction, source, dest);
+}
+
+fn write_tcp_tuple(w: &mut Writer, direction: u16, source: SocketAddr, dest: SocketAddr) {
+    let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
+    let index = usize::from(to.is_ipv6());
     w.nested(direction, |w| {
         w.nested(TUPLE_ADDRESSES, |w| {
             w.bytes(SOURCE[index], &ip::octets(from));

@@ -2,7 +2,8 @@
 
 use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
-    BoxFuture, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, OpenFlow, RoutingLock,
+    BoxFuture, DeliverySupport, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, OpenFlow,
+    RoutingLock,
 };
 use std::{collections::BTreeSet, net::SocketAddr, sync::atomic::Ordering};
 
@@ -28,6 +29,14 @@ impl LeakControl for LinuxKernel {
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>> {
         let attempted = "reading the ports of the host's servers";
         self.run(attempted, move |_| host_sockets::server_ports().map_err(|e| failed(attempted, &e)))
+    }
+
+    fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>> {
+        self.run("checking how the firewall can judge deliveries", |s| {
+            // A missing module may have been installed since the last check.
+            let known = s.delivery_support.filter(|known| known.can_log);
+            Ok(*s.delivery_support.insert(known.map_or_else(|| nft::delivery_support(&s.netfilter), Ok)?))
+        })
     }
 
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {

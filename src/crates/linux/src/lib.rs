@@ -21,6 +21,7 @@ pub mod names;
 pub mod net;
 mod netlink;
 mod netlink_socket;
+mod nflog;
 mod nft;
 mod packet;
 pub mod ports;
@@ -32,6 +33,7 @@ pub mod synack;
 mod sysctl;
 pub mod tun;
 mod uplinks;
+pub mod verdicts;
 
 pub use claim::HostClaim;
 pub use conntrack::translated_destination;
@@ -46,9 +48,9 @@ use arctic_core::{
     routing::{KernelRoute, NextHop},
 };
 use arctic_host::kernel::{
-    Adaptation, Barrier, BoxFuture, DefaultRoute, Family, Fingerprint, FlowFilter, FramePort, Hints, HostFacts,
-    HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, LeakControl, Mac,
-    Neighbours, Obstacle, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken,
+    Adaptation, Barrier, BoxFuture, DefaultRoute, DeliverySupport, Family, Fingerprint, FlowFilter, FramePort, Hints,
+    HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, LeakControl,
+    Mac, Neighbours, Obstacle, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken,
     TcpEntry, UplinkFacts,
 };
 use monitor::Monitor;
@@ -97,6 +99,7 @@ struct Sockets {
     /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
     has_all_expressions: bool,
     has_tftp_helper: Option<bool>,
+    delivery_support: Option<DeliverySupport>,
 }
 
 impl LinuxKernel {
@@ -114,6 +117,7 @@ impl LinuxKernel {
             tables: nft::Written::default(),
             has_all_expressions: false,
             has_tftp_helper: None,
+            delivery_support: None,
         };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;

@@ -2,10 +2,7 @@
 //! which either forwards it to the client or resets the connection. The client therefore sees the same result as if it
 //! had connected to the destination directly.
 
-use super::{
-    netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages},
-    nft, sockets,
-};
+use super::{netlink::Netlink, nflog, nft, sockets};
 use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, checksum};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -15,19 +12,6 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 use tokio::io::unix::AsyncFd;
-
-/// These constants come from `linux/netfilter/nfnetlink_log.h`.
-const SUBSYSTEM: u16 = 4;
-const PACKET: u16 = 0;
-const CONFIGURE: u16 = 1;
-const BIND: u8 = 1;
-const UNBIND: u8 = 2;
-const COPY_PACKET: u8 = 2;
-/// How many bytes of each intercepted SYN-ACK nflog copies to the agent. A SYN-ACK has at most 40 bytes of TCP options
-/// and 40 bytes of IPv4 options.
-const COPY_BYTES: u32 = 160;
-const MESSAGE_BYTES: u32 = 512;
-const NFGENMSG_BYTES: usize = 4;
 
 const HOP_LIMIT: u8 = 64;
 const V4_HEADER_BYTES: u16 = 20;
@@ -120,17 +104,7 @@ impl SynAckQueue {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
         nft::check(&netlink, &handing_over.program(Default::default())).map_err(io::Error::other)?;
-        let mut w = Writer::default();
-        w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
-            let [high, low] = ANSWERS_GROUP.to_be_bytes();
-            w.raw(&[0, 0, high, low]);
-            w.bytes(1, &[BIND]);
-            w.bytes(2, &[&COPY_BYTES.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
-            w.be32(3, MESSAGE_BYTES);
-            // A queue threshold of 1 delivers each packet immediately.
-            w.be32(5, 1);
-        });
-        netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))?;
+        nflog::bind(&netlink, ANSWERS_GROUP)?;
         Ok(Self {
             // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns
             // it.
@@ -144,10 +118,7 @@ impl SynAckQueue {
     /// Reads the next intercepted SYN-ACKs without blocking.
     pub fn try_receive(&self) -> io::Result<Received> {
         match self.netlink.get_ref().receive() {
-            Ok(Some(datagram)) => {
-                let packets = messages(&datagram).filter(|m| m.kind == (SUBSYSTEM << 8) | PACKET);
-                Ok(Received::Answers(packets.filter_map(|m| parse(m.payload.get(NFGENMSG_BYTES..)?)).collect()))
-            }
+            Ok(Some(datagram)) => Ok(Received::Answers(nflog::parse_packets(&datagram, SynAck::parse))),
             Ok(None) => Ok(Received::Empty),
             Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Received::Overflow),
             Err(e) => Err(e),
@@ -209,23 +180,8 @@ impl SynAckQueue {
 
     /// Leaves the nflog group to another process. The SYN-ACKs that were received can still be answered.
     pub fn stop_listening(&self) -> io::Result<()> {
-        let mut w = Writer::default();
-        w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
-            let [high, low] = ANSWERS_GROUP.to_be_bytes();
-            w.raw(&[0, 0, high, low]);
-            w.bytes(1, &[UNBIND]);
-        });
-        self.netlink
-            .get_ref()
-            .request(&w.bytes)?
-            .map(drop)
-            .map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
+        nflog::unbind(self.netlink.get_ref(), ANSWERS_GROUP)
     }
-}
-
-fn parse(payload: &[u8]) -> Option<SynAck> {
-    let mark = attribute(payload, 2).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
-    SynAck::parse(attribute(payload, 9)?, mark)
 }
 
 /// Builds a TCP segment without data or options.
@@ -264,8 +220,9 @@ impl Sender {
     }
 }
 
-/// Builds the IP packet for a TCP segment or an ICMP message, and computes its checksums.
-fn packet(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> io::Result<Vec<u8>> {
+/// Builds the IP packet for a payload, and computes the checksums. The payload must be a TCP segment, or have its checksum
+/// where an ICMP message has it.
+pub fn packet(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> io::Result<Vec<u8>> {
     let length = u16::try_from(payload.len()).map_err(io::Error::other)?;
     let addresses = [ip::octets(from), ip::octets(to)].concat();
     let pseudo_header =

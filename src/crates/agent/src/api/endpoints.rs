@@ -344,10 +344,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
         }
         "capture" {
             GET "/v1/capture", Read, Scoped(PeersRead), capture::get;
-                getCaptureMode "Get how this host captures TCP, and the rules that its firewall lacks."
+                getCaptureMode "Get how this host captures and delivers TCP, and the rules that its firewall lacks."
                 [200 Json("CaptureMode")] failover: Never;
             PUT "/v1/capture", Administer, Scoped(Admin), capture::put;
-                setCaptureMode "Set how this host captures TCP." [200 Json("CaptureMode")]
+                setCaptureMode "Set how this host captures or delivers TCP." [200 Json("CaptureMode")]
                 query: WAIT, request: Some("SetCaptureMode");
         }
         "uplinks" {

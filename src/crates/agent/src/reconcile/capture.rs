@@ -1,4 +1,5 @@
-//! Decides once how this host captures TCP (operations.md §2). Afterwards only the operator changes the setting.
+//! Decides once how this host captures TCP, and how it delivers it (operations.md §2). Afterwards only the operator changes
+//! these settings.
 
 use super::{
     desired::Desired,
@@ -8,12 +9,13 @@ use super::{
 use crate::store::{Store, StoreError};
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
-    model::{TcpCapture, lock},
+    model::{DeliveryMode, TcpCapture, lock},
     routing::overlap,
+    wire::ip::{TCP, UDP},
 };
 use arctic_host::{
     env::TunnelState,
-    kernel::{Family, Kernel, KernelError, MarkMask},
+    kernel::{Family, Kernel, KernelError, MarkMask, delivery_support},
 };
 use std::{sync::Mutex, time::Duration};
 use tokio::time::timeout;
@@ -30,9 +32,10 @@ pub struct CaptureSetting {
 
 #[derive(Default)]
 struct State {
-    /// The value that applies while the store has none.
+    /// The values that apply while the store has none.
     unsaved: Option<TcpCapture>,
-    /// Whether that value is final. It is provisional until the tunnel has started or failed.
+    unsaved_delivery: Option<DeliveryMode>,
+    /// Whether those values are final. They are provisional until the tunnel has started or failed.
     is_decided: bool,
     lacks_tunnel: bool,
     tunnel_failure: Option<String>,
@@ -62,6 +65,25 @@ impl CaptureSetting {
         lock(&self.state).unsaved
     }
 
+    /// Returns the delivery mode, or `None` if it has not been decided yet.
+    pub fn delivery(&self) -> Result<Option<DeliveryMode>, StoreError> {
+        Ok(self.store.read(|v| v.delivery_mode())?.or(lock(&self.state).unsaved_delivery))
+    }
+
+    /// Returns why the delivery mode `forward` cannot work here.
+    pub async fn why_not_judged(&self, kernel: &dyn Kernel) -> Option<String> {
+        let support = delivery_support(kernel).await;
+        let needs_tunnel = !self.has_tunnel() && self.get().is_ok_and(|capture| capture == TcpCapture::Input);
+        let unlicensed =
+            needs_tunnel.then(|| format!("the capture mode input needs the license feature {IP_TUNNEL} for that"));
+        self.tunnel_failure().or(unlicensed).or(match support {
+            Ok(support) => {
+                (!support.can_log).then(|| "the kernel lacks the module nft_log or nfnetlink_log".to_owned())
+            }
+            Err(e) => Some(e.to_string()),
+        })
+    }
+
     /// Returns whether the IP tunnel is licensed and has not failed.
     pub fn has_tunnel(&self) -> bool {
         !lock(&self.state).lacks_tunnel
@@ -78,7 +100,7 @@ impl CaptureSetting {
         lock(&self.state).tunnel_failure.clone()
     }
 
-    /// Gives the setting a value if it has none.
+    /// Gives each setting a value if it has none.
     pub(super) async fn settle(&self, host: Situation<'_>, report: &Report) {
         if !host.desired.data_plane_runs {
             return;
@@ -86,35 +108,129 @@ impl CaptureSetting {
         lock(&self.state).lacks_tunnel = host.why_no_tunnel().is_some();
         lock(&self.state).tunnel_failure = host.tunnel_failure();
         // A stored value wins over a decision, so a failed read costs only the work of deciding.
-        if matches!(self.store.read(|v| v.tcp_capture()), Ok(Some(_))) {
+        let stored = self.store.read::<_, StoreError>(|v| Ok((v.tcp_capture()?, v.delivery_mode()?)));
+        let (capture, delivery) = stored.unwrap_or_default();
+        if capture.is_some() && delivery.is_some() {
             return;
         }
         if !lock(&self.state).is_decided {
-            let reason = host.why_input().await;
+            let is_decided = *host.tunnel != TunnelState::Off;
+            let report = is_decided.then_some(report);
+            let capture = match capture {
+                Some(stored) => stored,
+                None => choose_capture(host.why_input().await, report),
+            };
+            let delivery = match delivery {
+                Some(stored) => stored,
+                None => choose_delivery(self.why_output(&host).await, report),
+            };
             let mut state = lock(&self.state);
-            state.unsaved = Some(if reason.is_some() { TcpCapture::Input } else { TcpCapture::Forward });
-            state.is_decided = *host.tunnel != TunnelState::Off;
-            match reason {
-                _ if !state.is_decided => return,
-                None => report.info("the capture mode is forward, so the host's forward rules apply to captured TCP"),
-                Some(reason) => report.warn(&format!(
-                    "the capture mode is input, because {reason}; the host's forward rules do not apply to captured \
-                     TCP, see `arctic doctor`"
-                )),
+            state.unsaved = Some(capture);
+            state.unsaved_delivery = Some(delivery);
+            state.is_decided = is_decided;
+            if !is_decided {
+                return;
             }
         }
-        let Some(decided) = self.unsaved() else { return };
+        let delivery = lock(&self.state).unsaved_delivery;
+        let Some((capture, delivery)) = self.unsaved().zip(delivery) else { return };
         // The operator may have set a value meanwhile.
-        let saving = self.store.write(move |tx| tx.set_tcp_capture(tx.tcp_capture()?.unwrap_or(decided)));
+        let saving = self.store.write(move |tx| {
+            tx.set_tcp_capture(tx.tcp_capture()?.unwrap_or(capture))?;
+            tx.set_delivery_mode(tx.delivery_mode()?.unwrap_or(delivery))
+        });
         match timeout(SAVED_WITHIN, saving).await {
             Ok(Ok(())) => {}
-            Ok(Err(e)) => report.debug(&format!("cannot save the capture mode yet: {e}")),
-            Err(_) => report.debug("the capture mode is not saved yet, because the disk write timed out"),
+            Ok(Err(e)) => report.debug(&format!("cannot save the capture and delivery modes yet: {e}")),
+            Err(_) => {
+                report.debug("the capture and delivery modes are not saved yet, because the disk write timed out")
+            }
+        }
+    }
+
+    async fn why_output(&self, host: &Situation<'_>) -> Option<String> {
+        if let Some(reason) = host.why_no_tunnel().or(self.why_not_judged(host.kernel).await) {
+            return Some(reason);
+        }
+        if !host.was_member {
+            return None;
+        }
+        // An agent that may not change sysctls cannot turn on the forwarding that its probes need.
+        if !host.kernel.can_forward_tcp().await {
+            return Some(NOT_PERMITTED.to_owned());
+        }
+        match host.may_lose_deliveries().await {
+            Ok(loses) => {
+                loses.then(|| "the host's firewall could otherwise drop traffic that it delivers now".to_owned())
+            }
+            Err(e) => Some(format!("the host's firewall is unknown ({e})")),
         }
     }
 }
 
+/// Returns the capture mode for a host that may have a reason against `forward`, and logs the decision to `report`.
+fn choose_capture(reason: Option<String>, report: Option<&Report>) -> TcpCapture {
+    match (&reason, report) {
+        (_, None) => {}
+        (None, Some(report)) => {
+            report.info("the capture mode is forward, so the host's forward rules apply to captured TCP")
+        }
+        (Some(reason), Some(report)) => report.warn(&format!(
+            "the capture mode is input, because {reason}; the host's forward rules do not apply to captured TCP, see \
+             `arctic doctor`"
+        )),
+    }
+    if reason.is_some() { TcpCapture::Input } else { TcpCapture::Forward }
+}
+
+/// Like [`choose_capture`], for the delivery mode.
+fn choose_delivery(reason: Option<String>, report: Option<&Report>) -> DeliveryMode {
+    match (&reason, report) {
+        (_, None) => {}
+        (None, Some(report)) => {
+            report.info("the delivery mode is forward, so the host's forward and input rules apply to what it delivers")
+        }
+        (Some(reason), Some(report)) => report.warn(&format!(
+            "the delivery mode is output, because {reason}; the host's forward and input rules do not apply to the TCP that \
+             it delivers, see `arctic doctor`"
+        )),
+    }
+    if reason.is_some() { DeliveryMode::Output } else { DeliveryMode::Forward }
+}
+
 impl Situation<'_> {
+    /// Returns whether the firewall drops any traffic of the incoming routes if it sees their TCP and their real clients.
+    async fn may_lose_deliveries(&self) -> Result<bool, KernelError> {
+        let is_local = |target| Some(target) == self.desired.local;
+        let routes = Traffic::of(self.desired.services.iter().filter(|s| s.body.targets().any(is_local)));
+        if routes.is_empty() {
+            return Ok(false);
+        }
+        self.kernel.check_firewall_is_readable().await?;
+        let (gateway, mut needs) = (Gateway::read(self.kernel, self.mask).await?, vec![]);
+        // A wide route also leads to the LANs within it.
+        let lans = || gateway.with_role(Role::Lan).flat_map(|lan| &lan.attached);
+        let parts = routes.iter().flat_map(|route| {
+            let within = lans().filter(|lan| route.dest.contains(*lan)).take(NETWORKS_MAX);
+            within.map(|lan| Traffic { dest: *lan, ..route.clone() }).chain([route.clone()])
+        });
+        let is_source = self.desired.services.iter().any(|s| is_local(s.body.source_peer_id));
+        for (route, protocol) in parts.flat_map(|route| [(route.clone(), TCP), (route, UDP)]) {
+            let (route, [servers, _]) = (&route, gateway.servers_of(&route));
+            // A host with routes of its own may be a hub for any destination that is not among its networks.
+            let onward = (is_source && gateway.towards(route.dest).is_none()).then(|| gateway.tunnel.clone());
+            let forwarded = [servers].into_iter().chain(onward);
+            let forwarded = forwarded
+                .filter_map(|to| gateway.delivery(route, protocol, &to, DeliveryMode::Forward).into_iter().next());
+            for mut need in forwarded.chain(gateway.local_deliveries(route, protocol)) {
+                need.sample.any_port = route.ports.is_any();
+                need.sample.any_drop = true;
+                needs.push(need);
+            }
+        }
+        Ok(passing(self.kernel, &[needs]).await? == [false])
+    }
+
     fn why_no_tunnel(&self) -> Option<String> {
         let is_licensed = self.desired.features.allows(IP_TUNNEL);
         if is_licensed {

@@ -1,7 +1,7 @@
 //! Sample packets that stand for the traffic of routes, with which the agent examines the host's firewall.
 
 use arctic_core::{
-    model::{Ports, Service, TcpCapture},
+    model::{DeliveryMode, Ports, Service, TcpCapture},
     routing::{CompiledRoute, is_default_route},
     wire::ip::{TCP, UDP},
 };
@@ -195,7 +195,7 @@ pub struct Gateway {
     pub mask: MarkMask,
     pub attachments: Vec<Attachment>,
     pub addresses: Vec<IpAddr>,
-    tunnel: Interfaces,
+    pub tunnel: Interfaces,
 }
 
 impl Gateway {
@@ -276,14 +276,36 @@ impl Gateway {
             .collect()
     }
 
+    /// Returns the interfaces that a route's servers are most likely behind, and then the other possible ones.
+    pub fn servers_of(&self, traffic: &Traffic) -> [Interfaces; 2] {
+        if let Some(known) = self.towards(traffic.dest) {
+            return [known, vec![]];
+        }
+        let within =
+            self.attachments.iter().filter(|a| a.networks.iter().any(|net| traffic.remote_dest().contains(net)));
+        let within: Interfaces = within.map(|found| found.id.clone()).collect();
+        let likely = if within.is_empty() { self.interfaces(&[Role::Uplink]) } else { within };
+        [likely, self.interfaces(&[Role::Lan, Role::Uplink, Role::Virtual])]
+    }
+
     /// Returns a packet from the tunnel to a server on `to`, and its reply.
-    pub fn delivery(&self, traffic: &Traffic, protocol: u8, to: &Interfaces) -> Vec<Need> {
+    pub fn delivery(&self, traffic: &Traffic, protocol: u8, to: &Interfaces, mode: DeliveryMode) -> Vec<Need> {
         let packet = traffic.packet(protocol, self.tunnel.clone(), to.clone()).filter(|_| !self.is_own(traffic.dest));
-        let aliased = packet.map(|packet| SamplePacket { source: alias_network(traffic.family()), ..packet });
-        aliased
-            .into_iter()
-            .flat_map(|packet| Need::with_reply([Leg::OutOfTunnel, Leg::ReplyIntoTunnel], packet))
-            .collect()
+        let Some(packet) = packet else { return vec![] };
+        let aliased = SamplePacket { source: alias_network(traffic.family()), ..packet };
+        let [mut request, reply] = Need::with_reply([Leg::OutOfTunnel, Leg::ReplyIntoTunnel], aliased);
+        if mode == DeliveryMode::Forward {
+            request.sample.packet.source = traffic.source;
+        }
+        vec![request, reply]
+    }
+
+    /// Returns a packet from the tunnel to each of this host's own addresses that a route covers.
+    pub fn local_deliveries(&self, traffic: &Traffic, protocol: u8) -> Vec<Need> {
+        let Some(packet) = traffic.packet(protocol, self.tunnel.clone(), vec![]) else { return vec![] };
+        let own = self.addresses.iter().filter(|own| traffic.dest.contains(*own) && !own.is_loopback());
+        let to = |own: &IpAddr| SamplePacket { hook: BarrierHook::Input, dest: (*own).into(), ..packet.clone() };
+        own.take(NETWORKS_MAX).map(|own| Need::new(Leg::OutOfTunnel, SampleStage::First, to(own))).collect()
     }
 }
 

@@ -136,6 +136,9 @@ impl Source for StoreSource {
             desired.policy = v.policy_in_force(local)?.map(Arc::new);
             v.yield_to_wider_offers(local, &mut desired.services, &desired.paths)?;
             desired.limits = v.delivery_limits(desired.policy.as_deref())?;
+            if desired.policy.is_some() || desired.limits.cluster_policy.is_some() {
+                desired.limits.own_addresses.extend(endpoints.iter().filter_map(|endpoint| endpoint.ip()));
+            }
             self.tcp_capture = v.tcp_capture()?;
             desired.services.extend(held::service(local, &v.dropped_networks(local)?));
             desired.contested = v.is_contested()?;

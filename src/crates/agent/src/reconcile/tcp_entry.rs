@@ -24,6 +24,11 @@ pub(super) async fn device(kernel: &dyn Kernel, tunnel: &TunnelState) -> Option<
     }
 }
 
+/// Returns whether this host is the target of a service, and its firewall judges what it delivers.
+pub(super) fn is_judging_target(compiled: &Compiled) -> bool {
+    compiled.forwarding.asks_firewall && compiled.forwarding.services.keys().any(|id| !compiled.outgoing.contains(id))
+}
+
 /// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the tunnel carries no datagrams.
 pub(super) fn rules_for(
     compiled: &mut Compiled,
@@ -32,6 +37,21 @@ pub(super) fn rules_for(
     device: Option<Tunnel>,
 ) -> (Ruleset, TcpEntry) {
     let ruleset = compiled.ruleset.clone();
+    // The probes for the firewall need the device too. With it, the mode `input` would capture datagrams that nothing carries.
+    let has_probes = is_judging_target(compiled) && (capture == TcpCapture::Forward || ruleset.captures.is_empty());
+    if has_probes && ruleset.tunnel.is_none() && device.is_some() {
+        return (Ruleset { tunnel: device, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+    }
+    if let (true, None, TunnelState::Failed(reason)) = (is_judging_target(compiled), &ruleset.tunnel, tunnel) {
+        let message = format!(
+            "no TCP is delivered, because the firewall cannot be asked without the IP tunnel: {reason}. If this host cannot \
+             have one, run `arctic capture set --delivery output`"
+        );
+        for id in compiled.forwarding.services.keys().filter(|id| !compiled.outgoing.contains(id)) {
+            let failed = || Skipped::failed("ENGINE_UNAVAILABLE", message.as_str());
+            compiled.skipped.entry((*id, Reconciler::Firewall)).or_insert_with(failed);
+        }
+    }
     if capture == TcpCapture::Input || !ruleset.must_forward_tcp(TcpEntry::Forward) {
         return (ruleset, TcpEntry::Input);
     }

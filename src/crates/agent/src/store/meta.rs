@@ -3,7 +3,9 @@
 use super::{StoreError, Tx, View};
 use arctic_cluster::handshake::InvitationBook;
 use arctic_cluster::membership::{AddressHistory, PendingConfirm, published_policy};
-use arctic_core::model::{NamedUplink, OptionsByService, PeerId, Policy, ServiceId, Tally, TcpCapture, UnixTime};
+use arctic_core::model::{
+    DeliveryMode, NamedUplink, OptionsByService, PeerId, Policy, ServiceId, Tally, TcpCapture, UnixTime,
+};
 use arctic_core::routing::Offer;
 use ipnet::IpNet;
 use rusqlite::OptionalExtension;
@@ -23,6 +25,7 @@ const RESTORED_FROM: &str = "restored_from";
 const PLACES: &str = "places";
 const MARKS: &str = "marks";
 const TCP_CAPTURE: &str = "tcp_capture";
+const DELIVERY_MODE: &str = "delivery_mode";
 const POLICY: &str = "policy";
 const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
@@ -141,6 +144,11 @@ impl View<'_> {
         self.meta(TCP_CAPTURE)
     }
 
+    /// Returns where this host's firewall judges what it delivers, or `None` if that has not been decided yet.
+    pub(crate) fn delivery_mode(&self) -> Result<Option<DeliveryMode>, StoreError> {
+        self.meta(DELIVERY_MODE)
+    }
+
     /// Returns the saved assignment of fwmarks to this host's services.
     pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
         Ok(self.meta(MARKS)?.unwrap_or_default())
@@ -187,7 +195,7 @@ impl Tx<'_> {
 
     /// Empties the database, so that the agent is no longer bootstrapped. The counters are kept, so that any record
     /// that the agent writes after rejoining is newer than its earlier records. The policy is kept too, because only root may
-    /// remove it, and so is the capture mode, which belongs to the host's firewall.
+    /// remove it, and so are the capture and delivery modes, which belong to the host's firewall.
     pub fn clear_membership(&self) -> Result<(), StoreError> {
         let tables: Vec<String> = self
             .connection
@@ -198,8 +206,8 @@ impl Tx<'_> {
             self.connection.execute(&format!("DELETE FROM \"{table}\""), [])?;
         }
         self.connection.execute(
-            "DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3, ?4)",
-            [OWN_VERSION, START_COUNTER, POLICY, TCP_CAPTURE],
+            "DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3, ?4, ?5)",
+            [OWN_VERSION, START_COUNTER, POLICY, TCP_CAPTURE, DELIVERY_MODE],
         )?;
         Ok(())
     }
@@ -255,6 +263,10 @@ impl Tx<'_> {
 
     pub(crate) fn set_tcp_capture(&self, capture: TcpCapture) -> Result<(), StoreError> {
         self.set_meta(TCP_CAPTURE, &capture)
+    }
+
+    pub(crate) fn set_delivery_mode(&self, mode: DeliveryMode) -> Result<(), StoreError> {
+        self.set_meta(DELIVERY_MODE, &mode)
     }
 
     pub fn set_marks(&self, marks: &BTreeMap<u32, ServiceId>) -> Result<(), StoreError> {

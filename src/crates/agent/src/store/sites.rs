@@ -60,7 +60,7 @@ impl View<'_> {
         let (cluster_policy, unrouted) = (self.cluster_policy()?, self.own_site()?.unrouted);
         let is_needed = cluster_policy.iter().chain(own_policy).any(Policy::has_source_networks);
         let offerers = if is_needed { membership::offerers(self, &self.services()?)? } else { Default::default() };
-        Ok(DeliveryLimits { cluster_policy, offerers, unrouted })
+        Ok(DeliveryLimits { cluster_policy, offerers, unrouted, ..DeliveryLimits::default() })
     }
 }
 

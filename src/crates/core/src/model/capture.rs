@@ -1,4 +1,4 @@
-//! The setting that says how the TCP connections of clients enter the proxy.
+//! The settings that say where the host's firewall judges the traffic of routes.
 
 use super::text::json_words;
 
@@ -9,5 +9,15 @@ json_words! {
         Forward, "forward";
         /// The SYN goes straight to the proxy, so no forward rule applies to it.
         Input, "input";
+    }
+}
+
+json_words! {
+    /// The hook at which a target peer's firewall judges a TCP connection that it delivers (dataplane.md §7).
+    pub enum DeliveryMode {
+        /// The forward and input rules judge TCP like a datagram from the tunnel, and see the client's real address.
+        Forward, "forward";
+        /// Only the output rules see TCP, as a connection of the agent. The other rules see datagrams under an alias.
+        Output, "output";
     }
 }

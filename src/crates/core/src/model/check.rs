@@ -72,7 +72,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("fw.forward_open", Warn, "Arctic has not turned this host into an open router"),
     ("fw.capture", Warn, "the host's forward rules apply to captured TCP"),
     ("fw.uplink_open", Warn, "machines in the network of an uplink cannot use this host's routes"),
-    ("fw.delivery_open", Warn, "a policy restricts TCP wherever forward rules restrict the IP tunnel"),
+    ("fw.delivery_open", Warn, "the host's forward and input rules apply to the TCP that it delivers"),
     ("rule.before", Fail, "no other program's policy rule diverts captured packets"),
     ("bridge.netfilter", Warn, "TCP that arrives on a bridge can be captured"),
     ("kernel.expression", Fail, "the kernel supports every nftables expression that Arctic needs"),

@@ -40,7 +40,7 @@ pub use accounts::{Account, Accounts};
 pub use allowance::{Tally, period_start};
 pub use build::{build, set_build};
 pub use call::{Call, CallQuality};
-pub use capture::TcpCapture;
+pub use capture::{DeliveryMode, TcpCapture};
 pub use check::{Check, OF_AGENT, OF_HOST, Verdict, examined};
 pub use cidr::{
     CidrError, OFFERS_MAX, never_captured, parse_host_cidr, parse_offer, parse_route_cidr, special_networks,

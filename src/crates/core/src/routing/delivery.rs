@@ -1,6 +1,6 @@
 //! Decides whether this host delivers the traffic that a peer sends it (sites.md §2).
 
-use super::{Forwarding, Offerers};
+use super::{Forwarding, Offerers, is_private, is_routable_host};
 use crate::model::{Denial, Destination, PeerId, Policy, PolicyRule, Sender};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
@@ -13,6 +13,8 @@ pub struct DeliveryLimits {
     pub offerers: Offerers,
     /// See [`super::OwnSite::unrouted`].
     pub unrouted: BTreeSet<IpNet>,
+    /// The host's own addresses, including public ones behind NAT. `allow to internet` does not admit them.
+    pub own_addresses: BTreeSet<IpAddr>,
 }
 
 /// Why a host does not deliver traffic.
@@ -45,11 +47,14 @@ impl Forwarding {
 
     /// Checks whether this host may deliver the traffic of a client behind the peer `from`.
     pub fn check_delivery(&self, from: PeerId, client: Option<IpAddr>, to: Destination) -> Result<(), Withheld> {
-        let DeliveryLimits { cluster_policy, offerers, unrouted } = &self.sites.limits;
+        let DeliveryLimits { cluster_policy, offerers, unrouted, own_addresses } = &self.sites.limits;
         let check = |policy: &Policy| {
             let sender = offerers.sender(from, self.peers.get(&from).ok_or(Denial::NotAllowed)?.public_key, client);
             let mut addresses = [to.ip].into_iter().chain(self.sites.host_behind(to.ip));
-            addresses.try_for_each(|ip| policy.decide(&sender, Destination { ip, ..to }).map(drop)).map(|()| sender)
+            let decide = |ip| {
+                policy.decide(&Sender { targets_host: own_addresses.contains(&ip), ..sender }, Destination { ip, ..to })
+            };
+            addresses.try_for_each(|ip| decide(ip).map(drop)).map(|()| sender)
         };
         let sender = self.policy.as_deref().map(check).transpose().map_err(Withheld::ByHost)?;
         // A restricted member's traffic for another site needs a rule that names the member. That site would see this host as
@@ -96,6 +101,16 @@ impl Forwarding {
         };
         (policy.rule_of(denial), reason)
     }
+}
+
+/// Returns whether this host's firewall may see the address that the peer `from` gives for its client. Through a plain tunnel, a
+/// forged address would get no replies. Here it would get them, and could pass the rules that trust the address's real owner.
+pub fn is_credible_client(forwarding: &Forwarding, from: PeerId, client: IpAddr) -> bool {
+    let sites = &forwarding.sites;
+    let is_unclaimed = || is_private(client) && !sites.is_at_another_site(client);
+    is_routable_host(client)
+        && !sites.is_at_this_site(client)
+        && (!from.is_restricted() || sites.belongs_to(from, client) || is_unclaimed())
 }
 
 /// Returns whether an `allow` rule for this traffic names the sending peer.

@@ -100,6 +100,9 @@ pub struct Forwarding {
     pub classes: ClassTable,
     /// The services that fail open at the moment. Their routes for everything come last, as in the kernel.
     pub failed_open: BTreeSet<ServiceId>,
+    /// Whether the host's forward and input rules judge what it delivers, as they do in the delivery mode `forward`.
+    #[doc(hidden)]
+    pub asks_firewall: bool,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,

@@ -19,7 +19,7 @@ mod path;
 mod site_map;
 
 pub use classes::ClassTable;
-pub use delivery::{DeliveryLimits, Withheld};
+pub use delivery::{DeliveryLimits, Withheld, is_credible_client};
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};

@@ -43,6 +43,12 @@ impl Offerers {
 
     pub fn sender(&self, peer: PeerId, key: PublicKey, client: Option<IpAddr>) -> Sender {
         let client = client.map(|ip| ip.to_canonical());
-        Sender { peer, key, client, offers_client: client.is_some_and(|ip| self.of(ip).any(|other| other == peer)) }
+        Sender {
+            peer,
+            key,
+            client,
+            targets_host: false,
+            offers_client: client.is_some_and(|ip| self.of(ip).any(|other| other == peer)),
+        }
     }
 }

@@ -40,6 +40,7 @@ impl SiteMap {
     pub fn insert_address(&mut self, address: IpNet) {
         self.insert(address, Owner::ThisHost);
         self.insert(address.addr().into(), Owner::ThisHost);
+        self.limits.own_addresses.insert(address.addr());
         if address.prefix_len() + 1 < address.max_prefix_len() {
             // The lowest address is the subnet-router anycast address of IPv6, and a broadcast address before Linux 5.14.
             let broadcast = address.addr().is_ipv4().then(|| address.broadcast());
@@ -70,6 +71,10 @@ impl SiteMap {
 
     pub fn is_at_another_site(&self, ip: IpAddr) -> bool {
         self.owners_of(ip).is_some_and(|owners| !owners.contains(&Owner::ThisHost))
+    }
+
+    pub(super) fn is_at_this_site(&self, ip: IpAddr) -> bool {
+        self.owners_of(ip).is_some_and(|owners| owners.contains(&Owner::ThisHost))
     }
 
     /// Returns whether `ip` belongs to this restricted member, and not to this host or an administrator as well.

@@ -6,6 +6,7 @@ pub mod simulated;
 
 use crate::{
     diagnostics::Prober,
+    firewall::Firewall,
     host::Host,
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
@@ -20,7 +21,7 @@ use crate::{
     stats::Counters,
     tcp::{Connections, Pools, tls::Identity},
     timing::Timing,
-    tunnel::{Tunnel, tracking::Tracking},
+    tunnel::{ForProxy, Tunnel, tracking::Tracking},
 };
 use arctic_core::{
     model::{Finding, Findings, PeerId, Rng},
@@ -208,7 +209,9 @@ impl Engine {
             shows_dscp,
         };
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
-        let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone())?;
+        let has_tunnel = ports.is_some() && host.platform.has_tcp_proxy();
+        let firewall = Firewall::new(lifecycle.clone(), config.findings.clone(), has_tunnel);
+        let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
@@ -219,7 +222,8 @@ impl Engine {
         let tracking = Tracking::new(config, sessions.clone());
         // An unprivileged engine has no TUN device either.
         let packets = ports.map(|_| {
-            Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), gate.syns.clone(), tracking, state)
+            let for_proxy = ForProxy { syns: gate.syns.clone(), firewall: exit.firewall.clone() };
+            Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), for_proxy, tracking, state)
         });
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
         sessions.start(Callees {
@@ -381,6 +385,7 @@ fn assemble(
     sessions: &Arc<Sessions>,
     timing: Timing,
     tunnel: watch::Receiver<TunnelState>,
+    firewall: Arc<Firewall>,
 ) -> Result<Parts, EngineError> {
     let (local, lifecycle, snapshots) = (host.id, || sessions.lifecycle.clone(), || sessions.forwarding.clone());
     let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
@@ -401,6 +406,7 @@ fn assemble(
         copier: copier.clone(),
         detours: config.detours.clone(),
         return_routes: ReturnRoutes::new(config.findings.clone()),
+        firewall,
         admission: Admission::default(),
         instance: sessions.instance,
         sessions: sessions.clone(),

@@ -166,6 +166,11 @@ impl Questions for Queries {
                          peer, or a firewall drops this client",
                         client.ip()
                     ),
+                    Refusal::Exit(StreamRefusal::ForbiddenSource) => format!(
+                        "the target peer does not let {} reach {dest}; check the rules of its firewall for the interface \
+                         arctic-tun*, in the hook input if that is its own address and otherwise in forward",
+                        client.ip()
+                    ),
                     _ => format!("{refusal} ({detail})"),
                 },
             });

@@ -11,6 +11,10 @@ use super::{
 };
 use crate::{
     call::Called,
+    firewall::{
+        Firewall,
+        probe::{Probe, Verdict},
+    },
     host::{Host, is_local},
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
@@ -24,14 +28,19 @@ use crate::{
 };
 use arctic_core::{
     model::{Destination, PeerId, PublicKey, Transport, lock},
-    routing::Forwarding,
+    routing::{Forwarding, is_credible_client},
     wire::{
         ip::TCP,
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
 use arctic_host::env::{Detours, FlowEnds};
-use arctic_linux::{listener::UplinkListener, net::EngineStream, ports, sockets};
+use arctic_linux::{
+    listener::UplinkListener,
+    net::EngineStream,
+    ports,
+    sockets::{self, EdgeOptions},
+};
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
 use std::{
@@ -44,7 +53,7 @@ use std::{
 use tokio::{
     net::TcpStream,
     sync::mpsc,
-    time::{sleep, timeout},
+    time::{Instant, sleep, timeout, timeout_at},
 };
 use tracing::Instrument;
 
@@ -60,6 +69,9 @@ pub(crate) const MAX_IDLE_PER_PEER: usize = 256;
 const IDLE_SILENCE_MAX: Duration = Duration::from_secs(120);
 /// How long an accept loop pauses after an error, such as running out of file descriptors.
 pub(super) const ACCEPT_RETRY: Duration = Duration::from_millis(100);
+
+/// How long a test connection waits for the firewall's verdict before it reports that the firewall drops it.
+const TEST_VERDICT_WITHIN: Duration = Duration::from_secs(2);
 
 /// The local and destination address of the target peer's connection to a server, tracked to detect forwarding loops.
 /// Connections that use the client's address and port are not tracked.
@@ -86,6 +98,7 @@ pub(crate) struct Exit {
     pub instance: Instance,
     pub connections: Arc<Connections>,
     pub return_routes: Arc<ReturnRoutes>,
+    pub firewall: Arc<Firewall>,
 }
 
 /// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
@@ -334,8 +347,8 @@ impl Exit {
             // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
-        let (server, _taken) = match opened {
-            Ok((server, taken)) => (Arc::new(server), taken),
+        let (server, _taken, probes) = match opened {
+            Ok((server, taken, probes)) => (Arc::new(server), taken, probes),
             Err(refusal) => {
                 drop(delivery);
                 flow_span(header.source, header.dest)
@@ -364,6 +377,9 @@ impl Exit {
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
+        // Boxing keeps this memory out of idle connections that wait for their next stream.
+        let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
+        let supervised = self.firewall.supervise(probes, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
@@ -375,8 +391,10 @@ impl Exit {
                 tracing::debug!(%service, "reset a flow because its service was removed or now has a different source peer or target peer");
                 None
             }
-            // Boxing keeps this memory out of idle connections that wait for their next stream.
-            carrier = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip()))) => carrier,
+            ended = Box::pin(supervised) => ended.unwrap_or_else(|| {
+                span().in_scope(|| tracing::debug!("reset a flow because the host's firewall no longer accepts it"));
+                None
+            }),
         }
     }
 
@@ -405,7 +423,8 @@ impl Exit {
         }
     }
 
-    async fn open(&self, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken), StreamRefusal> {
+    /// Connects to the stream's destination. The result includes the probes for [`Firewall::supervise`].
+    async fn open(&self, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken, [Probe; 2]), StreamRefusal> {
         if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
@@ -427,18 +446,35 @@ impl Exit {
         if transparent && is_local(header.source.ip()) {
             return Err(StreamRefusal::ForbiddenSource);
         }
+        let (client, named) = (header.source, header.dest);
+        let syn = Probe {
+            client: Some(client.ip()).filter(|ip| is_credible_client(&forwarding, peer, *ip)),
+            client_port: client.port(),
+            dest: named,
+            is_onward: forwarding.passes_on(peer, named.ip()),
+            is_established: false,
+        };
+        let deadline = Instant::now() + self.timing.exit_connect;
+        let (dest, mss) =
+            if self.firewall.is_asked(&forwarding) { self.ask_firewall(syn, deadline).await? } else { (named, None) };
+        let is_translated = dest != named;
+        if is_translated && self.host.forbids(dest) {
+            return Err(StreamRefusal::ForbiddenDestination);
+        }
+        let is_onward = if is_translated { forwarding.passes_on(peer, dest.ip()) } else { syn.is_onward };
         // Without the agent's mark, the connection is captured like any other that starts on this host.
-        let mark = match forwarding.passes_on(peer, header.dest.ip()) {
+        let mark = match is_onward {
             // The engine would reply to the client's address, which is not on this host.
             true if transparent => return Err(StreamRefusal::Unreachable),
             true => 0,
             false => self.host.own_mark,
         };
-        let client = header.source.ip();
-        let is_kept = transparent || forwarding.keeps_address(peer, client, header.dest.ip()) && !is_local(client);
+        let is_kept = transparent || forwarding.keeps_address(peer, client.ip(), named.ip()) && !is_local(client.ip());
+        let header = &StreamHeader { dest, ..*header };
+        let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, EdgeOptions { mark, mss }));
         let (server, dialled) = tokio::select! {
             biased;
-            connected = self.dial(header.source, header.dest, is_kept, mark) => connected?,
+            connected = dialling => connected.map_err(|_| StreamRefusal::ConnectionTimedOut)??,
             refusal = self.return_routes.examine(peer, header, mark), if is_kept => return Err(refusal),
         };
         if is_kept {
@@ -447,7 +483,24 @@ impl Exit {
         if self.host.forbids_after_nat(&server, header.dest.port()) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        Ok((server, (dialled, permit)))
+        Ok((server, (dialled, permit), [Probe { dest, is_onward, is_established: true, ..syn }, syn]))
+    }
+
+    /// Returns the destination after any port forward and the clamped MSS, if the host's firewall accepts a new connection.
+    /// Otherwise the client learns what plain routing would have told it.
+    async fn ask_firewall(&self, syn: Probe, deadline: Instant) -> Result<(SocketAddr, Option<u16>), StreamRefusal> {
+        let is_test = syn.client_port == 0;
+        let deadline = if is_test { Instant::now() + TEST_VERDICT_WITHIN } else { deadline };
+        match timeout_at(deadline, self.firewall.judge(syn)).await {
+            Ok(Verdict::Accepted { dest, mss }) => Ok((dest, mss)),
+            Ok(Verdict::Unreachable) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
+                Err(StreamRefusal::Unreachable)
+            }
+            // `test` must not blame the server. There is no code for this, because older source peers would not know it.
+            _ if is_test => Err(StreamRefusal::ForbiddenSource),
+            Ok(_) => Err(StreamRefusal::ConnectionRefused),
+            Err(_) => Err(StreamRefusal::ConnectionTimedOut),
+        }
     }
 
     /// Returns the forwarding snapshot whose service and route permit an incoming stream. If the service or route is
@@ -472,32 +525,30 @@ impl Exit {
         client: SocketAddr,
         named: SocketAddr,
         transparent: bool,
-        mark: u32,
+        options: EdgeOptions,
     ) -> Result<(TcpStream, Option<Permit<Dialled>>), StreamRefusal> {
         let dest = dialled(named);
         let connect = async {
             let (server, permit) = if transparent {
                 let begun = |own| (own != client).then(|| self.admission.dialled.take((own, named))).flatten();
-                sockets::connect_edge_as(client, dest, mark, begun).await?
+                sockets::connect_edge_as(client, dest, options, begun).await?
             } else {
                 // Register the connection before it completes, because a source peer that captures it opens a stream
                 // here before sending the SYN-ACK.
                 let begun = |own| self.admission.dialled.take((own, named));
-                sockets::connect_edge(client.port(), dest, mark, begun).await?
+                sockets::connect_edge(client.port(), dest, options, begun).await?
             };
             sockets::tune_edge(&server)?;
             start_small(&server)?;
             Ok((server, permit))
         };
-        match timeout(self.timing.exit_connect, connect).await {
-            Ok(Ok(dialled)) => Ok(dialled),
-            Ok(Err(e)) if ports::are_exhausted(&e) => {
+        connect.await.map_err(|e| {
+            if ports::are_exhausted(&e) {
                 self.counters.refuse(Refusal::NoPort, format_args!("{dest}"));
-                Err(StreamRefusal::Busy)
+                return StreamRefusal::Busy;
             }
-            Err(_) => Err(StreamRefusal::ConnectionTimedOut),
-            Ok(Err(e)) => Err(refusal_of(&e)),
-        }
+            refusal_of(&e)
+        })
     }
 }
 

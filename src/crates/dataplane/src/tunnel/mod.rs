@@ -11,6 +11,7 @@ pub(crate) mod tracking;
 mod treatment;
 
 use crate::{
+    firewall::Firewall,
     host::Host,
     lifecycle::Phase,
     platform::Device,
@@ -22,9 +23,9 @@ use crate::{
 };
 use arctic_core::{
     model::{Family, LocalPort, PeerId, alias_network, lock, with_causes},
-    wire::ip::TCP,
+    wire::ip::{TCP, UDP},
 };
-use arctic_host::env::TunnelState;
+use arctic_host::{env::TunnelState, kernel::probe_alias};
 use arctic_transport::{
     datagrams::Received,
     iptun::{
@@ -79,11 +80,17 @@ enum TunnelError {
     DeviceGone(#[source] io::Error),
 }
 
+/// The parts of the TCP proxy that use the tunnel's device.
+pub(crate) struct ForProxy {
+    pub syns: Arc<SynQueue>,
+    pub firewall: Arc<Firewall>,
+}
+
 pub(crate) struct Tunnel {
     protocols: Arc<Protocols>,
     device: Mutex<Option<Arc<Device>>>,
     packets: Mutex<Packets>,
-    syns: Arc<SynQueue>,
+    proxy: ForProxy,
     state: watch::Sender<TunnelState>,
 }
 
@@ -93,14 +100,14 @@ impl Tunnel {
         host: Arc<Host>,
         protocols: Arc<Protocols>,
         shaper: Arc<Shaper>,
-        syns: Arc<SynQueue>,
+        proxy: ForProxy,
         tracking: Tracking,
         state: watch::Sender<TunnelState>,
     ) -> Arc<Self> {
         // The bandwidth limits bound how many packets wait.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
-        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, syns, state });
+        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, proxy, state });
         tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
         tunnel
     }
@@ -143,7 +150,7 @@ impl Tunnel {
             let mut pause = TUNNEL_RETRY_FIRST;
             loop {
                 let Err(failed) = self.run(&mut admitted).await;
-                if lock(&self.device).take().is_some() {
+                if self.take_device().is_some() {
                     pause = TUNNEL_RETRY_FIRST;
                 }
                 self.publish(TunnelState::Failed(with_causes(&failed)));
@@ -151,14 +158,20 @@ impl Tunnel {
                 pause = (pause * 2).min(TUNNEL_RETRY_LONGEST);
             }
         };
-        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets)) };
+        let relaying = self.proxy.firewall.serve_predecessors();
+        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying) };
         self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
-        let device = lock(&self.device).take();
+        let device = self.take_device();
         tracking.save(&self.packets).await;
         if let Some(device) = device.filter(|_| !self.sessions().lifecycle.phase().is_stopping()) {
             self.park(device);
         }
         self.state.send_replace(TunnelState::Off);
+    }
+
+    fn take_device(&self) -> Option<Arc<Device>> {
+        self.proxy.firewall.detach();
+        lock(&self.device).take()
     }
 
     /// Keeps the device until the next process has its tunnel.
@@ -195,7 +208,7 @@ impl Tunnel {
 
     /// Queues a client's TCP segment for the proxy.
     fn queue_tcp(&self, packet: &[u8], Header { source, dest, len, .. }: Header) {
-        if !self.syns.push(source, dest, &packet[..len]) {
+        if !self.proxy.syns.push(source, dest, &packet[..len]) {
             self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
         }
     }
@@ -229,6 +242,7 @@ impl Tunnel {
                 biased;
                 Ok(()) = forwarding.changed() => lock(&self.packets).follow(forwarding.borrow_and_update().clone()),
                 _ = check_timer.tick() => {
+                    self.proxy.firewall.attach(&device, &forwarding.borrow());
                     let (device, index) = device.check().map_err(TunnelError::DeviceGone)?;
                     lock(&self.packets).handle_second();
                     let (silent, over_tcp) = self.protocols.silent();
@@ -272,6 +286,7 @@ impl Tunnel {
                         count += 1;
                         let packet = &mut packet[..len];
                         match Header::parse(packet) {
+                            Ok(header) if is_about_probe(&header) => self.proxy.firewall.take_response(packet, &header),
                             Ok(header) if is_for_proxy(&header) => self.queue_tcp(packet, header),
                             Ok(header) => packets.take_from_device(out, packet, header),
                             Err(reason) => packets.refuse(reason, None),
@@ -284,6 +299,11 @@ impl Tunnel {
         }
         Ok(true)
     }
+}
+
+fn is_about_probe(header: &Header) -> bool {
+    let family = Family::of(header.dest);
+    header.protocol != UDP && [false, true].into_iter().any(|is_onward| header.dest == probe_alias(family, is_onward))
 }
 
 fn is_for_proxy(header: &Header) -> bool {

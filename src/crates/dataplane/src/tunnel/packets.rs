@@ -5,6 +5,7 @@ use super::{
     treatment::treatment_of,
 };
 use crate::{
+    firewall::probe::announcement,
     host::Host,
     protocols::{Protocols, Unflushed},
     shaper::{FlowId, Shaper},
@@ -12,7 +13,7 @@ use crate::{
 };
 use arctic_core::{
     model::{Account, Destination, Mono, PeerId, ServiceId},
-    routing::Forwarding,
+    routing::{Forwarding, is_credible_client},
     wire::ip::{ICMP, ICMP_V6},
 };
 use arctic_linux::conntrack;
@@ -28,11 +29,15 @@ use std::{
     collections::BTreeMap,
     net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
+    time::Duration,
 };
 use tokio::sync::mpsc;
 
 /// IPv6 hosts ignore a smaller MTU, so the session splits packets of up to this size if they do not fit.
 const ADVERTISED_MTU_MIN: u16 = 1280;
+
+/// How often the alias of an active client is announced. Arctic's rules forget all aliases whenever they are replaced.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The IP tunnel's state, which survives when the TUN device is recreated.
 pub(super) struct Packets {
@@ -51,6 +56,8 @@ pub(super) struct Packets {
     /// no single service, so they count for this one.
     sent_last: BTreeMap<PeerId, ServiceId>,
     exchanges: Exchanges,
+    /// When each alias was last announced, if that was in the current second.
+    announced: BTreeMap<IpAddr, Mono>,
     /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to
     /// it.
     unaccounted: (Account, [u64; 2]),
@@ -98,6 +105,7 @@ impl Packets {
             services,
             sent_last,
             exchanges,
+            announced: BTreeMap::new(),
             admit,
         }
     }
@@ -115,6 +123,7 @@ impl Packets {
 
     pub fn handle_second(&mut self) {
         self.exchanges.expire_idle();
+        self.announced.clear();
         self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
             let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
@@ -158,10 +167,28 @@ impl Packets {
         if let (Ok(passed), true) = (verdict, received.is_repaired) {
             self.counters_of(passed.service).tunnel_repaired.fetch_add(1, Relaxed);
         }
+        if verdict.is_ok() && header.source != as_sent.source {
+            self.announce(out, peer, as_sent.source, header.source);
+        }
         match verdict {
             Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, header, passed),
             Ok(passed) => self.hand_to_device(out, &packet[..passed.len], &header, &passed),
             Err(stop) => self.stop(stop),
+        }
+    }
+
+    /// Tells Arctic's rules which client has an alias, so that they can show its real address to the host's firewall.
+    fn announce(&mut self, out: &mut Output<'_>, peer: PeerId, client: IpAddr, alias: IpAddr) {
+        let forwarding = self.gate.snapshot();
+        let is_fresh = |at: &Mono| out.now.saturating_since(*at) < ANNOUNCEMENT_INTERVAL;
+        let has_rules = forwarding.asks_firewall && self.protocols.sessions.platform.has_tcp_proxy();
+        if !has_rules || self.announced.get(&alias).is_some_and(is_fresh) || number_of(alias).is_none() {
+            return;
+        }
+        let shown = if is_credible_client(forwarding, peer, client) { client } else { alias };
+        if let Ok(packet) = announcement(shown, alias) {
+            self.announced.insert(alias, out.now);
+            out.gro_batch.push(&packet, false);
         }
     }
 

@@ -183,7 +183,13 @@ fn condition(condition: program::Match) -> Match {
         Own::TransparentSocket => Match::TransparentSocket,
         Own::Alive => Match::Alive,
         Own::NotAlive => Match::NotAlive,
-        Own::SourceNotLocal | Own::LeavesByBridge | Own::Original | Own::Related | Own::DestForwarded => {
+        Own::SourceNotLocal
+        | Own::LeavesByBridge
+        | Own::Original
+        | Own::Related
+        | Own::DestForwarded
+        | Own::OpenedFrom(_)
+        | Own::Unconfirmed => {
             unreachable!("`TcpEntry::Input` has no such rule")
         }
     }
@@ -209,6 +215,10 @@ fn action(action: program::Action) -> Action {
         | Own::Return
         | Own::Untrack
         | Own::SetPriority(_)
+        | Own::Report { .. }
+        | Own::LearnClient(_)
+        | Own::SetSource(..)
+        | Own::ReturnToOpener(_)
         | Own::Redirect { .. } => {
             unreachable!("`TcpEntry::Input` has no such rule")
         }

@@ -1,6 +1,6 @@
 //! The kernel operations that keep routed traffic from leaving unencrypted when the firewall rules cannot.
 
-use super::{BoxFuture, FlowFilter, KernelError, MarkMask, RoutingLock, TrackedFlow};
+use super::{BoxFuture, DeliverySupport, FlowFilter, Kernel, KernelError, MarkMask, RoutingLock, TrackedFlow};
 use std::{collections::BTreeSet, net::SocketAddr};
 
 /// Returns the connection mark that a tracked flow should get, or `None` to leave the flow alone.
@@ -28,6 +28,9 @@ pub trait LeakControl: Send + Sync {
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
+    /// Returns which of the features for judging deliveries the kernel has.
+    fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>>;
+
     /// Returns the selected entries of the connection tracking table, except those of closed TCP connections.
     fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>>;
 
@@ -38,4 +41,12 @@ pub trait LeakControl: Send + Sync {
     /// Takes flows away from plain routing, even if they are offloaded. An entry with NAT is deleted. Any other gets a new
     /// connection mark, because after its deletion the server's next packet would make the client's packets count as replies.
     fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>>;
+}
+
+/// Does [`LeakControl::delivery_support`] for any kernel. A simulated one lacks no feature.
+pub async fn delivery_support(kernel: &dyn Kernel) -> Result<DeliverySupport, KernelError> {
+    match kernel.leak_control() {
+        Some(control) => control.delivery_support().await,
+        None => Ok(DeliverySupport { can_log: true, can_rewrite: true }),
+    }
 }

@@ -31,12 +31,15 @@ mod uplinks;
 
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
-pub use leak_control::{LeakControl, NewMark, OpenFlow};
+pub use leak_control::{LeakControl, NewMark, OpenFlow, delivery_support};
 pub use routing_lock::{
     DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_EMPTY, TABLE_INTO_TUNNEL,
     latest_place_of_lock,
 };
-pub use ruleset::{Adaptation, DHCP_PORTS, REINJECTED_PRIORITY, TcpEntry, sets};
+pub use ruleset::{
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, PROBED_CLIENT_OFFSET,
+    REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
+};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
 pub use captures::Shape;
@@ -48,7 +51,7 @@ pub use policy::{
     POLICY_LAST_RESORT, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting,
     PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
 };
-pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Rule, Set, Table};
+pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Origin, Rule, Set, Table};
 pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
     Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,

@@ -12,6 +12,13 @@ pub struct Table {
 }
 
 impl Table {
+    /// Puts rules at the beginning of a chain, if the table has that chain.
+    pub(crate) fn prepend(&mut self, chain: &str, rules: impl IntoIterator<Item = Rule>) {
+        if let Some(chain) = self.chains.iter_mut().find(|found| found.name == chain) {
+            chain.rules.splice(..0, rules);
+        }
+    }
+
     /// Moves each run of rules that begin with the same rare condition from a base chain into a chain of its own. Most packets
     /// then fail that condition once instead of once for each rule, and all get the same verdict as before.
     pub(crate) fn group_rare_rules(&mut self) {
@@ -216,6 +223,10 @@ pub enum Match {
     Reply,
     /// The packet travels in the direction of its connection's first packet.
     Original,
+    /// The first packet of the packet's connection came from this network, according to conntrack.
+    OpenedFrom(IpNet),
+    /// No earlier packet of the connection has passed this host.
+    Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
@@ -256,6 +267,17 @@ pub enum Match {
     Alive,
     /// The nftables liveness element has expired, which means that the agent is no longer running.
     NotAlive,
+}
+
+/// Where a rule finds the address that it gives a packet from the tunnel.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Origin {
+    /// The packet is a probe, which has its client's address in a TCP option.
+    Probe,
+    /// The map that [`Action::LearnClient`] fills. If the map lacks the packet's source, the next rule follows.
+    Announcement,
+    /// The source of the connection's first packet.
+    Connection,
 }
 
 /// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority` and the
@@ -315,6 +337,16 @@ pub enum Action {
     HandOver {
         group: u16,
     },
+    /// Passes a copy of the packet to the process that listens on this nflog group, and drops the original.
+    Report {
+        group: u16,
+    },
+    /// Notes in the map `sets::clients` that the packet's destination is the alias of its source, and drops the packet.
+    LearnClient(Family),
+    /// Replaces the packet's source without NAT, so that conntrack does not notice.
+    SetSource(Family, Origin),
+    /// Replaces the packet's destination with the source of its connection's first packet.
+    ReturnToOpener(Family),
     /// Adds the source of a SYN-ACK to the nftables set `Elements::Vouched`, so that the kernel sends later SYN-ACKs
     /// for that destination without waiting for Arctic's TCP proxy.
     Vouch(Family),

@@ -5,14 +5,15 @@ use super::{
     NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
 };
 use crate::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute, attributes, messages, text};
-use arctic_host::kernel::{Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
+use arctic_host::kernel::{Family, Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
 use sha2::{Digest as _, Sha256};
 use std::hash::{Hash, Hasher};
 
 const READING: &str = "reading tables arctic and arctic_iptun";
 /// The nftables sets whose elements expire on their own, and are therefore left out of the hash (fingerprint) of
 /// Arctic's tables.
-const EXPIRING: [&str; 3] = [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6];
+const EXPIRING: [&str; 5] =
+    [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6, sets::clients(Family::V4), sets::clients(Family::V6)];
 
 /// Computes the hash (fingerprint) that `read` will return once the given nftables tables have been written to the
 /// kernel.

@@ -6,12 +6,15 @@ use super::{
 };
 use crate::netlink::Writer;
 use arctic_core::wire::ip::octets;
-use arctic_host::kernel::{Covers, Elements, Family, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR};
+use arctic_host::kernel::{
+    ANNOUNCED_FOR, Covers, Elements, Family, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
+};
 use ipnet::IpNet;
 
 const SET_INTERVAL: u32 = 0x4;
 const SET_MAP: u32 = 0x8;
 const SET_TIMEOUT: u32 = 0x10;
+const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCAT: u32 = 0x80;
 const DATA_VERDICT: u32 = 0xffff_ff00;
 /// The data type numbers that the `nft` command uses. A concatenation uses 6 bits for each type.
@@ -30,6 +33,7 @@ const RTN_MULTICAST: u32 = 5;
 /// The user data that tells `nft list` that a set's keys are in host byte order.
 const USERDATA_HOST_ORDER: [u8; 6] = [0, 4, 1, 0, 0, 0];
 
+#[derive(Default)]
 pub struct SetShape {
     key_type: u32,
     key_bytes: u32,
@@ -41,15 +45,15 @@ pub struct SetShape {
 }
 
 impl SetShape {
+    /// Returns the shape of the map from aliases to the addresses of their clients, which only the rules fill.
+    pub fn of_clients(family: Family) -> Self {
+        let (key_type, key_bytes) = address_type(family);
+        let (flags, timeout_ms) = (SET_MAP | SET_TIMEOUT | SET_DYNAMIC, ANNOUNCED_FOR.as_secs() * 1000);
+        Self { key_type, key_bytes, flags, timeout_ms, ..Self::default() }
+    }
+
     pub fn of(elements: &Elements) -> Self {
-        let plain = |key_type, key_bytes| Self {
-            key_type,
-            key_bytes,
-            flags: 0,
-            timeout_ms: 0,
-            host_order: false,
-            fields: vec![],
-        };
+        let plain = |key_type, key_bytes| Self { key_type, key_bytes, ..Self::default() };
         let socket = |address| (((address << 6) | TYPE_INET_PROTOCOL) << 6) | TYPE_INET_SERVICE;
         match elements {
             Elements::Liveness => {
@@ -91,7 +95,11 @@ impl SetShape {
         w.be32(3, self.flags);
         w.be32(4, self.key_type);
         w.be32(5, self.key_bytes);
-        if self.flags & SET_MAP != 0 {
+        if self.flags & SET_DYNAMIC != 0 {
+            // The only dynamic map leads from one address to another.
+            w.be32(6, self.key_type);
+            w.be32(7, self.key_bytes);
+        } else if self.flags & SET_MAP != 0 {
             w.be32(6, DATA_VERDICT);
         }
         if !self.fields.is_empty() {

@@ -4,7 +4,8 @@ use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_CT_HELPER, TFTP_HELPER
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
-    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule, onward_network, sets,
+    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin, PROBED_CLIENT_OFFSET, Rule,
+    onward_network, sets,
 };
 use ipnet::IpNet;
 use std::net::SocketAddr;
@@ -28,7 +29,11 @@ const META_IIFKIND: u32 = 26;
 const META_OIFKIND: u32 = 27;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
+const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
+const CT_SOURCE_V4: u32 = 19;
+const CT_SOURCE_V6: u32 = 21;
+const CT_CONFIRMED: u32 = 0x08;
 const CT_INVALID: u32 = 0x01;
 const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
@@ -61,6 +66,7 @@ const NAT_SOURCE: u32 = 0;
 const NAT_DEST: u32 = 1;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
+const IPV4_CHECKSUM_OFFSET: u32 = 10;
 const IPV6_HEADER_BYTES: u16 = 40;
 /// The type number that marks a comment in the user data of an nftables rule or set element.
 const USERDATA_COMMENT: u8 = 0;
@@ -95,6 +101,16 @@ pub fn jump_verdict(w: &mut Writer, chain: &str) {
 struct Offsets {
     v4: u32,
     v6: u32,
+}
+
+impl Offsets {
+    /// Returns the offset and the length of the address in bytes.
+    fn place(self, family: Family) -> (u32, u32) {
+        match family {
+            Family::V4 => (self.v4, 4),
+            Family::V6 => (self.v6, 16),
+        }
+    }
 }
 
 /// A builder for the expressions of one rule.
@@ -297,11 +313,69 @@ impl Expressions {
     }
 
     fn address(&mut self, register: u32, family: Family, of: Offsets) {
-        let (offset, bytes) = match family {
-            Family::V4 => (of.v4, 4),
-            Family::V6 => (of.v6, 16),
-        };
+        let (offset, bytes) = of.place(family);
         self.payload(register, NETWORK_HEADER, offset, bytes);
+    }
+
+    /// Loads the source of the connection's first packet into register 1.
+    fn opener(&mut self, family: Family) {
+        self.expression("ct", |w| {
+            w.be32(1, REG_1);
+            w.be32(2, if family == Family::V4 { CT_SOURCE_V4 } else { CT_SOURCE_V6 });
+            w.bytes(3, &[0 /* the original direction */]);
+        });
+    }
+
+    /// Replaces an address of the packet, updates the checksums, and accepts the packet.
+    fn set_address(&mut self, family: Family, at: Offsets, origin: Origin) {
+        self.family(family);
+        let (offset, bytes) = at.place(family);
+        match origin {
+            Origin::Probe => self.payload(REG_1, TRANSPORT_HEADER, PROBED_CLIENT_OFFSET.into(), bytes),
+            Origin::Connection => self.opener(family),
+            Origin::Announcement => {
+                self.address(REG_1, family, at);
+                self.look_up_in_map(sets::clients(family), REG_1);
+            }
+        }
+        self.expression("payload", |w| {
+            w.be32(5, REG_1);
+            w.be32(2, NETWORK_HEADER);
+            w.be32(3, offset);
+            w.be32(4, bytes);
+            // Only IPv4 has a header checksum.
+            w.be32(6, u32::from(family == Family::V4));
+            w.be32(7, if family == Family::V4 { IPV4_CHECKSUM_OFFSET } else { 0 });
+            w.be32(8, 1 /* update the checksum of the transport header too */);
+        });
+        self.verdict(NF_ACCEPT);
+    }
+
+    /// Looks up register 1 in a map, and loads the element's value into `register`.
+    fn look_up_in_map(&mut self, map: &str, register: u32) {
+        self.expression("lookup", |w| {
+            w.string(1, map);
+            w.be32(2, REG_1);
+            w.be32(3, register);
+            w.be32(5, 0);
+        });
+    }
+
+    /// Adds the key in register 1 to a set, or renews its element. For a map, `value` is the register of the element's value.
+    fn update_set(&mut self, set: &str, value: Option<u32>) {
+        self.expression("dynset", |w| {
+            w.be32(4, REG_1);
+            value.into_iter().for_each(|register| w.be32(5, register));
+            w.be32(3, DYNSET_UPDATE);
+            w.string(1, set);
+            w.be64(6, 0 /* the timeout of the set */);
+            w.be32(9, 0);
+        });
+    }
+
+    fn log_and_drop(&mut self, group: u16) {
+        self.expression("log", |w| w.bytes(1, &group.to_be_bytes()));
+        self.verdict(NF_DROP);
     }
 
     fn network(&mut self, net: IpNet, of: Offsets, op: u32) {
@@ -314,6 +388,10 @@ impl Expressions {
     /// Loads the first `count` bits of an address into register 1, and zeroes the remaining bits.
     fn leading_bits(&mut self, family: Family, of: Offsets, count: u8) {
         self.address(REG_1, family, of);
+        self.keep_leading_bits(family, count);
+    }
+
+    fn keep_leading_bits(&mut self, family: Family, count: u8) {
         let mask = match family {
             Family::V4 => u32::MAX.checked_shl(u32::BITS - u32::from(count)).unwrap_or(0).to_be_bytes().to_vec(),
             Family::V6 => u128::MAX.checked_shl(u128::BITS - u32::from(count)).unwrap_or(0).to_be_bytes().to_vec(),
@@ -387,6 +465,17 @@ impl Expressions {
             Match::Reply | Match::Original => {
                 self.connection(CT_DIRECTION, REG_1);
                 self.compare(CMP_EQ, &[u8::from(*m == Match::Reply)]);
+            }
+            Match::OpenedFrom(net) => {
+                let family = Family::of(net.addr());
+                self.opener(family);
+                self.keep_leading_bits(family, net.prefix_len());
+                self.compare(CMP_EQ, &octets(net.network()));
+            }
+            Match::Unconfirmed => {
+                self.connection(CT_STATUS, REG_1);
+                self.mask(&CT_CONFIRMED.to_ne_bytes(), &[0; 4]);
+                self.compare(CMP_EQ, &[0; 4]);
             }
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
@@ -554,18 +643,20 @@ impl Expressions {
             Action::HandOver { group } => {
                 self.connection(CT_MARK, REG_1);
                 self.write_mark();
-                self.expression("log", |w| w.bytes(1, &group.to_be_bytes()));
+                self.log_and_drop(*group);
+            }
+            Action::Report { group } => self.log_and_drop(*group),
+            Action::LearnClient(family) => {
+                self.address(REG_1, *family, DEST);
+                self.address(REG_2, *family, SOURCE);
+                self.update_set(sets::clients(*family), Some(REG_2));
                 self.verdict(NF_DROP);
             }
+            Action::SetSource(family, origin) => self.set_address(*family, SOURCE, *origin),
+            Action::ReturnToOpener(family) => self.set_address(*family, DEST, Origin::Connection),
             Action::Vouch(family) => {
                 self.answering_for(*family);
-                self.expression("dynset", |w| {
-                    w.be32(4, REG_1);
-                    w.be32(3, DYNSET_UPDATE);
-                    w.string(1, sets::vouched(*family));
-                    w.be64(6, 0 /* the timeout of the set */);
-                    w.be32(9, 0);
-                });
+                self.update_set(sets::vouched(*family), None);
                 self.verdict(NF_ACCEPT);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
@@ -584,12 +675,7 @@ impl Expressions {
                         self.address(second, family, DEST);
                     }
                 }
-                self.expression("lookup", |w| {
-                    w.string(1, map);
-                    w.be32(2, REG_1);
-                    w.be32(3, REG_VERDICT);
-                    w.be32(5, 0);
-                });
+                self.look_up_in_map(map, REG_VERDICT);
             }
         }
     }

@@ -17,13 +17,13 @@ mod written;
 pub use compat::{Duplicator, Repeater};
 pub use content::{concerns_us, expected, is_deletion_of_our_table};
 pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, has_ufw};
-pub use support::{has_flowtable, has_tftp_helper, lacks};
+pub use support::{delivery_support, has_flowtable, has_tftp_helper, lacks};
 pub use written::Written;
 
 use super::failed;
 use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netlink, Writer};
 use arctic_host::kernel::{
-    Action, Base, Chain, ChainKind, Elements, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
+    Action, Base, Chain, ChainKind, Elements, Family, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
 };
 use content::generation;
 use element::{Element, SetShape};
@@ -169,7 +169,8 @@ fn remove_table(batch: &mut Batch, name: &str) {
 fn add_table(batch: &mut Batch, table: &Table) {
     let name = table.name;
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
-    if table.chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.action == Action::FollowTftp) {
+    let has_action = |action| table.chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.action == action);
+    if has_action(Action::FollowTftp) {
         batch.add(NEWOBJ, NLM_F_CREATE, "the conntrack helper for TFTP", |w| {
             w.string(1, name);
             w.string(2, TFTP_HELPER);
@@ -180,10 +181,11 @@ fn add_table(batch: &mut Batch, table: &Table) {
             });
         });
     }
-    for (id, set) in (1..).zip(&table.sets) {
-        batch.add(NEWSET, NLM_F_CREATE, format!("set {name} {}", set.name), |w| {
-            SetShape::of(&set.elements).write(w, name, &set.name, id);
-        });
+    let learned = Family::BOTH.into_iter().filter(|family| has_action(Action::LearnClient(*family)));
+    let learned = learned.map(|family| (sets::clients(family), SetShape::of_clients(family)));
+    let declared = table.sets.iter().map(|set| (set.name.as_str(), SetShape::of(&set.elements)));
+    for (id, (set, shape)) in (1..).zip(declared.chain(learned)) {
+        batch.add(NEWSET, NLM_F_CREATE, format!("set {name} {set}"), |w| shape.write(w, name, set, id));
     }
     for chain in &table.chains {
         batch.add(NEWCHAIN, NLM_F_CREATE, format!("chain {name} {}", chain.name), |w| write_chain(w, name, chain));

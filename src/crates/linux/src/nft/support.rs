@@ -3,7 +3,10 @@
 use super::{Batch, DELTABLE, add_table};
 use crate::netlink::{NLM_F_ACK, Netlink};
 use arctic_core::wire::ip::TCP;
-use arctic_host::kernel::{Action, Base, Chain, ChainKind, Expression, Family, Hook, KernelError, Match, Rule, Table};
+use arctic_host::kernel::{
+    Action, Base, Chain, ChainKind, DeliverySupport, Expression, Family, Hook, KernelError, Match, Origin, Rule, Table,
+    VERDICTS_GROUP,
+};
 use std::collections::BTreeSet;
 
 const TABLE: &str = "arctic_probe";
@@ -46,6 +49,17 @@ pub fn has_tftp_helper(netlink: &Netlink) -> bool {
         tracing::info!("peers cannot reach the TFTP servers of this site, because the kernel lacks nf_conntrack_tftp");
     }
     is_there
+}
+
+pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelError> {
+    let has = |action| match accepts(netlink, vec![Rule::new([], action, "")]) {
+        Err(e) if e.is_forbidden() => Ok(false),
+        known => known,
+    };
+    Ok(DeliverySupport {
+        can_log: has(Action::Report { group: VERDICTS_GROUP })?,
+        can_rewrite: has(Action::SetSource(Family::V4, Origin::Probe))?,
+    })
 }
 
 /// Returns whether any table has a flowtable.

@@ -237,15 +237,38 @@ pub async fn connect_wan(dest: SocketAddr, mark: u32) -> io::Result<TcpStream> {
     egress::connect_wan(dest, mark, None).await
 }
 
+/// The settings that a socket to a server needs before it connects.
+#[derive(Debug, Clone, Copy)]
+pub struct EdgeOptions {
+    pub mark: u32,
+    /// The limit on the size of segments in both directions, if the host's firewall clamps it.
+    pub mss: Option<u16>,
+}
+
+impl From<u32> for EdgeOptions {
+    fn from(mark: u32) -> Self {
+        Self { mark, mss: None }
+    }
+}
+
+impl EdgeOptions {
+    fn clamp(self, socket: Socket) -> io::Result<Socket> {
+        self.mss
+            .map_or(Ok(()), |mss| set_option(&socket, libc::SOL_TCP, libc::TCP_MAXSEG, i32::from(mss)))
+            .map(|()| socket)
+    }
+}
+
 /// Connects from the target peer to a server, on behalf of a client with the source port `client_port`. `begun` is
 /// called with the local address as soon as the SYN has been sent, and its result is returned with the connection.
 pub async fn connect_edge<T>(
     client_port: u16,
     dest: SocketAddr,
-    mark: u32,
+    options: impl Into<EdgeOptions>,
     begun: impl Fn(SocketAddr) -> T,
 ) -> io::Result<(TcpStream, T)> {
-    ports::connect_like(client_port, || tcp_socket(dest, mark), dest, begun).await
+    let options = options.into();
+    ports::connect_like(client_port, || options.clamp(tcp_socket(dest, options.mark)?), dest, begun).await
 }
 
 /// Creates a socket from the target peer to a server that uses the client's address as its source. It uses the client's
@@ -264,12 +287,14 @@ pub fn transparent_edge_socket(source: SocketAddr, mark: u32) -> io::Result<TcpS
 pub async fn connect_edge_as<T>(
     client: SocketAddr,
     dest: SocketAddr,
-    mark: u32,
+    options: EdgeOptions,
     begun: impl Fn(SocketAddr) -> T,
 ) -> io::Result<(TcpStream, T)> {
     use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
     let begun = &begun;
-    let from = |source| async move { ports::connect_socket(transparently_bound(source, mark)?, dest, begun).await };
+    let from = |source| async move {
+        ports::connect_socket(options.clamp(transparently_bound(source, options.mark)?)?, dest, begun).await
+    };
     match from(client).await {
         Err(e) if matches!(e.kind(), AddrInUse | AddrNotAvailable | PermissionDenied) => {
             from(SocketAddr::new(client.ip(), 0)).await

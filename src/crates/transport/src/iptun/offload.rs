@@ -7,7 +7,7 @@ use super::packet::Ecn;
 use arctic_core::wire::ip::{UDP, checksum, fold, sum_of};
 
 /// The size of the `virtio_net_hdr` that precedes the packet in each frame.
-pub(super) const FRAME_HEADER_BYTES: usize = 10;
+pub const FRAME_HEADER_BYTES: usize = 10;
 /// The size of the largest frame on the TUN device.
 pub const FRAME_MAX_BYTES: usize = FRAME_HEADER_BYTES + 65_535;
 const NEEDS_CHECKSUM: u8 = 1;

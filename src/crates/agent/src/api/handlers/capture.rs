@@ -1,4 +1,4 @@
-//! `/v1/capture` (api.md §4): the hook at which this host's firewall judges the TCP connections of clients.
+//! `/v1/capture` (api.md §4): the hooks at which this host's firewall judges the TCP that it captures and delivers.
 
 use crate::api::{
     answer::{ApiAnswer, ApiResult},
@@ -8,26 +8,45 @@ use crate::api::{
     responses::{CaptureModeView, sorted},
     transaction,
 };
-use arctic_core::model::TcpCapture;
+use arctic_core::model::{DeliveryMode, TcpCapture};
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
-    shown(&r, r.node().doctor().tcp_capture()?).await
+    shown(&r, None, None).await
 }
 
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["mode"])?;
-    let mode = TcpCapture::from_text(fields.required_text("mode")?);
-    let mode = mode.ok_or_else(|| fields.wrong("mode", "forward or input"))?;
-    r.node().doctor().check_capture(mode).await?;
-    let answer = shown(&r, mode).await?;
-    transaction::write(&r, move |tx| Ok(tx.set_tcp_capture(mode)?)).await?;
-    if !r.dry_run {
-        tracing::info!("{} set the capture mode to {}", r.caller, mode.text());
+    let fields = Fields::parse(&r.body)?.only(&["mode", "delivery"])?;
+    let delivery = fields.text("delivery")?;
+    let mode = if delivery.is_some() { fields.text("mode")? } else { Some(fields.required_text("mode")?) };
+    let mode = mode.map(|text| TcpCapture::from_text(text).ok_or_else(|| fields.wrong("mode", "forward or input")));
+    let delivery =
+        delivery.map(|text| DeliveryMode::from_text(text).ok_or_else(|| fields.wrong("delivery", "forward or output")));
+    let (mode, delivery) = (mode.transpose()?, delivery.transpose()?);
+    if let Some(mode) = mode {
+        r.node().doctor().check_capture(mode).await?;
+    }
+    if let Some(delivery) = delivery {
+        r.node().doctor().check_delivery_mode(delivery).await?;
+    }
+    let answer = shown(&r, mode, delivery).await?;
+    transaction::write(&r, move |tx| {
+        mode.map(|mode| tx.set_tcp_capture(mode)).transpose()?;
+        delivery.map(|delivery| tx.set_delivery_mode(delivery)).transpose()?;
+        Ok(())
+    })
+    .await?;
+    for (name, value) in [("capture", mode.map(TcpCapture::text)), ("delivery", delivery.map(DeliveryMode::text))] {
+        if let Some(value) = value.filter(|_| !r.dry_run) {
+            tracing::info!("{} set the {name} mode to {value}", r.caller);
+        }
     }
     wait_until_applied_locally(&r, answer).await
 }
 
-async fn shown(r: &Request, mode: TcpCapture) -> ApiResult {
-    let warnings = r.node().doctor().missing_rules(mode).await?;
-    ApiAnswer::ok(&sorted(&CaptureModeView { mode: mode.text(), warnings }))
+/// Describes the given modes, or the host's current ones in place of `None`.
+async fn shown(r: &Request, mode: Option<TcpCapture>, delivery: Option<DeliveryMode>) -> ApiResult {
+    let doctor = r.node().doctor();
+    let (mode, delivery) = (mode.unwrap_or(doctor.tcp_capture()?), delivery.unwrap_or(doctor.delivery_mode()?));
+    let warnings = doctor.missing_rules(mode, delivery).await?;
+    ApiAnswer::ok(&sorted(&CaptureModeView { mode: mode.text(), delivery: Some(delivery.text()), warnings }))
 }

@@ -6,12 +6,17 @@ use arctic_core::{
     model::{Destination, PeerId, Policy, PolicyPeer, Refused},
     routing::Offerers,
 };
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 pub(super) struct Policies {
     members: BTreeMap<PeerId, PolicyPeer>,
     of_hosts: BTreeMap<PeerId, Policy>,
     of_cluster: Option<Policy>,
+    /// The addresses in the endpoints of each member. Its other addresses are known only to itself.
+    addresses: BTreeSet<(PeerId, IpAddr)>,
     pub offerers: Offerers,
 }
 
@@ -28,10 +33,19 @@ impl Policies {
     pub(super) fn read(r: &Request) -> Result<Self, Refused> {
         let read = r.node().store().read::<_, StoreError>(|v| {
             let (members, mut of_hosts) = (v.policy_peers()?, BTreeMap::new());
+            let mut addresses = BTreeSet::new();
             for host in members.keys() {
+                let endpoints = v.peer(*host)?.map(|row| row.all_endpoints()).unwrap_or_default();
+                addresses.extend(endpoints.iter().filter_map(|endpoint| Some((*host, endpoint.ip()?))));
                 of_hosts.extend(published_policy(v, *host)?.map(|policy| (*host, policy)));
             }
-            Ok(Self { members, of_hosts, of_cluster: v.cluster_policy()?, offerers: offerers(v, &v.services()?)? })
+            Ok(Self {
+                members,
+                of_hosts,
+                addresses,
+                of_cluster: v.cluster_policy()?,
+                offerers: offerers(v, &v.services()?)?,
+            })
         });
         Ok(read?)
     }
@@ -51,7 +65,8 @@ impl Policies {
 
     fn verdicts(&self, Crossing { from, target, client, to }: Crossing) -> Vec<Result<String, String>> {
         let Some((source, host)) = self.members.get(&from).zip(self.members.get(&target)) else { return vec![] };
-        let sender = self.offerers.sender(from, source.public_key, Some(client));
+        let mut sender = self.offerers.sender(from, source.public_key, Some(client));
+        sender.targets_host = self.addresses.contains(&(target, to.ip));
         let verdict = |policy: &Policy, owner: &str| {
             let index = policy.decide(&sender, to).map_err(|denial| policy.describe(denial, owner))?;
             Ok(format!(

@@ -14,8 +14,8 @@ use crate::{
 };
 use arctic_core::{
     model::{
-        FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet, ServiceSettings,
-        TcpCapture, UplinkRole,
+        DeliveryMode, FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet,
+        ServiceSettings, TcpCapture, UplinkRole,
     },
     wire::{
         perf::{MBPS_MAX, SECONDS_MAX},
@@ -279,7 +279,10 @@ fn cluster() -> Schemas {
         Checks: CheckListView::schema(),
         HostList: HostListView::schema(),
         CaptureMode: extended::<AppliedView>(CaptureModeView::schema()),
-        SetCaptureMode: request(&["mode"], fields! { mode: one_of(TcpCapture::ALL.map(TcpCapture::text)) }),
+        SetCaptureMode: request(&[], fields! {
+            mode: one_of(TcpCapture::ALL.map(TcpCapture::text)),
+            delivery: one_of(DeliveryMode::ALL.map(DeliveryMode::text)),
+        }),
         Webhook: WebhookView::schema(),
         WebhookList: WebhookListView::schema(),
         AddWebhook: request(&["webhook_url"], fields! { webhook_url: text_of(2048) }),

@@ -1,8 +1,11 @@
 //! The response types for the state of all hosts, for the capture mode, and for webhooks.
 
 use super::view;
-use crate::{api::schema::one_of, node::Severity};
-use arctic_core::model::{PeerId, TcpCapture, UnixTime};
+use crate::{
+    api::schema::{nullable, one_of},
+    node::Severity,
+};
+use arctic_core::model::{DeliveryMode, PeerId, TcpCapture, UnixTime};
 
 view! {
     pub struct HostView => Host {
@@ -43,7 +46,9 @@ view! {
     pub struct CaptureModeView => CaptureMode {
         /// Hook at which the host's firewall judges a client's new TCP connection
         mode: &'static str = one_of(TcpCapture::ALL.map(TcpCapture::text)),
-        /// Rules that the host's firewall lacks in this mode
+        /// Hook at which it judges the TCP connections that the host delivers for other peers
+        delivery: Option<&'static str> = nullable(one_of(DeliveryMode::ALL.map(DeliveryMode::text))),
+        /// Rules that the host's firewall lacks in these modes
         warnings: Vec<String>,
     }
 

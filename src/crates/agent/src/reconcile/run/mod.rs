@@ -22,7 +22,7 @@ use super::{
 };
 use crate::store::StoreError;
 use arctic_core::{
-    model::{Finding, Findings, Rng, ServiceId, TcpCapture},
+    model::{DeliveryMode, Finding, Findings, Rng, ServiceId, TcpCapture},
     routing::{Forwarding, SiteMap},
 };
 use arctic_host::{
@@ -116,6 +116,8 @@ pub struct Reconcile<S> {
     sites: SiteMap,
     /// The stored setting that the last pass saw.
     tcp_capture: Option<TcpCapture>,
+    /// Whether the delivery mode was `forward` in the last pass.
+    asks_firewall: bool,
     query: SurroundingsQuery,
     surroundings: Surroundings,
     /// Publishes the exceptions that the kernel has.
@@ -194,6 +196,7 @@ impl<S: Source> Reconcile<S> {
             kept_marks,
             network: Network::default(),
             tcp_capture: None,
+            asks_firewall: false,
             query: SurroundingsQuery::default(),
             surroundings: Surroundings::default(),
             exceptions: watch::Sender::default(),
@@ -262,6 +265,7 @@ impl<S: Source> Reconcile<S> {
                 let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
                 self.look_around(&desired).await;
                 compiled.forwarding.set_sites(self.with_public_addresses(sites));
+                compiled.forwarding.asks_firewall = self.must_ask_firewall();
                 compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
@@ -383,14 +387,14 @@ impl<S: Source> Reconcile<S> {
             arctic_core::model::Finding::new("route.return", cause, fix)
         });
         self.settings.findings.set("kept addresses", idle.collect());
-        if desired.policy.is_none()
-            && keeping.is_none()
-            && desired.limits == Default::default()
-            && !desired.peers.keys().any(|peer| peer.is_restricted())
-        {
+        let needs_other_sites = desired.policy.is_some()
+            || keeping.is_some()
+            || desired.limits != Default::default()
+            || desired.peers.keys().any(|peer| peer.is_restricted());
+        if !needs_other_sites && !self.must_ask_firewall() {
             return Ok((desired, SiteMap::default()));
         }
-        let mut sites = self.source.sites()?;
+        let mut sites = if needs_other_sites { self.source.sites()? } else { SiteMap::default() };
         sites.limits = desired.limits.clone();
         sites.keep_addresses_in(keeping.unwrap_or_default());
         self.addresses.iter().for_each(|address| sites.insert_address(*address));
@@ -406,7 +410,8 @@ impl<S: Source> Reconcile<S> {
         let own_networks = &self.own_networks | &now.own_networks;
         let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
             && sites == self.sites
-            && self.source.tcp_capture() == self.tcp_capture;
+            && self.source.tcp_capture() == self.tcp_capture
+            && self.must_ask_firewall() == self.asks_firewall;
         if same {
             self.settings.status.send_modify(|s| s.applied_revision = revision);
         }
@@ -512,6 +517,12 @@ impl<S: Source> Reconcile<S> {
     }
 
     /// Makes a policy judge a public address of this host also by the address to which it is delivered.
+    /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.
+    fn must_ask_firewall(&self) -> bool {
+        let mode = self.capture.as_ref().map_or(Ok(None), |setting| setting.delivery());
+        mode.map_or(self.asks_firewall, |mode| mode == Some(DeliveryMode::Forward))
+    }
+
     fn with_public_addresses(&self, mut sites: SiteMap) -> SiteMap {
         self.surroundings.public_addresses.iter().for_each(|(public, own)| sites.insert_public_address(*public, *own));
         sites

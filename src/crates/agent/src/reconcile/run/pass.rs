@@ -18,7 +18,7 @@ use crate::reconcile::{
 use arctic_core::model::{Mono, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{KernelError, Ruleset, TcpEntry},
+    kernel::{KernelError, Ruleset, TcpEntry, delivery_support},
 };
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
@@ -102,11 +102,13 @@ impl<S: Source> Reconcile<S> {
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
         self.tcp_capture = self.source.tcp_capture();
+        self.asks_firewall = self.must_ask_firewall();
+        compiled.forwarding.asks_firewall = self.asks_firewall;
         let capture = self.tcp_capture.unwrap_or(TcpCapture::Forward);
         let (ruleset, entry) = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state, device);
         let bridges = neighbours::check_bridges(&mut compiled, &*self.kernel, entry).await;
         let is_hindered = entry != TcpEntry::Input && !self.kernel.can_forward_tcp().await;
-        let inspected = findings.and_then(|mut findings| {
+        let mut inspected = findings.and_then(|mut findings| {
             findings.extend(bridges?.into_iter().chain(is_hindered.then(tcp_entry::not_permitted)));
             self.settings.findings.set("firewall", findings);
             Ok(())
@@ -120,6 +122,11 @@ impl<S: Source> Reconcile<S> {
         };
         let (mut adaptation, bypasses) = adapter.adapt().await;
         self.settings.findings.set("exceptions", bypasses);
+        if tcp_entry::is_judging_target(&compiled) {
+            let support = delivery_support(&*self.kernel).await;
+            adaptation.delivery = support.clone().ok().or(self.firewall.adaptation().delivery);
+            inspected = inspected.and(support.map(drop));
+        }
 
         let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;

@@ -111,7 +111,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("license update", &["--license-file license.json", "--license-file license.json --all"]),
     ("remove-self", &["--yes", "--url http://lima:8080 --yes"]),
     ("capture get", &["", "--peer tokyo"]),
-    ("capture set", &["forward --dry-run", "forward --peer tokyo"]),
+    ("capture set", &["forward --dry-run", "forward --peer tokyo", "--delivery forward --wait"]),
     ("notifications list", &[""]),
     ("notifications add", &["https://chat.example.com/hooks/SECRET", "- < webhook.txt"]),
     ("notifications test", &["", "--peer tokyo"]),

@@ -236,7 +236,7 @@ pub enum Command {
     /// Post the cluster's problems to a chat service or another webhook
     #[command(subcommand, visible_alias = "notification")]
     Notifications(NotificationsCommand),
-    /// Choose which chain of a host's firewall judges captured TCP
+    /// Choose which chain of a host's firewall judges the TCP that it captures and delivers
     #[command(subcommand)]
     Capture(CaptureCommand),
 }

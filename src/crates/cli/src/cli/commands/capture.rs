@@ -1,4 +1,4 @@
-//! `arctic capture` (cli.md §3), which shows and sets how a host captures the TCP connections of its clients.
+//! `arctic capture` (cli.md §3), which shows and sets how a host captures and delivers TCP connections.
 
 use crate::cli::{
     args::{CaptureCommand, Globals},
@@ -7,28 +7,43 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{CaptureMode, key};
-use arctic_core::model::TcpCapture;
-use serde_json::json;
+use arctic_core::model::{DeliveryMode, TcpCapture};
+use serde_json::{Map, Value};
 
 const PATH: &str = "/v1/capture";
 
 pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let (response, verb) = match command {
-        CaptureCommand::Get => (get(&session).await, "is"),
-        CaptureCommand::Set { mode } => {
-            let request = ApiRequest::put(PATH, &json!({ key!(CaptureMode.mode): mode })).no_failover().applied();
-            (session.write(request).await, if session.writing.dry_run { "would be" } else { "is now" })
+    let (response, changes) = match command {
+        CaptureCommand::Get => (get(&session).await, [false; 2]),
+        CaptureCommand::Set { mode, delivery } => {
+            let fields = [(key!(CaptureMode.mode), mode), (key!(CaptureMode.delivery), delivery)];
+            let given =
+                fields.iter().filter_map(|(key, value)| Some(((*key).to_owned(), Value::from(value.as_deref()?))));
+            let request = ApiRequest::put(PATH, &Value::from(Map::from_iter(given))).no_failover().applied();
+            (session.write(request).await, fields.map(|(_, value)| value.is_some()))
         }
     };
     let capture = response.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
     session.log.warn_all(&capture.warnings);
+    let changed = if session.writing.dry_run { "would be" } else { "is now" };
+    let [capture_verb, delivery_verb] = changes.map(|is_changed| if is_changed { changed } else { "is" });
     let meaning = match TcpCapture::from_text(&capture.mode) {
         Some(TcpCapture::Forward) => ": the host's forward rules apply to captured TCP",
         Some(TcpCapture::Input) => ": the host's forward rules do not apply to captured TCP",
         None => "",
     };
-    session.print_result(&format!("The capture mode {verb} {}{meaning}", capture.mode), capture.json.clone())?;
+    let mut text = format!("The capture mode {capture_verb} {}{meaning}", capture.mode);
+    // An agent of 0.4.0 has no delivery mode.
+    if let Some(delivery) = &capture.delivery {
+        let meaning = match DeliveryMode::from_text(delivery) {
+            Some(DeliveryMode::Forward) => ": its forward and input rules apply to the TCP that it delivers",
+            Some(DeliveryMode::Output) => ": its forward and input rules do not apply to the TCP that it delivers",
+            None => "",
+        };
+        text += &format!("\nThe delivery mode {delivery_verb} {delivery}{meaning}");
+    }
+    session.print_result(&text, capture.json.clone())?;
     match command {
         CaptureCommand::Get => Ok(()),
         CaptureCommand::Set { .. } => session.writing.check(&capture.json),

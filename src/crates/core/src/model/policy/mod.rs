@@ -70,7 +70,8 @@ pub type FindPeer<'a> = &'a dyn Fn(&str) -> Result<(PeerId, PolicyPeer), String>
 impl Policy {
     /// Checks traffic from the peer that has this id and key.
     pub fn check(&self, from: PeerId, key: &PublicKey, to: Destination) -> Result<(), Denial> {
-        self.decide(&Sender { peer: from, key: *key, client: None, offers_client: false }, to).map(drop)
+        self.decide(&Sender { peer: from, key: *key, client: None, offers_client: false, targets_host: false }, to)
+            .map(drop)
     }
 
     /// Returns the index of the first rule that allows the traffic, or why it is refused.
@@ -80,7 +81,10 @@ impl Policy {
             // A fragment without a port is useless without the first fragment, whose port is checked.
             let counts =
                 || if rule.allows { allowed.is_err() && rule.ports.may_match(to) } else { rule.ports.matches(to) };
-            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip));
+            // To allow the Internet must not open the host itself, although its addresses may be public.
+            let is_internet =
+                |net| sender.targets_host && rule.allows && rule.has_internet() && internet().contains(net);
+            let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip) && !is_internet(net));
             if covers && counts() && self.is_from(rule, sender) {
                 allowed = if rule.allows { Ok(index) } else { return Err(Denial::Rule(index)) };
             }
@@ -150,6 +154,11 @@ impl Policy {
 }
 
 impl PolicyRule {
+    /// Returns whether the rule was written with `to internet`.
+    fn has_internet(&self) -> bool {
+        internet().iter().all(|net| self.to.contains(net))
+    }
+
     pub fn text(&self, name_of: impl Fn(PeerId) -> String) -> String {
         let clause = |keyword: &str, items: Vec<String>| match items.is_empty() {
             true => String::new(),
@@ -158,7 +167,7 @@ impl PolicyRule {
         let mut seen = BTreeSet::new();
         let names = self.from.iter().copied().map(name_of).filter(|name| seen.insert(name.clone()));
         let from = clause("from", names.collect());
-        let has_internet = internet().iter().all(|net| self.to.contains(net));
+        let has_internet = self.has_internet();
         let others = self.to.iter().filter(|net| !has_internet || !internet().contains(net)).map(IpNet::to_string);
         let to = clause("to", has_internet.then(|| INTERNET.to_owned()).into_iter().chain(others).collect());
         let ports = if self.ports.is_any() { String::new() } else { format!(" ports {}", self.ports) };

@@ -17,6 +17,8 @@ pub struct Sender {
     pub client: Option<IpAddr>,
     /// Whether the client's address lies in a network that the peer offers.
     pub offers_client: bool,
+    /// Whether the traffic is addressed to the host whose policy judges it.
+    pub targets_host: bool,
 }
 
 impl PolicyPeer {

@@ -1,6 +1,6 @@
 //! The rules that depend on the host's own routing and addresses.
 
-use super::{LOOPBACK, Ruleset, TcpEntry, Tunnel};
+use super::{DeliverySupport, LOOPBACK, Ruleset, TcpEntry, Tunnel};
 use crate::kernel::{
     Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
@@ -25,6 +25,8 @@ pub struct Adaptation {
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// This is set if the host is a target peer whose forward and input chains judge what it delivers.
+    pub delivery: Option<DeliverySupport>,
     /// The highest mark number that a service has had in this process. Its connections may outlast the service.
     pub highest_mark: u32,
     /// The tunnel's device, while it is gone and has no successor yet. Its traffic is still captured, and thus dropped.

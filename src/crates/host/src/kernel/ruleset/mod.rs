@@ -2,6 +2,7 @@
 //! §8).
 
 mod adaptation;
+mod delivery;
 mod exclusions;
 mod forward;
 mod leaks;
@@ -10,6 +11,9 @@ mod saved_marks;
 mod tunnel;
 
 pub use adaptation::Adaptation;
+pub use delivery::{
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP, probe_alias,
+};
 pub use forward::{REINJECTED_PRIORITY, TcpEntry};
 
 use super::{
@@ -68,6 +72,14 @@ pub mod sets {
     pub const MARKS: &str = "marks";
     pub const VOUCHED_V4: &str = "vouched4";
     pub const VOUCHED_V6: &str = "vouched6";
+
+    /// Returns the name of the map from the aliases of remote clients to their real addresses.
+    pub const fn clients(family: super::Family) -> &'static str {
+        match family {
+            super::Family::V4 => "clients4",
+            super::Family::V6 => "clients6",
+        }
+    }
 
     pub const fn vouched(family: super::Family) -> &'static str {
         match family {
@@ -263,6 +275,10 @@ impl Ruleset {
         self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);
         self.mark_exempt_from_lock(&mut tunnel, shape);
+        tcp.prepend("prerouting", self.pass_bridged_replies());
+        if let Some(support) = adaptation.delivery {
+            self.judge_deliveries([&mut tcp, &mut tunnel], support);
+        }
         tcp.group_rare_rules();
         tunnel.group_rare_rules();
         [tcp, tunnel]
@@ -460,6 +476,15 @@ impl Ruleset {
         let captured = Match::Captured { mask: self.mask.bits() };
         let matches = [Match::Reply, captured, Match::EnteredFromOutside, Match::Alive];
         Rule::new(matches, Action::Drop, "discard replies on a captured connection that do not come from the proxy")
+    }
+
+    /// Returns the rule that exempts the proxy's own replies from [`Self::drop_outside_replies`]. With br_netfilter, they pass
+    /// prerouting when they cross a further bridge of this host, such as the one for a guest's firewall on Proxmox VE.
+    fn pass_bridged_replies(&self) -> Option<Rule> {
+        let mask = self.mask.bits();
+        let matches = [Match::Mark { value: self.mask.own(), mask }, Match::Reply, Match::Captured { mask }];
+        (!self.bridged.is_empty() && !self.captures.is_empty())
+            .then(|| Rule::new(matches, Action::Accept, "let a reply of the proxy cross a bridge"))
     }
 
     /// Returns the nftables rule that drops the segments of a captured connection that Arctic's TCP proxy no longer

@@ -126,16 +126,22 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
     let comment = || route.unwrap_or(&rule.comment).to_owned();
     let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
     match &rule.action {
-        Action::Accept | Action::TranslateTo(_) | Action::Masquerade | Action::KeepSource(_) | Action::Vouch(_) => {
-            Some(Verdict::Excluded(rule.comment.clone()))
-        }
+        Action::Accept
+        | Action::TranslateTo(_)
+        | Action::Masquerade
+        | Action::KeepSource(_)
+        | Action::Vouch(_)
+        | Action::SetSource(..)
+        | Action::ReturnToOpener(_) => Some(Verdict::Excluded(rule.comment.clone())),
         Action::MarkConnection { .. }
         | Action::FollowTftp
         | Action::Untrack
         | Action::SetPriority(_)
         | Action::Return => None,
         Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
-        Action::Drop | Action::HandOver { .. } => Some(Verdict::Dropped),
+        Action::Drop | Action::HandOver { .. } | Action::Report { .. } | Action::LearnClient(_) => {
+            Some(Verdict::Dropped)
+        }
         Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
         Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
         Action::Intercept { to, value, mask } | Action::Redirect { to, value, mask } => {
@@ -200,6 +206,8 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
         Match::Reply => packet.reply,
         Match::Original => !packet.reply,
+        Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),
+        Match::Unconfirmed => packet.connection_mark.is_some() && packet.opening,
         Match::DestForwarded => !holds(table, &Match::DestNotForwarded, packet, host),
         Match::NotOpening => !packet.opening,
         // These match only the listeners' SYN-ACKs, which come neither from a client nor from a local program.

@@ -247,6 +247,12 @@ impl Gate {
         self.aliases.touch(alias, now);
         let Owner { peer, client } = self.aliases.owner(alias).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
+        // An error from the host's firewall quotes the packet as the firewall saw it, with the client's real address.
+        if let Some(Role::ErrorAbout(at)) = header.role(packet)?
+            && let Some(quoted) = header.quoted(packet, at).ok().filter(|quoted| quoted.source == client)
+        {
+            quoted.set_address(&mut packet[at..], End::Source, alias);
+        }
         let (key, quote) = reply_key(packet, header)?;
         let flow = flows.get_for_reply(&key, now).filter(|flow| flow.client == client).ok_or(TunnelRefusal::NoFlow)?;
         self.check_reply(key, flow)?;

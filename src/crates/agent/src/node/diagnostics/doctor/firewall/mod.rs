@@ -11,7 +11,7 @@ use crate::reconcile::{
 use advice::{Advisor, Dropped};
 use arctic_cluster::membership::site_record;
 use arctic_core::{
-    model::{Check, Code, Finding, Refused, Service, ServiceId, TcpCapture, Verdict},
+    model::{Check, Code, DeliveryMode, Finding, Refused, Service, ServiceId, TcpCapture, Verdict},
     wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{BarrierHook, Family, KernelError, Sample};
@@ -52,13 +52,17 @@ impl Doctor {
         let active = status.ruleset.captures.iter().filter(|capture| !capture.blocks());
         let active: BTreeSet<_> = active.map(|capture| capture.service).collect();
         let outgoing = Traffic::of(ours.iter().copied().filter(|service| active.contains(&service.id)));
+        let is_target = !incoming.is_empty();
         let incoming = Traffic::of(incoming.iter().copied().filter(|_| status.ruleset.tunnel.is_some()));
-        let capture = self.capture.get()?;
-        let mut found = match self.drop_checks(&outgoing, &incoming, capture).await {
+        let (capture, delivery) = (self.capture.get()?, self.delivery_mode()?);
+        let mut found = match self.drop_checks(&outgoing, &incoming, capture, delivery).await {
             Ok(checks) => checks,
             Err(e) => DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into(),
         };
-        found.extend(self.opening_checks(&outgoing, &incoming, capture).await?);
+        found.extend(self.opening_checks(&outgoing, capture).await?);
+        if is_target {
+            found.extend(self.delivery_check(delivery).await);
+        }
         Ok(found)
     }
 
@@ -89,11 +93,25 @@ impl Doctor {
 
     /// Returns a warning for each rule that the firewall lacks for the routes of `service`, which need not be applied yet.
     pub async fn missing_rules_for(&self, service: &Service) -> Result<Vec<String>, Refused> {
-        Ok(warnings(self.drop_checks(&Traffic::of([service]), &[], self.capture.get()?).await))
+        Ok(warnings(self.drop_checks(&Traffic::of([service]), &[], self.capture.get()?, self.delivery_mode()?).await))
     }
 
     pub fn tcp_capture(&self) -> Result<TcpCapture, Refused> {
         Ok(self.capture.get()?)
+    }
+
+    pub fn delivery_mode(&self) -> Result<DeliveryMode, Refused> {
+        Ok(self.capture.delivery()?.unwrap_or(DeliveryMode::Forward))
+    }
+
+    /// Refuses a delivery mode in which this host could deliver no TCP, whatever its firewall says.
+    pub async fn check_delivery_mode(&self, mode: DeliveryMode) -> Result<(), Refused> {
+        match self.capture.why_not_judged(&*self.kernel).await.filter(|_| mode == DeliveryMode::Forward) {
+            Some(reason) => {
+                Err(Refused::new(Code::Conflict, format!("this host cannot ask its firewall, because {reason}")))
+            }
+            None => Ok(()),
+        }
     }
 
     /// Refuses a capture mode in which this host could carry no TCP of its clients, whatever its firewall says.
@@ -106,9 +124,9 @@ impl Doctor {
         }
     }
 
-    /// Returns a warning for each rule that the firewall lacks in this capture mode. A host without routes is judged by
+    /// Returns a warning for each rule that the firewall lacks in these modes. A host without routes is judged by
     /// those that it is likely to get.
-    pub async fn missing_rules(&self, capture: TcpCapture) -> Result<Vec<String>, Refused> {
+    pub async fn missing_rules(&self, capture: TcpCapture, delivery: DeliveryMode) -> Result<Vec<String>, Refused> {
         let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
         let (services, site) = self.store.read::<_, Refused>(|v| Ok((v.services()?, site_record(v, own)?.site)))?;
         let mut outgoing = Traffic::of(services.iter().filter(|s| s.body.source_peer_id == own));
@@ -118,7 +136,7 @@ impl Doctor {
         if outgoing.is_empty() && (site.accept_routes || has_lan && incoming.is_empty()) {
             outgoing.push(Traffic::to(Family::V4.everything()));
         }
-        let mut found = warnings(self.drop_checks(&outgoing, &incoming, capture).await);
+        let mut found = warnings(self.drop_checks(&outgoing, &incoming, capture, delivery).await);
         let hidden = self.hidden_bridges(capture).await.map_err(Refused::internal)?;
         found.extend(hidden.iter().map(|(_, bridge)| bypass_warning(bridge)));
         Ok(found)
@@ -145,6 +163,7 @@ impl Doctor {
         outgoing: &[Traffic],
         incoming: &[Traffic],
         capture: TcpCapture,
+        delivery: DeliveryMode,
     ) -> Result<Vec<Check>, KernelError> {
         if outgoing.is_empty() && incoming.is_empty() {
             return Ok(vec![]);
@@ -161,8 +180,14 @@ impl Doctor {
             }));
         }
         for traffic in incoming.iter().filter(|_| has_tunnel) {
-            expected
-                .extend(Expectation::on(server_interfaces(&gateway, traffic), |to| gateway.delivery(traffic, UDP, to)));
+            let [likely, other] = gateway.servers_of(traffic);
+            expected.extend(Expectation::on([likely, other, vec![]], |to| {
+                let syn = gateway.delivery(traffic, TCP, to, delivery).into_iter().next();
+                let mut needs = Vec::from_iter(syn.filter(|_| delivery == DeliveryMode::Forward));
+                needs.iter_mut().for_each(|need| need.sample.any_port = true);
+                needs.extend(gateway.delivery(traffic, UDP, to, delivery));
+                needs
+            }));
         }
         let found = self.unmet(&gateway, &expected).await?;
         if found.is_empty() {
@@ -216,18 +241,6 @@ fn client_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
         None => [&[Role::Uplink, Role::Service], &[], &[Role::Virtual]],
     };
     roles.map(|roles| gateway.interfaces(roles))
-}
-
-/// Returns the interfaces of a route's servers for each field of an [`Expectation`].
-fn server_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
-    if let Some(known) = gateway.towards(traffic.dest) {
-        return [known, vec![], vec![]];
-    }
-    let within =
-        gateway.attachments.iter().filter(|a| a.networks.iter().any(|net| traffic.remote_dest().contains(net)));
-    let within: Interfaces = within.map(|found| found.id.clone()).collect();
-    let likely = if within.is_empty() { gateway.interfaces(&[Role::Uplink]) } else { within };
-    [likely, gateway.interfaces(&[Role::Lan, Role::Uplink, Role::Virtual]), vec![]]
 }
 
 fn bypass_warning(bridge: &str) -> String {

@@ -1,17 +1,17 @@
 //! Warns where Arctic lets traffic pass that the host's firewall is probably meant to stop.
 
-use super::{Doctor, server_interfaces};
+use super::Doctor;
 use crate::{
     node::is_public_address,
     reconcile::samples::{Leg, NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
 };
 use arctic_cluster::membership::site_record;
 use arctic_core::{
-    model::{Check, Finding, Policy, Refused, TcpCapture},
+    model::{Check, DeliveryMode, Finding, Refused, TcpCapture},
     routing::{is_default_route, overlap},
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Barrier, BarrierHook, Family, HostSetting, KernelError, Taken};
+use arctic_host::kernel::{Family, HostSetting, KernelError, Taken};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
@@ -19,17 +19,13 @@ impl Doctor {
     pub(super) async fn opening_checks(
         &self,
         outgoing: &[Traffic],
-        incoming: &[Traffic],
         capture: TcpCapture,
     ) -> Result<Vec<Check>, Refused> {
         let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
-        let (offers, policies) = self
-            .store
-            .read::<_, Refused>(|v| Ok((site_record(v, own)?.site.advertise, [v.policy(own)?, v.cluster_policy()?])))?;
+        let offers = self.store.read(|v| site_record(v, own))?.site.advertise;
         let results = [
             ("fw.forward_open", self.open_forwarding().await),
             ("fw.uplink_open", self.open_uplink(outgoing, &offers, capture).await),
-            ("fw.delivery_open", self.open_delivery(incoming, &policies).await),
         ];
         let check = |(id, result): (_, Result<Option<Finding>, KernelError>)| match result {
             Ok(finding) => finding.map(Check::from),
@@ -101,45 +97,23 @@ impl Doctor {
         Ok(Some(Finding::new("fw.uplink_open", cause, fix)))
     }
 
-    /// Reports forward rules that would restrict TCP from the tunnel. They never see it, because the agent dials.
-    async fn open_delivery(
-        &self,
-        incoming: &[Traffic],
-        policies: &[Option<Policy>],
-    ) -> Result<Option<Finding>, KernelError> {
-        let gateway = self.gateway().await?;
-        let (mut samples, mut subjects) = (vec![], vec![]);
-        for route in incoming {
-            let lans = gateway.with_role(Role::Lan).flat_map(|lan| &lan.attached);
-            let lans = lans.copied().filter(|net| is_default_route(route.dest) && route.dest.contains(net));
-            for dest in lans.take(NETWORKS_MAX).chain([route.dest]) {
-                if policies.iter().flatten().any(|policy| !policy.allows_all_of(dest)) {
-                    continue;
-                }
-                let traffic = Traffic { dest: Traffic::to(dest).remote_dest(), ..route.clone() };
-                let [to, ..] = server_interfaces(&gateway, &traffic);
-                let Some(mut need) = gateway.delivery(&traffic, TCP, &to).into_iter().next() else { continue };
-                (need.sample.any_port, need.sample.any_drop) = (route.ports.is_any(), true);
-                samples.push(need.sample);
-                subjects.push(dest);
-            }
+    /// Reports a target peer whose firewall does not judge the TCP that it delivers, or cannot.
+    pub(super) async fn delivery_check(&self, mode: DeliveryMode) -> Option<Check> {
+        let obstacle = self.capture.why_not_judged(&*self.kernel).await;
+        if mode == DeliveryMode::Forward {
+            let cause = format!("this host delivers no TCP, because it cannot ask its firewall: {}", obstacle?);
+            let fix = "Fix that, or run `arctic capture set --delivery output`.";
+            return Some(Finding::new("fw.forward_drop", cause, fix).into());
         }
-        let mut barriers = self.kernel.read_obstacles(&samples).await?.into_iter().map(|found| found.barrier);
-        let Some(Barrier { family, table, chain, packet, .. }) = barriers.find(|b| b.hook == BarrierHook::Forward)
-        else {
-            return if samples.is_empty() {
-                Ok(None)
-            } else {
-                self.kernel.check_firewall_is_readable().await.map(|()| None)
-            };
+        let cause = "the delivery mode is output, so the host's forward and input rules do not apply to TCP from other sites, \
+                     which can also reach the closed ports of this host unless a policy refuses that";
+        let steps = "`arctic capture set --delivery forward --dry-run`, add the firewall rules that it names, and run it \
+                     again without --dry-run.";
+        let fix = match obstacle {
+            Some(reason) => format!("This host cannot ask its firewall, because {reason}. Fix that, then run {steps}"),
+            None => format!("Run {steps}"),
         };
-        let cause = format!(
-            "chain {chain} of table {family} {table} restricts what the IP tunnel delivers to {}, but TCP from other \
-             sites does not pass that chain, and no policy restricts it",
-            subjects[packet]
-        );
-        let fix = "Give this host a policy with the same limits, with `arctic policy allow --to NETWORK`.";
-        Ok(Some(Finding::new("fw.delivery_open", cause, fix)))
+        Some(Finding::new("fw.delivery_open", cause, fix).into())
     }
 
     /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had

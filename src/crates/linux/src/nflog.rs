@@ -1,0 +1,52 @@
+//! Receives the packets that an nftables rule logs to a group. The constants come from `linux/netfilter/nfnetlink_log.h`.
+
+use super::netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages};
+use std::io;
+
+const SUBSYSTEM: u16 = 4;
+const PACKET: u16 = 0;
+const CONFIGURE: u16 = 1;
+const BIND: u8 = 1;
+const UNBIND: u8 = 2;
+const COPY_PACKET: u8 = 2;
+/// How many bytes of each packet nflog copies. That covers the IP and TCP headers with 40 bytes of options each.
+const COPY_BYTES: u32 = 160;
+const MESSAGE_BYTES: u32 = 512;
+const NFGENMSG_BYTES: usize = 4;
+
+/// Makes `netlink` the listener of a group. The kernel allows only one for each group.
+pub fn bind(netlink: &Netlink, group: u16) -> io::Result<()> {
+    configure(netlink, group, |w| {
+        w.bytes(1, &[BIND]);
+        w.bytes(2, &[&COPY_BYTES.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
+        w.be32(3, MESSAGE_BYTES);
+        // A queue threshold of 1 delivers each packet immediately.
+        w.be32(5, 1);
+    })
+}
+
+pub fn unbind(netlink: &Netlink, group: u16) -> io::Result<()> {
+    configure(netlink, group, |w| w.bytes(1, &[UNBIND]))
+}
+
+fn configure(netlink: &Netlink, group: u16, attributes: impl FnOnce(&mut Writer)) -> io::Result<()> {
+    let mut w = Writer::default();
+    w.message((SUBSYSTEM << 8) | CONFIGURE, NLM_F_REQUEST | NLM_F_ACK, 0, |w| {
+        let [high, low] = group.to_be_bytes();
+        w.raw(&[0, 0, high, low]);
+        attributes(w);
+    });
+    netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
+}
+
+/// Applies `parse` to each packet in a netlink datagram, and to the packet's fwmark.
+pub fn parse_packets<T>(datagram: &[u8], parse: impl Fn(&[u8], u32) -> Option<T>) -> Vec<T> {
+    let logged = messages(datagram).filter(|message| message.kind == (SUBSYSTEM << 8) | PACKET);
+    logged
+        .filter_map(|message| {
+            let attributes = message.payload.get(NFGENMSG_BYTES..)?;
+            let mark = attribute(attributes, 2).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
+            parse(attribute(attributes, 9)?, mark)
+        })
+        .collect()
+}
