@@ -267,7 +267,8 @@ fn an_upgraded_target_keeps_the_earlier_delivery_if_its_firewall_could_drop_some
         firewall(tokyo, input, forward);
         world.cluster.tokyo = upgraded(world.cluster.tokyo, settings.clone());
         wait_for_tcp(client);
-        ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
+        // The session with the restarted peer may open later than its TCP connections.
+        wait(forward, DEADLINE, || ask_udp(client, at(SERVER, DNS), b"who asks", DROPPED).map(drop));
         assert_eq!((delivery(), warns()), (expected.into(), expected == "output"), "{input} {forward}");
     }
 

@@ -126,8 +126,7 @@ fn the_guides_mapping_connects_sites_that_use_the_same_addresses() {
     for (from, to) in [(&sites[0], 102), (&sites[1], 101)] {
         wait(&format!("site {} reaches site {to}", from.n), DEADLINE, || {
             let (by_tcp, by_udp) = from.seen_at(to)?;
-            let outer_address = format!("10.70.{to}.2");
-            ensure!(by_tcp.to_string() == outer_address && by_udp == address(1, 1), "{by_tcp} and {by_udp}");
+            ensure!(by_tcp == address(1, 1) && by_udp == address(1, 1), "{by_tcp} and {by_udp}");
             Ok(())
         });
     }

@@ -222,7 +222,12 @@ fn the_rules_stay_in_force_while_the_target_reloads() {
                 assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
             }
         });
-        [(); 2].map(|()| world.cluster.tokyo.reload().unwrap())
+        [(); 2].map(|()| {
+            let old = world.cluster.tokyo.reload().unwrap();
+            let ask = || world.cluster.operator.ok(&["capture", "get", "--peer", "tokyo"]).map(drop);
+            wait("the new process serves", DEADLINE, ask);
+            old
+        })
     });
 }
 

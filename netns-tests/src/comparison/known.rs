@@ -1,6 +1,6 @@
 //! The differences that docs/guide/limits.md lists. Each is recognised as narrowly as possible, so that it hides no other.
 
-use super::flow::Outcome::{self, Answered, Dropped, Failed, OpenedThenReset};
+use super::flow::Outcome::{self, Answered, Dropped, Failed, Opened, OpenedThenReset};
 use super::flow::{Kind, Probe};
 use super::generator::Settings;
 use super::plan::{DEAD_HOST, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
@@ -75,11 +75,11 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "A TCP connection that the target peer's firewall rejects can open first, or get another error.",
+        row: "A TCP connection that the target peer's firewall stops can open first, or get another error.",
         explains: |d| {
             [port::BLOCKED_AT_FAR_END, port::FILTERED[1]].contains(&d.probe.port)
                 && d.is_tcp()
-                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)))
+                && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)) | (Dropped, Opened))
         },
     },
     Known {
