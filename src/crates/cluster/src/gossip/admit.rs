@@ -34,7 +34,7 @@ const OWNERS_MAX: usize = 16_384;
 /// The limit on untrusted peers whose announced endpoints gossip remembers having reported, so as not to report them
 /// twice. The endpoints of further peers are reported each time their `peer` record arrives.
 const DISCOVERED_MAX_PEERS: usize = 1024;
-/// The limit on the refused revocations that gossip remembers.
+/// The limit on revocations that gossip remembers after refusing them because their issuers are not trusted.
 const ORPHANS_MAX: usize = 64;
 
 /// The reason why a received record was rejected.
@@ -112,7 +112,7 @@ impl Gossip {
         (u32::try_from(self.drops.all_refused() - refused_before).unwrap_or(u32::MAX), keys)
     }
 
-    /// Accepts those of the refused revocations whose issuers have turned out to revoke each other.
+    /// Accepts the revocations that were refused for an unknown issuer, if their issuers turn out to have revoked each other.
     fn admit_mutual(&mut self, from: PeerId) -> Vec<RecordKey> {
         let mutual = Revocations::mutual(self.orphans.iter().map(AsRef::as_ref));
         let due: Vec<_> = self.orphans.extract_if(.., |r| mutual.keys_of(r.key.owner).next().is_some()).collect();
@@ -173,7 +173,7 @@ impl Gossip {
             }
             authority => authority,
         };
-        // Anybody can invent an owner that is not a member, and let it leave and then revoke others.
+        // A restricted member may not pass on records of non-members, because it could invent one that leaves and revokes others.
         let is_of_stranger = owner != from && !matches!(authority, Authority::Key(_));
         if (from.is_restricted() && is_of_stranger) || !record.is_permitted() {
             return Err(Refusal::NotPermitted);
@@ -345,8 +345,7 @@ impl Gossip {
         self.events.extend(met);
     }
 
-    /// Applies newly stored revocations and readmissions: ends trust in revoked peers and drops the records that they
-    /// own.
+    /// Applies newly stored revocations and readmissions: ends trust in revoked peers and drops the records that they own.
     pub(super) fn apply_revocations(&mut self, taken: &[RecordKey], now: Mono) {
         for entry in taken.iter().filter_map(|key| self.index.get(key)) {
             self.revocations.take(&entry.record);

@@ -1,4 +1,4 @@
-//! Chooses this agent's anchors, and takes their word on the peers that it does not hear itself (docs/internals/gossip.md).
+//! Chooses this agent's anchors, and learns from their rosters which other peers are alive (docs/internals/gossip.md).
 
 use super::{
     Gossip,
@@ -15,7 +15,7 @@ const ANCHORS: usize = 2;
 /// How long a heartbeat or an anchor's report shows that a peer is alive. This is shorter than the silence limit, which leaves
 /// time to contact the peer directly before declaring it dead.
 pub(super) const LATE_AFTER: Duration = Duration::from_secs(20);
-/// The time over which the heartbeats to peers are spread when the reports about them end.
+/// When the anchors stop reporting on peers, this agent sends each a heartbeat after a random delay of up to this time.
 const LAPSE_SPREAD_MS: u64 = 5000;
 /// The limit on the peers in one anchor's roster.
 const LISTED_MAX: usize = 16_384;
@@ -59,7 +59,8 @@ impl Gossip {
         RosterNote { version, follows: self.anchors.chosen.contains_key(&to) }
     }
 
-    /// Handles the note on a heartbeat that was accepted, or on its response.
+    /// Handles the roster note of a heartbeat or its response. Records whether the sender follows this agent and, if the sender
+    /// is an anchor, whether its roster must be fetched again.
     pub fn handle_roster_note(&mut self, from: PeerId, note: RosterNote, now: Mono) {
         self.now = now;
         if !note.follows {
@@ -112,7 +113,8 @@ impl Gossip {
         heard.is_some_and(|heard| self.now - heard.at < LATE_AFTER)
     }
 
-    /// An administrator takes a restricted member's report only as a reason to contact the peer itself.
+    /// Returns whether this anchor's reports prove that a peer is alive. An administrator takes a restricted member's report only
+    /// as a reason to contact the peer itself.
     pub(super) fn believes(&self, anchor: PeerId) -> bool {
         !anchor.is_restricted() || self.local.peer_id.is_restricted()
     }
@@ -127,7 +129,8 @@ impl Gossip {
         self.hearsay(peer).is_some_and(|report| !report.sighting.is_dialable)
     }
 
-    /// All members prefer the same anchors, so that any two of them have a relay in common.
+    /// Chooses this agent's anchors among the healthy peers that it can dial. All members sort the candidates in the same way, so
+    /// that any two of them have a relay in common.
     pub(super) fn choose_anchors(&mut self) {
         let is_dialable = |peer| self.anchors.reports.get(&peer).map(|report| report.sighting.is_dialable);
         let healthy = self.links.values().filter(|link| link.is_healthy()).map(|link| link.peer());
@@ -180,8 +183,7 @@ impl Gossip {
         for (peer, report) in self.combine_rosters() {
             let counts =
                 !self.is_judged_directly(peer) && report.as_ref().is_none_or(|report| self.believes(report.anchor));
-            // A report that a peer has stopped overrides the peer's own heartbeats, so a restricted anchor's is
-            // ignored.
+            // A report that a peer has stopped overrides the peer's own heartbeats, so a restricted anchor's is ignored.
             let report = report.filter(|report| !report.sighting.has_stopped || !report.anchor.is_restricted());
             match report {
                 Some(report) if report.sighting.has_stopped => {

@@ -49,8 +49,7 @@ const SKIP_MAX_HEARTBEATS: u32 = 3;
 /// untrusted, revoked or over its storage limit.
 const DECLINED_MAX_RECORDS: usize = 16_384;
 
-/// The progress of one gossip comparison, which this agent started to find the records that differ between itself and a
-/// peer.
+/// The progress of one gossip comparison, which this agent started to find the records that differ between itself and a peer.
 #[derive(Debug, Clone)]
 pub(super) struct Comparison {
     registries: VecDeque<Registry>,
@@ -64,7 +63,7 @@ pub(super) struct Comparison {
     steps: u32,
     idle_steps: u32,
     moved: bool,
-    /// Whether the services are left out.
+    /// Whether this comparison skips the registry of services. If so, finishing it does not count as having caught up.
     is_partial: bool,
 }
 
@@ -201,10 +200,10 @@ impl Gossip {
     /// differ from the local digests.
     pub(super) fn begin_comparison(&mut self, peer: PeerId, theirs: &Digests, now: Mono) {
         let (mut differing, is_left) = (self.index.digests().differing(theirs), self.leaves_comparisons_to(peer));
-        // Most services would be refused until their owners are trusted, and then be fetched again.
+        // Skip the services while handshakes are pending, because most would be refused for an untrusted owner and fetched again.
         let is_partial = self.is_meeting_peers() && differing.len() > 1 && self.now >= self.roster.compares_until;
         differing.retain(|registry| !is_partial || *registry != Registry::Services);
-        // The services of a fleet far outnumber its other records, which must not wait behind them.
+        // Compare the services last in a fleet, because they far outnumber the other records and would delay them.
         differing.sort_by_key(|registry| *registry == Registry::Services && self.fleet_size().is_some());
         let Some(link) = self.links.get_mut(&peer) else { return };
         let work = link.work_mut();

@@ -13,19 +13,19 @@ use std::{
     time::Duration,
 };
 
-/// With up to this many peers, anchors would save nothing.
+/// With up to this many peers, the agent stays in contact with all of them, because anchors would save nothing.
 const FEW_PEERS: usize = 3;
 const MEETING_FACTOR: u32 = 6;
 /// From this many peers on, a cluster counts as a fleet, in which joins are paced and their records are sent in batches.
 const PACED_JOINS_MIN_PEERS: usize = 12;
 const BATCH_TIME_PER_PEER: Duration = Duration::from_millis(100);
-/// The limit on the targets of automatic services that are kept ready for a failover.
+/// The limit on the targets of automatic services to which this agent stays connected, so that a failover is fast.
 const STANDBYS_MAX: usize = 4;
 /// The number of silent peers that an agent keeps dialling while none of its anchors is an administrator.
 const SOUGHT_MAX: usize = 3;
 /// The shortest pause between two requests to silent peers, which applies while there is no anchor.
 const CONTACT_PAUSE_MIN: Duration = Duration::from_secs(2);
-/// The number of peers that are contacted at once if they have not been contacted since the start.
+/// While there is no anchor, up to this many silent peers are contacted at once if none of them has been tried before.
 const FIRST_CONTACTS: usize = 16;
 /// How often this host retries a peer that it failed to dial, if an anchor reports that the peer accepts connections.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(600);
@@ -39,7 +39,7 @@ pub enum Contact {
     Anchor,
     /// The agent stays connected to the peer for another reason.
     Kept,
-    /// The two exchange heartbeats for now, as they do if the peer follows this agent.
+    /// The agent does not keep the connection open, but has recently heard from the peer itself, for example from a follower.
     Heard,
     /// An anchor reports that the peer is alive, and whether it is closed to connections.
     Reported {
@@ -63,16 +63,16 @@ impl Contact {
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Contacts {
-    /// The time of the first review. Without one, every peer gets heartbeats.
+    /// When `review_contacts` was first called. Until then, every peer gets heartbeats.
     pub since: Option<Mono>,
     all: BTreeMap<PeerId, Contact>,
     /// The number of peers, including those that still await their handshake.
     size: usize,
-    /// The digests of the records from which the next four fields were read.
+    /// The digests of the `peers` and `services` registries when the next four fields were computed, to detect changed records.
     read_at: [Option<Digest>; 2],
     /// The peers of releases without anchors.
     pub older: BTreeSet<PeerId>,
-    /// The other ends of the services that were made by hand.
+    /// The peers at the other end of this agent's services, not counting automatic services.
     partners: BTreeSet<PeerId>,
     standbys: BTreeSet<PeerId>,
     vouched: BTreeSet<PeerId>,
@@ -89,8 +89,8 @@ pub(super) fn targets_of(service: &Record) -> impl Iterator<Item = PeerId> {
 }
 
 impl Gossip {
-    /// Updates the anchors and the contacts. The driver must call this after each input and once a second, with whether this
-    /// host can connect to each peer that it has dialled.
+    /// Updates the anchors, and returns how this agent keeps track of each peer. The driver must call this after each input and
+    /// once a second. `can_dial` says, for each peer that this host has dialled, whether it could connect.
     pub fn review_contacts(&mut self, can_dial: BTreeMap<PeerId, bool>, now: Mono) -> &BTreeMap<PeerId, Contact> {
         (self.now, self.anchors.can_dial) = (now, can_dial);
         let is_first = self.contacts.since.is_none();
@@ -161,7 +161,7 @@ impl Gossip {
         self.anchors.reports.get(&peer).is_some_and(|report| !self.believes(report.anchor))
     }
 
-    /// Returns whether a peer gets regular heartbeats, and pushes.
+    /// Returns whether this agent sends regular heartbeats and pushes changed records directly to this peer.
     pub fn keeps_in_touch(&self, peer: PeerId) -> bool {
         let is_healthy = self.links.get(&peer).is_some_and(|link| link.is_healthy());
         let is_left_to_anchors = self.anchors.reports.contains_key(&peer) && !self.roster.followers.contains(&peer);
@@ -176,7 +176,7 @@ impl Gossip {
             return Contact::Unknown;
         };
         let report = self.anchors.reports.get(&peer).filter(|_| !link.has_stopped() || !self.relies_on_anchors());
-        // A peer that has announced a stop is often only restarting.
+        // A peer counts as recently seen even if it has announced a stop, because it is often only restarting.
         let is_recent = link.last_seen().or(*since).is_some_and(|at| self.now - at < SILENCE_LIMIT);
         let is_anchor = self.anchors.chosen.contains_key(&peer) || sought.contains(&peer);
         // A relay of an older release sends no roster that would show a peer coming back, so every peer is kept.

@@ -16,7 +16,7 @@ use arctic_core::{
 };
 use std::sync::Arc;
 
-/// How often a pushed record may be forwarded: once by its owner's anchor and once by its receiver's anchor.
+/// How many times a pushed record may be forwarded: once by its owner's anchor and once by its receiver's anchor.
 const HOPS_BY_ANCHORS: u8 = 2;
 
 impl Gossip {

@@ -1,5 +1,5 @@
-//! Handles the records of former peers: owners that this agent does not trust, although they are not revoked. It would
-//! accept no update of such a record, and a peer in the same position would not accept the record at all.
+//! Handles the records of former peers, which are owners that this agent does not trust although they are not revoked. Their
+//! records are dropped, because this agent would accept no update of them, and other such agents would refuse them.
 
 use super::{Event, Gossip, REJOIN_GRACE, RevocationStatus};
 use arctic_core::{
@@ -12,7 +12,8 @@ use arctic_core::{
 use std::collections::BTreeSet;
 
 impl Gossip {
-    /// A removed agent has no former peers, because it keeps all records until it is readmitted.
+    /// Returns whether `owner` is neither trusted nor revoked. This is always false on an agent that was itself removed, because
+    /// such an agent keeps all records until it is readmitted.
     fn is_former(&self, owner: PeerId) -> bool {
         !self.locally_revoked
             && owner != self.local.peer_id
@@ -20,7 +21,8 @@ impl Gossip {
             && self.revocations.standing(owner, None) == RevocationStatus::Clear
     }
 
-    /// Gives former peers time for the new handshake that follows a readmission of either side.
+    /// Sets the deadline by which a former peer must complete a new handshake to keep its records, after either side was
+    /// readmitted.
     pub(super) fn await_former_peers(&mut self, now: Mono) {
         let was_revoked = |id| self.revocations.keys_of(id).next().is_some();
         let former = self.index.owners().filter(|(owner, owned)| owned.records > 0 && self.is_former(*owner));
@@ -29,8 +31,9 @@ impl Gossip {
         self.rejoins_until = awaited.map(|(owner, _)| (owner, deadline(owner))).collect();
     }
 
-    /// Drops the records of a peer that this agent has just stopped trusting. Its revocations go on spreading to those who
-    /// still trust it. A peer that has left before may be leaving again, and its services then stay.
+    /// Drops the records of a peer that this agent has just stopped trusting, except the revocations that it issued, which other
+    /// peers still need. Nothing is dropped if the peer has left before, because it may be leaving again and its services must
+    /// stay.
     pub(super) fn forget_untrusted(&mut self, owner: PeerId) {
         if self.is_former(owner) && self.revocations.left_at(owner).is_none() {
             let keys = self.index.keys_of_owners(&BTreeSet::from([owner]));
@@ -53,7 +56,8 @@ impl Gossip {
         let others = keys.iter().filter(|key| Registry::of(&key.kind) != Registry::Revocations);
         let unmet: BTreeSet<PeerId> = others.map(|key| key.owner).collect();
         keys.retain(|key| unmet.contains(&key.owner));
-        // These stay in the store and in force. Without the admission mode, any host with the license could join.
+        // Revocations and the admission mode leave the index, but stay in the store and in force. Without the admission mode, any
+        // host with the license could join.
         let guards =
             keys.extract_if(.., |key| Registry::of(&key.kind) == Registry::Revocations || key.kind == kind::ADMISSION);
         self.set_aside.extend(guards.filter_map(|key| self.index.remove(&key)));
@@ -70,7 +74,7 @@ impl Gossip {
         self.index.refresh_digests();
     }
 
-    /// Returns to the index what was set aside of owners that have since been trusted or revoked.
+    /// Moves the records in `set_aside` back into the index if their owners have since been trusted or revoked.
     pub(super) fn restore_set_aside(&mut self) {
         for entry in std::mem::take(&mut self.set_aside) {
             if self.is_former(entry.record.key.owner) {

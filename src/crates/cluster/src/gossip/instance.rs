@@ -49,8 +49,7 @@ impl Copies {
         self.rivals.get(&peer).is_some_and(|r| r.is_second && now - r.last < RIVAL_FORGOTTEN_AFTER)
     }
 
-    /// Returns whether `peer` rejects this agent as a duplicate identity. Such a rejection also shows that the peer is
-    /// reachable.
+    /// Returns whether `peer` rejects this agent as a duplicate identity. Such a rejection also shows that the peer is reachable.
     pub fn is_refused_by(&self, peer: PeerId) -> bool {
         self.refusals.contains_key(&peer)
     }
@@ -72,7 +71,7 @@ impl Gossip {
     pub(super) fn check_instance(&mut self, from: PeerId, request: &Request, now: Mono) -> Result<(), Reject> {
         let Some(instance) = request.instance() else { return Ok(()) };
         let starts = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat.facts.starts) } else { None };
-        // A clone that the anchors refuse must not find acceptance with the peers that do not hear the original.
+        // Reject an instance other than the one that an anchor reports, or a clone could fool peers that never hear the original.
         if self.links.get(&from).is_some_and(|link| !link.has_stopped())
             && self
                 .hearsay(from)
@@ -151,7 +150,7 @@ impl Gossip {
     /// identity. The caller must also report the gossip request as failed.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
         self.now = now;
-        // A restricted member must not be able to stop another member's services.
+        // Ignore a restricted member's rejection, because it could otherwise make this agent deactivate its services.
         if self.links.contains_key(&from) && !from.is_restricted() {
             self.copies.refusals.entry(from).or_insert((now, now)).1 = now;
         }

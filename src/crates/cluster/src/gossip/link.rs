@@ -83,7 +83,7 @@ pub(super) struct Work {
     /// When the next heartbeat to this peer is due. In a large cluster it is `None` until the peer is randomly selected
     /// for a heartbeat.
     pub heartbeat_at: Option<Mono>,
-    /// Whether that heartbeat is sent even to a peer that gets no regular ones.
+    /// Whether the next heartbeat was explicitly requested, so that it is sent even if the peer gets no regular heartbeats.
     pub is_asked: bool,
     pub heartbeat: Option<PendingRequest<()>>,
     pub comparison: Option<Box<Comparison>>,
@@ -319,8 +319,7 @@ impl Links {
         links
     }
 
-    /// Rebuilds the buckets of the table that finds a peer's gossip state by its id, to suit the current number of
-    /// peers.
+    /// Rebuilds the buckets of the table that finds a peer's gossip state by its id, to suit the current number of peers.
     fn divide(&mut self) {
         let parts = self.list.len() / LINKS_PER_BUCKET + 1;
         self.starts = vec![0; parts + 1];

@@ -90,8 +90,7 @@ const REJOIN_GRACE: Duration = Duration::from_secs(30);
 /// The time, in milliseconds, over which a starting agent randomly spreads its first heartbeats to its peers, so that
 /// they are not all sent at once.
 const START_SPREAD_MS: u64 = 1000;
-/// The limit on gossip events that wait to be committed to the store. While it is reached, requests from peers are
-/// rejected.
+/// The limit on gossip events that wait to be committed to the store. While it is reached, requests from peers are rejected.
 pub const EVENTS_MAX: usize = 4096;
 /// The limit on queued messages that notify removed peers of their revocation.
 const REMOVAL_NOTICES_MAX: usize = 64;
@@ -141,8 +140,7 @@ pub enum Event {
     /// A trusted peer vouches for an untrusted peer, so a handshake may be worthwhile. The voucher's signature has been
     /// verified, but its expiry and customer have not.
     Vouched(Box<Voucher>),
-    /// A peer that is not trusted yet has announced these endpoints in its `peer` record, so a handshake can be tried
-    /// there.
+    /// A peer that is not trusted yet has announced these endpoints in its `peer` record, so a handshake can be tried there.
     Moved(PeerId, Vec<Endpoint>),
     /// The caller of the gossip state machine must delete these records from the store without leaving tombstones,
     /// unless the stored version is higher than the given one.
@@ -183,8 +181,7 @@ pub struct PeerView {
     pub last_seen: Option<Mono>,
     /// The registry digests that the peer last reported.
     pub registries: Option<Digests>,
-    /// What the peer reported about itself in its most recent heartbeat, such as its version, endpoints and license
-    /// state.
+    /// What the peer reported about itself in its most recent heartbeat, such as its version, endpoints and license state.
     pub heard: Option<Facts>,
     /// Whether a second running agent uses the peer's identity.
     pub has_two_copies: bool,
@@ -202,9 +199,10 @@ pub struct Gossip {
     locally_revoked: bool,
     /// When this agent drops the records of each former peer, unless it trusts that peer again.
     rejoins_until: BTreeMap<PeerId, Mono>,
-    /// The records of former peers that stay in force, but count in no digest.
+    /// The revocations and `admission` records of former peers. They stay in force, but are kept out of the index and its
+    /// digests.
     set_aside: Vec<Entry>,
-    /// The latest revocations that were refused because their issuers are unknown. Some may prove to be mutual.
+    /// The latest revocations that were refused for an unknown issuer. They are accepted later if the issuers revoked each other.
     orphans: Vec<Arc<Record>>,
     links: Links,
     timers: Timers,
@@ -442,10 +440,10 @@ impl Gossip {
         self.await_former_peers(now);
         self.recount_untrusted_load();
         if !new.is_empty() {
-            // The new peers' vouchers may have been read while those peers were untrusted, or just before a crash.
+            // Recheck the vouchers that the new peers issued, which were ignored while they were untrusted, or missed in a crash.
             self.recheck_vouchers(|voucher| new.contains(&voucher.owner));
             self.contacts.met_at = Some(now);
-            // The anchors have the new peers' records, which were refused so far.
+            // Compare records with the anchors soon, to fetch the new peers' records, which were refused until now.
             for anchor in Vec::from_iter(self.anchors.chosen.keys().copied()) {
                 self.links.get_mut(&anchor).into_iter().for_each(|link| link.work_mut().skip = 0);
                 self.advance_heartbeat(anchor, now + PUSH_QUIET + self.batch_time());
@@ -585,8 +583,7 @@ impl Gossip {
         self.index.record(key)
     }
 
-    /// Adds a record from the store to the gossip index without verifying it again. Returns its key if the record was
-    /// new.
+    /// Adds a record from the store to the gossip index without verifying it again. Returns its key if the record was new.
     fn index_committed(&mut self, record: impl Into<Arc<Record>>) -> Option<RecordKey> {
         let record = record.into();
         let key = record.key.clone();

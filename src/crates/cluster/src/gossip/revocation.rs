@@ -66,8 +66,8 @@ impl Revocations {
         all
     }
 
-    /// Collects the revocations whose issuers have revoked each other, and those that follow from them. A later member
-    /// meets none of these issuers, so it takes their keys from the revocations, as it does for a peer that has left.
+    /// Collects the revocations whose issuers have revoked each other, and any others that those issuers wrote. A member that
+    /// joins later never meets these issuers, so it takes their keys from the revocations, as it does for a peer that has left.
     pub(super) fn mutual<'a>(records: impl Iterator<Item = &'a Record>) -> Self {
         let mut all = Self::of(records);
         loop {

@@ -41,7 +41,8 @@ pub struct Roster {
     pub version: u64,
     /// Whether `peers` holds only the changes since the version that the follower has named.
     pub is_partial: bool,
-    /// A peer that has fallen silent has no sighting. One that the anchor has not heard since its start is not listed.
+    /// The value is `None` for a peer that has fallen silent. A peer that the anchor has not heard since it started is not
+    /// listed.
     pub peers: BTreeMap<PeerId, Option<Sighting>>,
     /// The digests of the anchor, and of all peers that `lagging` does not list.
     pub digests: Digests,
@@ -52,10 +53,10 @@ impl Roster {
     pub const PATH: &str = "/v1/gossip/roster";
 }
 
-/// What accompanies each heartbeat and its response on a channel.
+/// The HTTP header on each heartbeat and its response, which tells a follower when to fetch its anchor's roster again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RosterNote {
-    /// The version of the sender's roster.
+    /// The version of the sender's roster, or 0 if the receiver does not follow the sender.
     pub version: u64,
     /// Whether the receiver is one of the sender's anchors.
     pub follows: bool,
@@ -118,7 +119,7 @@ impl Gossip {
         Roster { version, is_partial, peers, digests: self.index.digests(), lagging: lagging.clone() }
     }
 
-    /// Tells the followers at once that a peer has come or gone. Other changes wait for the next heartbeat.
+    /// Updates the roster, and sends the followers a heartbeat if a peer has come or gone. Other changes wait for a regular one.
     pub(super) fn announce_roster(&mut self) {
         let followers = BTreeSet::from_iter(self.roster.followers.iter().copied().filter(|peer| self.hears(*peer)));
         if !followers.is_empty() {

@@ -93,8 +93,7 @@ impl Local {
     }
 }
 
-/// What this agent knows about other peers: their keys from handshakes and vouchers, and whether they are trusted or
-/// revoked.
+/// What this agent knows about other peers: their keys from handshakes and vouchers, and whether they are trusted or revoked.
 #[derive(Debug, Clone, Default)]
 pub struct KnownPeers {
     keys: BTreeMap<PeerId, PublicKey>,
@@ -219,7 +218,7 @@ pub(super) fn identity(here: Here<'_>, peer: &PeerId, key: &PublicKey, readmit: 
 /// from the cluster or is a restricted member that knows nobody.
 pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
     let Here { local, held, .. } = here;
-    // A removed agent has forgotten every member, and any of them must be able to take it back.
+    // A removed agent admits any licensed host, because it has forgotten the members, and any of them may want to readmit it.
     let is_removed = held.is_revoked(&local.peer_id, &local.key.public());
     // A restricted member is always in `approval` mode. After the loss of its database it needs a first administrator,
     // which it admits by the license like any newly bootstrapped agent.
@@ -275,8 +274,7 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Extracts the claimed peer id and key from an agent's identity response. Returns `None` if that agent is not
-    /// bootstrapped.
+    /// Extracts the claimed peer id and key from an agent's identity response. Returns `None` if that agent is not bootstrapped.
     pub fn of(identity: &Identity) -> Option<Self> {
         Some(Self {
             peer_id: identity.peer_id?,

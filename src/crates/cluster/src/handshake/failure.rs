@@ -1,5 +1,4 @@
-//! Handshake failures: their texts, their error codes, and how a refusal is sent to the other agent (cluster.md §4,
-//! api.md §1).
+//! Handshake failures: their texts, their error codes, and how a refusal is sent to the other agent (cluster.md §4, api.md §1).
 
 use arctic_core::model::{Code, Endpoint, Refused, Signature, SigningKey, words};
 use arctic_core::wire::handshake::{ErrorBody, Init, MessageError, REFUSAL_SIGNATURE, refusal_transcript};
@@ -163,8 +162,8 @@ impl Reason {
     fn from_remote(body: &ErrorBody, direction: Direction) -> Reason {
         let named = Reason::ALL.into_iter().find(|r| body.error.eq_ignore_ascii_case(r.text()));
         match named {
-            // Only this agent can know that the peer already exists here, and only the responder's callback can fail to
-            // connect.
+            // A remote agent cannot know that the peer already exists here, and can fail to connect only in its callback. Any
+            // other such report is treated as an unexpected response.
             Some(Reason::AlreadyExists) => Reason::UnexpectedAnswer,
             Some(reason) if reason.is_dial_failure() && direction == Direction::Forward => Reason::UnexpectedAnswer,
             Some(reason) => reason,
@@ -272,8 +271,7 @@ fn endpoint_details(endpoint: Option<&Endpoint>, direction: Direction) -> Value 
 /// The failure of a handshake at one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tried {
-    /// The endpoint at which the handshake failed: the other peer's, or this agent's own if the peer could not call it
-    /// back.
+    /// The endpoint at which the handshake failed: the other peer's, or this agent's own if the peer could not call it back.
     pub endpoint: Endpoint,
     pub direction: Direction,
     pub reason: Reason,
@@ -311,8 +309,7 @@ impl Tried {
         }
     }
 
-    /// Ranks a handshake failure by how much it tells the operator. An error response ranks higher than a failed
-    /// connection.
+    /// Ranks a handshake failure by how much it tells the operator. An error response ranks higher than a failed connection.
     fn weight(&self) -> u8 {
         if self.reason.is_definite() {
             2
@@ -327,8 +324,7 @@ impl Tried {
 #[error("{}", .reason.message())]
 pub struct Failure {
     pub reason: Reason,
-    /// The endpoint whose handshake failure tells the operator the most. It is `None` only if there was no endpoint to
-    /// try.
+    /// The endpoint whose handshake failure tells the operator the most. It is `None` only if there was no endpoint to try.
     pub endpoint: Option<Endpoint>,
     pub direction: Direction,
     /// The number of handshake attempts that were made, up to 3. It is 0 if there was no endpoint to try.
@@ -338,8 +334,7 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// Summarizes the last handshake attempt by the failure that tells the operator the most. The earlier endpoint wins
-    /// a tie.
+    /// Summarizes the last handshake attempt by the failure that tells the operator the most. The earlier endpoint wins a tie.
     pub(super) fn of_attempt(attempts: usize, tried: Vec<Tried>) -> Self {
         let best = tried.iter().rev().max_by_key(|t| t.weight());
         Self {
@@ -377,7 +372,7 @@ impl Failure {
 
 impl From<&Failure> for Refused {
     fn from(f: &Failure) -> Self {
-        // The peer is busy, but the operator who called this agent has not hit a rate limit.
+        // Do not return RATE_LIMITED for a busy peer, because the operator who called this agent has not hit a rate limit.
         let code = if f.reason == Reason::Busy { Code::HandshakeFailed } else { f.reason.code() };
         let refused = Refused::new(code, f.reason.message()).with_details(f.details());
         Refused { hint: f.reason.hint().map(str::to_owned), ..refused }

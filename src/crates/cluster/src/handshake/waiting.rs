@@ -26,8 +26,7 @@ pub struct WaitingHost {
     pub is_rejected: bool,
 }
 
-/// The hosts that tried to join through this agent and are waiting for an operator's approval. The list is kept in
-/// memory only.
+/// The hosts that tried to join through this agent and are waiting for an operator's approval. The list is kept in memory only.
 #[derive(Debug, Default)]
 pub struct WaitingHosts(BTreeMap<PeerId, WaitingHost>);
 
@@ -36,7 +35,7 @@ impl WaitingHosts {
     pub(super) fn handle_call(&mut self, mut host: WaitingHost) -> bool {
         self.0.retain(|_, known| known.is_current(host.last_call));
         match self.0.get(&host.peer_id) {
-            // An operator approves the key that the list showed, so nobody may replace it.
+            // Ignore a request with another key for the same id, because an operator approves the key that the list showed.
             Some(known) if known.public_key != host.public_key => return false,
             Some(known) => host.is_rejected = known.is_rejected,
             None => self.make_room(host.source.into()),

@@ -34,7 +34,8 @@ impl Health {
         }
     }
 
-    /// Updates the state. `is_waiting` says whether the link has no working path, or waits for a response.
+    /// Marks the peer as down if it has been silent for too long, or as up once it has worked for `RECOVERY`. `is_waiting` says
+    /// whether the link has no working path, or waits for a response.
     pub fn advance(&mut self, is_waiting: bool, round_trips: &RoundTrips, deadline: &mut Deadline) {
         if is_waiting && deadline.has_passed(*self.silent_since.get_or_insert(deadline.now) + round_trips.patience()) {
             self.state = PathState::Down;

@@ -26,7 +26,8 @@ impl Link {
         self.is_idle
     }
 
-    /// Returns whether dialling a path only repeats a failed attempt for which neither traffic nor an operator waits.
+    /// Returns whether dialling `path` would only retry a failed attempt, with no new traffic or request waiting for it. The
+    /// driver rate-limits such dials. A dial to an anchor never counts as one.
     pub fn is_background_dial(&self, path: &ChannelPath) -> bool {
         let failed = self.candidates.iter().find(|candidate| candidate.path == *path && candidate.failures > 0);
         self.contact != Contact::Anchor
@@ -48,7 +49,7 @@ impl Link {
         match self.contact {
             _ if self.session.responds() => self.health.handle_heard(deadline.now),
             Contact::Reported { .. } => self.health.handle_heard(deadline.now),
-            // A channel that works outweighs gossip, as when the peer is rejected for its clock.
+            // A peer that gossip finds silent is down only if no channel works, since gossip may just be rejecting its clock.
             Contact::Silent if self.chosen.is_none() => self.health.state = PathState::Down,
             _ => {}
         }

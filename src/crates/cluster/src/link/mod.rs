@@ -27,13 +27,13 @@ use std::{collections::VecDeque, time::Duration};
 
 /// The time between two probes while traffic or a request waits.
 pub const PROBE_INTERVAL: Duration = Duration::from_millis(250);
-/// The silence after which a channel that must stay open gets a probe. It is short enough to keep a NAT open.
+/// The idle time after which a channel that must stay open gets a probe. It is short enough to keep a NAT mapping alive.
 const KEEPALIVE: Duration = Duration::from_secs(25);
 /// The time without a response after which a channel is given up.
 const ABORT_AFTER: Duration = Duration::from_secs(10);
 /// The silence after which a channel that nothing needs is closed.
 const IDLE_LIMIT: Duration = Duration::from_secs(60);
-/// A timer that fires this late shows that the agent did not run, so the silence meanwhile proves nothing.
+/// If a timer fires this late, the agent itself was paused, so the timeouts for the peer's responses start again.
 const PAUSE_MIN: Duration = Duration::from_millis(500);
 /// The limit on channels that the peer has dialled.
 const ACCEPTED_MAX: usize = 4;
@@ -61,9 +61,10 @@ pub enum Need {
     /// A TCP channel if one works, and otherwise the session. A heartbeat is not urgent, takes fewer packets over TCP, and
     /// must not reach a clone of the peer that has taken over the session.
     Heartbeat,
-    /// A TCP channel, beside which another connection can be opened. The session may be waiting for that connection.
+    /// A TCP channel, whose path can be used to open another TCP connection. The session will not do, because it may itself be
+    /// waiting for that connection.
     Tcp,
-    /// A TCP channel that is not relayed. A request to a relay needs one, or links would keep each other dialling.
+    /// A TCP channel that is not relayed. Requests to a relay need one, or two links could each keep dialling through the other.
     Direct,
 }
 
@@ -103,11 +104,11 @@ enum ChannelState {
 struct Channel {
     id: ChannelId,
     path: ChannelPath,
-    /// Whether this agent dialled the channel. Only that side closes a channel that works.
+    /// Whether this agent dialled the channel. Only the side that dialled closes a working channel when it is no longer needed.
     is_own: bool,
     state: ChannelState,
     heard_at: Mono,
-    /// When the first request or probe was sent that nothing has followed from the peer.
+    /// When the oldest request or probe was sent after which no frame has arrived from the peer.
     unanswered_since: Option<Mono>,
     /// When the last probe was sent, and what it said about [`Link::can_dial`].
     probed: Option<(Mono, Option<bool>)>,
@@ -157,7 +158,7 @@ pub struct Link {
     session_candidate: Candidate,
     /// Whether either end has named uplinks.
     is_bonded: bool,
-    /// When the last request began that prefers the session, and the last heartbeat.
+    /// When the last request began that prefers the session. The next field holds when the last heartbeat began.
     requested_at: Option<Mono>,
     heartbeat_at: Option<Mono>,
     /// The endpoint that worked last.
@@ -174,7 +175,7 @@ pub struct Link {
     is_idle: bool,
     /// When a service last had traffic for the peer, or an open connection.
     used_at: Option<Mono>,
-    /// When the last request began that may use a relay, and the last request of any kind.
+    /// When the last request began that may use a relay. The next field holds when the last request of any kind began.
     needed_at: Option<Mono>,
     needed_direct_at: Option<Mono>,
     traffic_at: Option<Mono>,
@@ -189,7 +190,7 @@ pub struct Link {
     deadline: Option<Mono>,
 }
 
-/// Input.
+/// The methods by which the driver reports events to the link.
 impl Link {
     pub fn new(now: Mono) -> Self {
         Self {
@@ -268,7 +269,8 @@ impl Link {
         self.advance(now);
     }
 
-    /// Reports that a service has sent traffic to the peer, or tries to. A session that responds tests its own paths.
+    /// Reports that a service sends traffic to the peer, or tries to. This triggers a probe unless the session responds, because
+    /// a working session tests its own paths.
     pub fn handle_traffic(&mut self, now: Mono) {
         (self.traffic_at, self.used_at) = (Some(now), Some(now));
         if !self.session.responds() {
@@ -309,10 +311,10 @@ impl Link {
             self.remove(Action::Abort, oldest);
         }
         if self.chosen.is_none() && self.can_dial != Some(false) {
-            // The peer is back, so its endpoints may work again.
+            // The peer is back and its endpoints may work again, so reset their backoff.
             self.candidates.iter_mut().for_each(|candidate| candidate.failures = 0);
         }
-        // The peer may have dialled because it lost the other channels without this agent noticing.
+        // Probe the other channels, because the peer may have dialled after losing them without this agent noticing.
         for channel in self.channels.iter_mut().filter(|channel| channel.is_open()) {
             Self::probe(channel, self.can_dial, &mut self.actions, now);
         }
@@ -363,7 +365,7 @@ impl Link {
         let sent_at = Mono::from_duration(Duration::from_micros(sent_at));
         let Some(channel) = self.channel(id) else { return };
         let Some((last, _)) = channel.probed.filter(|(last, _)| sent_at <= *last) else { return };
-        // A probe carries only whole microseconds.
+        // A probe carries only whole microseconds, so an echo within 1 µs of the last probe confirms that probe.
         channel.confirmed_at = Some(if last - sent_at < Duration::from_micros(1) { last } else { sent_at });
         if self.chosen == Some(id) {
             self.tcp_round_trip = Some(now - sent_at);
@@ -386,7 +388,7 @@ impl Link {
     }
 }
 
-/// Output.
+/// The methods by which the driver reads the link's actions and state.
 impl Link {
     pub fn poll_action(&mut self) -> Option<Action> {
         self.actions.pop_front()
@@ -419,16 +421,16 @@ impl Link {
 
     /// Returns the path in use if none of the peer's endpoints works.
     pub fn indirect_path(&self) -> Option<&ChannelPath> {
-        // A suspect channel is still the best guess while the link has found nothing else.
+        // Keep reporting the last path while a channel on it is open, even a suspect one, because nothing better is known.
         let is_open =
             |path: &&ChannelPath| self.channels.iter().any(|channel| channel.is_open() && channel.path == **path);
         self.last_path.as_ref().filter(is_open).filter(|_| self.can_dial == Some(false))
     }
 
-    /// Returns the relay at which both peers register for datagrams, if the chosen channel is relayed. The two may prefer
-    /// different channels, but they see the same set of them.
+    /// Returns the relay at which both peers register for datagrams, if the chosen channel is relayed. The two may have chosen
+    /// different channels, so each takes the first relay, in a fixed order, among all working channels.
     pub fn datagram_relay(&self) -> Option<PeerId> {
-        // A session that outlives the relay still bypasses it, and `auto` must not turn to TCP.
+        // Keep naming a lost relay while the session responds without it, so that `auto` does not switch to TCP.
         if let (None, true, Some(ChannelPath::Relay(lost))) = (self.chosen, self.session.responds(), &self.last_path) {
             return Some(*lost);
         }
@@ -497,8 +499,8 @@ impl Link {
         self.actions.push_back(action(id));
     }
 
-    /// Returns whether the link keeps a channel open although no request needs one. A relayed channel is not kept for the
-    /// peer's sake, because the peer can dial one too.
+    /// Returns whether the link keeps a channel open although no request needs one. It does for a service's target, and for a
+    /// peer that cannot dial this host. If only a relay has ever worked, that peer can dial through the relay itself.
     fn is_kept(&self) -> bool {
         !self.is_idle && (self.is_target || (self.is_closed_to_peer() && self.endpoint.is_some()))
     }
@@ -516,7 +518,7 @@ impl Link {
         self.judge_endpoints(&mut deadline);
         self.tend_session_channel(&mut deadline);
         self.send_probes(&mut deadline);
-        // A probe that has just been sent has a timeout too.
+        // Check again, so that the deadline includes the timeout of any probe that was just sent.
         self.notice_silence(&mut deadline);
         if self.is_target && self.is_idle {
             self.follow_gossip(&mut deadline);
@@ -582,10 +584,10 @@ impl Link {
             let due = match channel.unanswered_since {
                 _ if is_chosen && (has_news || self.probe_wanted_at > probed_at) => Some(deadline.now),
                 _ if Some(channel.id) == for_requests && self.probe_wanted_at > probed_at => Some(deadline.now),
-                // Further segments let TCP detect the loss of the first one without waiting for its timeout.
+                // Keep probing an unanswered channel, so that TCP can detect a lost segment before its retransmit timeout.
                 Some(since) => probed_at.max(Some(since + self.round_trips.slowest())).map(|at| at + PROBE_INTERVAL),
                 None if is_chosen && is_kept => Some(channel.heard_at + KEEPALIVE),
-                // The peer closes its idle channels, unless it has vanished, which a session notices by itself.
+                // The peer should have closed this idle channel, so probe whether it has vanished. A session detects that itself.
                 None if !channel.is_own && !channel.is_in_session() => Some(channel.heard_at + 2 * IDLE_LIMIT),
                 None => None,
             };

@@ -5,7 +5,7 @@ use std::time::Duration;
 /// The time without a response after which a peer counts as down is 1 s plus three RTTs, within these limits.
 const PATIENCE_MIN: Duration = Duration::from_millis(1500);
 const PATIENCE_MAX: Duration = Duration::from_secs(4);
-/// Each sample reduces the remembered delay by this fraction of itself.
+/// Each new RTT sample first shrinks the remembered maximum, `slowest`, by 1/16.
 const FORGETTING: u32 = 16;
 
 #[derive(Debug, Clone, Default)]
@@ -21,9 +21,10 @@ impl RoundTrips {
         self.latest = Some(sample);
     }
 
-    /// Makes the timeouts cover a round trip, which may be of another channel than the one that requests take.
+    /// Raises the timeouts to cover an RTT sample without making it the latest RTT, as it may come from a channel that is not in
+    /// use.
     pub fn allow_for(&mut self, sample: Duration) {
-        // A response that waited through an outage says nothing about the path.
+        // Cap the sample, because a response that was delayed by an outage says nothing about the path's RTT.
         self.slowest = sample.min(PATIENCE_MAX).max(self.slowest - self.slowest / FORGETTING);
     }
 

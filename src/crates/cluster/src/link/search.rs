@@ -9,15 +9,14 @@ use std::time::Duration;
 const HEAD_START: Duration = Duration::from_millis(250);
 /// How long an endpoint is dialled before the link takes it for closed and turns to other paths.
 const DIRECT_HEAD_START: Duration = Duration::from_secs(1);
-/// The pause between the starts of two attempts on one path. It doubles with each failure, up to one of the limits
-/// below.
+/// The pause between the starts of two attempts on one path. It doubles with each failure, up to one of the limits below.
 const PAUSE: Duration = Duration::from_millis(250);
-/// The limit while no path works, so that a peer that returns is found within seconds.
+/// The longest pause between attempts while no path works, so that a peer that returns is found within seconds.
 const PAUSE_IN_OUTAGE: Duration = Duration::from_secs(2);
-/// The limit once an outage has outlasted every flow.
+/// The longest pause between attempts once an outage has lasted `LONG_OUTAGE`, by which time its flows have timed out.
 const PAUSE_IN_LONG_OUTAGE: Duration = Duration::from_secs(30);
 const LONG_OUTAGE: Duration = Duration::from_secs(15 * 60);
-/// The limit while a worse path works.
+/// The longest pause between attempts on a better path while a worse one works.
 const PAUSE_TO_IMPROVE: Duration = Duration::from_secs(300);
 /// How long a request waits for a peer that may be about to dial this host, as after a reload of either.
 const REVERSE_WAIT: Duration = Duration::from_secs(2);
@@ -75,7 +74,7 @@ impl Link {
         match path {
             ChannelPath::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
             ChannelPath::Reverse => (1, 0),
-            // A restricted member could answer every probe and still drop the traffic.
+            // A restricted member ranks last among relays, because it could answer every probe and still drop the traffic.
             ChannelPath::Relay(relay) => (2, relay.is_restricted().into()),
             ChannelPath::Session => (3, 0),
         }
@@ -133,10 +132,11 @@ impl Link {
         let is_awaited = |asked: Option<Mono>| asked > candidate.dialled_at;
         let needed_at =
             if matches!(candidate.path, ChannelPath::Relay(_)) { self.needed_at } else { self.needed_direct_at };
-        // An old request has ended. Dialling for it would reopen a channel that was just closed as idle.
+        // Ignore an old request, which has ended. Dialling for it would reopen a channel that was just closed as idle.
         let needed_at = needed_at.filter(|at| now - *at < IDLE_LIMIT);
         if has_path {
-            // In a large cluster most channels serve one heartbeat, and need no twin in the other direction.
+            // If this host is known to reach the peer, dial a better path only on demand. In a large cluster, most channels serve
+            // one heartbeat and need no second channel in the other direction.
             let is_wanted = self.can_dial != Some(true) || self.is_kept() || is_awaited(needed_at);
             after(PAUSE_TO_IMPROVE).filter(|_| is_wanted)
         } else if is_awaited(needed_at) {
@@ -187,7 +187,7 @@ impl Link {
             && self.end_of_reverse_wait().is_none_or(|end| now >= end)
             && self.end_of_session_wait().is_none_or(|end| now >= end || !need.allows_session())
             && candidates.all(|candidate| match self.chosen {
-                // While a relay works, the endpoints are dialled only rarely.
+                // While a relay works, the endpoints are rarely dialled, so wait only for attempts that are already running.
                 Some(_) => self.dialling_since(&candidate.path).is_none(),
                 None => candidate.failed_from >= Some(since),
             })

@@ -1,4 +1,4 @@
-//! Decides when requests travel in a stream of the peer's session, and takes the session's word on whether the peer responds.
+//! Decides when requests travel in a stream of the peer's session, and uses the session's state to judge the peer's health.
 
 use super::{Action, Channel, ChannelId, ChannelPath, ChannelState, Deadline, IDLE_LIMIT, Link};
 use arctic_core::model::{Mono, SessionReport};
@@ -70,14 +70,15 @@ impl Link {
         in_session.map(|channel| (channel.id, &channel.path)).or(self.chosen())
     }
 
-    /// Returns whether the peer responds in its session, while TCP has failed for longer than the link's patience.
+    /// Returns whether the peer responds in its session, although no TCP path has worked for the whole timeout `patience`.
     pub fn has_only_session(&self, now: Mono) -> bool {
         !self.is_idle
             && self.session.responds()
             && self.searching_since.is_some_and(|since| now - since >= self.round_trips.patience())
     }
 
-    /// A TCP connection cannot follow a failover between uplinks, and a relayed one cannot find a direct path.
+    /// Returns whether requests should use the session rather than TCP. They should if no TCP channel works, with named uplinks,
+    /// since TCP cannot fail over between them, and instead of a relayed channel, which cannot find a direct path.
     fn prefers_session(&self) -> bool {
         self.is_bonded || self.chosen().is_none_or(|(_, path)| matches!(path, ChannelPath::Relay(_)))
     }
@@ -108,7 +109,7 @@ impl Link {
                 self.remove(Action::Retire, own.id);
             }
         }
-        // A silent session is already searching for a path, and reports when it has found one.
+        // Open no channel in a silent session, which is already searching for a path and reports when it has found one.
         let may_open = self.session.responds()
             || (self.session == SessionState::Closed && requested_at > self.session_candidate.dialled_at);
         if !is_wanted || !may_open || best.is_some() || self.dialling_since(&ChannelPath::Session).is_some() {
@@ -126,7 +127,7 @@ impl Link {
     pub(super) fn judge_health(&mut self, deadline: &mut Deadline) {
         if self.session.responds() {
             self.health.handle_heard(deadline.now);
-            // Flows by `tcp` need a TCP path, so a target without one yields to the other targets.
+            // Flows by `tcp` need a TCP path, so without one the peer is marked as recovering, and services prefer other targets.
             if self.searching_since.is_some_and(|since| deadline.has_passed(since + self.round_trips.patience())) {
                 self.health.handle_undelivered(deadline.now);
             }

@@ -33,8 +33,7 @@ pub struct ActiveLease {
     pub lease: Lease,
     /// When the lease on the cluster lock expires unless it is renewed.
     pub until: Mono,
-    /// Whether the lease on the cluster lock has been granted by all healthy peers. Otherwise it is still being
-    /// acquired.
+    /// Whether the lease on the cluster lock has been granted by all healthy peers. Otherwise it is still being acquired.
     pub is_held: bool,
 }
 
@@ -81,7 +80,7 @@ impl Lock {
             let known = self.leases.get(&owner);
             let asked = known.filter(|known| !known.is_held && known.until > now);
             match lease_of(record) {
-                // The record of an earlier lease arrived after the claim for the current lease.
+                // Ignore the record of an earlier lease that arrived after the claim for the current lease.
                 Some(lease) if asked.is_some_and(|asked| asked.lease.rank() > lease.rank()) => {}
                 // A local lease that this process did not claim dates from before a restart. Its age is unknown, so it
                 // is ignored.
@@ -120,8 +119,7 @@ impl Lock {
         }
     }
 
-    /// Registers this agent's attempt to acquire the cluster lock. The caller must then send this claim to every
-    /// healthy peer.
+    /// Registers this agent's attempt to acquire the cluster lock. The caller must then send this claim to every healthy peer.
     pub fn ask(&mut self, lease: Lease, now: Mono) -> Result<(), Box<ActiveLease>> {
         self.check_write(None, now)?;
         self.leases.insert(self.local, ActiveLease { lease, until: now + ASKED_LIFETIME, is_held: false });
@@ -199,8 +197,7 @@ impl Lock {
         leases.map(|token| (LEASE_ID, token)).chain(clearings.map(|token| (CLEARING_ID, token))).collect()
     }
 
-    /// Returns the next time at which a lease on the cluster lock expires, or the record of a forced release may become
-    /// obsolete.
+    /// Returns the next time at which a lease on the cluster lock expires, or the record of a forced release may become obsolete.
     pub fn poll_timeout(&self, now: Mono) -> Option<Mono> {
         let leases = self.leases.values().map(|known| known.until);
         let clearings = self.cleared.values().map(|since| *since + CLEARING_MEMORY);

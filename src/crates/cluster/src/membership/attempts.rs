@@ -36,7 +36,8 @@ impl PeerSchedule {
         Self { attempt, pause: RENEWAL_PAUSE, is_repetition: false, held_since: None }
     }
 
-    /// Schedules another handshake with the peer if the backoff has elapsed, and returns whether it did.
+    /// Schedules another handshake if the backoff has elapsed, and returns whether it did. It also doubles the backoff, or resets
+    /// it after a long quiet period.
     fn renew(&mut self, endpoints: Vec<Endpoint>, now: Mono) -> bool {
         let Attempt::Ended { at, .. } = &self.attempt else { return false };
         let rested = now - *at;
@@ -63,8 +64,7 @@ impl PeerSchedule {
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Attempt {
     Due(Vec<Endpoint>),
-    /// A handshake is running. `then` holds endpoints that were learned in the meantime, which are tried if this
-    /// attempt fails.
+    /// A handshake is running. `then` holds endpoints that were learned in the meantime, which are tried if this attempt fails.
     Running {
         called: Vec<Endpoint>,
         then: Option<Vec<Endpoint>>,
@@ -185,7 +185,7 @@ impl Attempts {
             .map(|(peer, _)| *peer)
     }
 
-    /// Returns the peers whose handshake is due, each with the time for which it has been.
+    /// Makes failed handshakes due again once their backoff has elapsed. Returns each due peer with how long it has been waiting.
     pub(super) fn waiting(&mut self, now: Mono) -> Vec<(PeerId, Duration)> {
         self.by_peer.values_mut().for_each(|schedule| schedule.try_again(now));
         let due = self.by_peer.iter_mut().filter(|(_, schedule)| matches!(schedule.attempt, Attempt::Due(_)));

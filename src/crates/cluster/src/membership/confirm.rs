@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 /// have gained routes after its state was saved, and the ids of those routes must not be reused.
 const ROUTE_IDS_SKIPPED: u32 = 1000;
 
-/// A change to services that is reverted unless the operator confirms it by a deadline, with the saved state to
-/// restore.
+/// A change to services that is reverted unless the operator confirms it by a deadline, with the saved state to restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingConfirm {
     /// The id of a change to services that is reverted unless it is confirmed. The id is the same on every peer that
@@ -118,8 +117,8 @@ pub fn restore_services<L: Ledger>(
     Ok(restored)
 }
 
-/// Restores one service as [`restore_services`] does, and returns whether it has written it. Without `options`, the service
-/// keeps those that it has.
+/// Restores one service as [`restore_services`] does, and returns whether anything had to be written. If `options` is `None`, the
+/// service keeps its current options.
 pub fn restore_service<L: Ledger>(
     ledger: &L,
     author: &Author,

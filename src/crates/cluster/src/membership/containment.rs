@@ -39,14 +39,14 @@ pub struct HostRouting {
     pub routes: Vec<KernelRoute>,
     /// Those of `routes` that have appeared since the agent started.
     pub new_routes: Vec<KernelRoute>,
-    /// The next hops of the default routes, which stand in for a member that `towards` lacks.
+    /// The next hops of the default routes. They are assumed to lead to any member that has no entry in `towards`.
     pub default_hops: BTreeSet<NextHop>,
     /// The next hops towards each member that the host has been directly connected to since its agent started.
     pub towards: BTreeMap<PeerId, BTreeSet<NextHop>>,
 }
 
-/// Returns the offers of restricted members that `host` disregards. They are neither routed nor contest other offers.
-/// `protected` are the offers that fail closed on this host.
+/// Returns the offers of restricted members that `host` disregards. Such an offer gets no route, and does not block other offers
+/// that overlap it. `protected` are the offers that fail closed on this host.
 pub fn barred_offers(
     host: PeerId,
     sites: &BTreeMap<PeerId, SiteBody>,
@@ -77,7 +77,7 @@ pub fn barred_offers(
             return Some(Barred::NotGranted);
         }
         let is_rival = |other: &Offer| other.peer != peer && overlap(other.network, network);
-        // An earlier offer does not prevail over a grant unless it is granted too.
+        // A granted offer is blocked by an earlier one only if that is granted too, and neither is granted inside the other.
         let nests = |other: &Offer| {
             is_granted_within(grants, *offer, other.network) || is_granted_within(grants, *other, network)
         };
@@ -112,7 +112,8 @@ pub fn barred_offers(
         }
         let (routes, towards) = match routing.towards.get(&peer) {
             Some(towards) => (&routing.routes, towards),
-            // A restart during an outage must not end a route, or its traffic would leave in clear.
+            // If the member is not connected, only new kernel routes can bar an offer that is already routed. Otherwise a restart
+            // during an outage could remove the route, and its traffic would leave unencrypted.
             None if taken.contains(offer) => (&routing.new_routes, &routing.default_hops),
             None => (&routing.routes, &routing.default_hops),
         };
@@ -124,15 +125,15 @@ pub fn barred_offers(
 /// Returns whether a service sends some of the traffic for an offered network to other peers than the one that offers it.
 fn guards_against(service: &Service, Offer { network, peer }: Offer) -> bool {
     let overlaps = service.body.routes.iter().any(|route| {
-        // A route for everything from some clients or on some ports does not say where a network is.
+        // Ignore a route for everything that is limited to some clients or ports, since it does not say where a network is.
         let is_narrowed = route.source_cidr.is_some() || !route.ports.is_any();
         route.dest_cidr.is_some_and(|dest| overlap(dest, network) && !(is_default_route(dest) && is_narrowed))
     });
     overlaps && !service.body.targets().any(|target| target == peer)
 }
 
-/// Returns who offers which address, without the offers that the cluster's records speak against. Every host comes to the
-/// same result, whether or not it accepts routes.
+/// Returns which peers offer each address, leaving out offers that conflict with grants or other offers. It uses only the
+/// cluster's records, so every host gets the same result, whether or not it accepts routes.
 pub fn offerers<L: LedgerView>(ledger: &L, services: &[Service]) -> Result<Offerers, L::Error> {
     let (sites, grants, routed_by) = (sites(ledger)?, grants(ledger)?, routed_by_administrators(services));
     let bystander = PeerId::from_bytes([0; 16]);
@@ -144,7 +145,7 @@ pub fn offerers<L: LedgerView>(ledger: &L, services: &[Service]) -> Result<Offer
     Ok(judged.into_iter().filter(|(_, declined)| declined.is_none()).map(|(offer, _)| offer).collect())
 }
 
-/// Returns which site each network belongs to, by the word of `host` itself and of the administrators.
+/// Returns which site each network belongs to, according to the grants and the offers of `host` and of the administrators.
 pub fn site_map<L: LedgerView>(ledger: &L, host: PeerId) -> Result<SiteMap, L::Error> {
     let (sites, mut map) = (sites(ledger)?, SiteMap::default());
     let owner = |peer| if peer == host { Owner::ThisHost } else { Owner::Peer(peer) };

@@ -20,8 +20,7 @@ pub struct Own<'a> {
     pub licenses: &'a dyn LicenseCheck,
     /// The port of this agent's API.
     pub api_port: NonZeroU16,
-    /// Whether `ADVERTISE_ENDPOINTS` sets this agent's endpoints, in which case endpoints that peers report are
-    /// ignored.
+    /// Whether `ADVERTISE_ENDPOINTS` sets this agent's endpoints, in which case endpoints that peers report are ignored.
     pub endpoints_are_set: bool,
 }
 
@@ -74,8 +73,7 @@ fn claims(document: &LicenseDocument) -> PeerLicense {
     }
 }
 
-/// Reads from the ledger what a handshake needs to know about this agent and its known peers. Returns `None` before
-/// bootstrap.
+/// Reads from the ledger what a handshake needs to know about this agent and its known peers. Returns `None` before bootstrap.
 pub fn handshake_context<L: LedgerView>(ledger: &L, own: Own<'_>) -> Result<Option<HandshakeContext>, L::Error> {
     let Own { author, entitlement, api_port, .. } = own;
     let key = RecordKey { kind: kind::PEER.into(), id: author.peer_id.to_string(), owner: author.peer_id };
@@ -117,7 +115,7 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
     approved_keys(ledger, own)?.into_iter().for_each(|(key, ground)| held.approve(key, ground));
     // A restricted member implies the mode `approval`, which saves reading all peers again.
     let has_restricted = peers.iter().any(|p| p.peer_id.is_restricted());
-    // A restored database may predate a change of the admission mode.
+    // Require approval while a restored database is catching up, because it may predate a change of the admission mode.
     if has_restricted || admission_mode(ledger)? == AdmissionMode::Approval || ledger.is_behind()? {
         held.require_approval();
         // A voucher is withdrawn when trust ends, so an expired voucher still shows that a peer admitted the host. It
@@ -139,7 +137,7 @@ fn held<L: LedgerView>(ledger: &L, peers: &[PeerRow], own: PeerId) -> Result<Kno
         let live = vouchers.iter().filter(|record| !record.deleted && counts(record.key.owner));
         let expired: Vec<Voucher> = live.filter(is_of_stranger).filter_map(|record| record.body_as().ok()).collect();
         for voucher in expired {
-            // A restricted member must not get in with its key under another id.
+            // Tie a restricted member's key to its id, so that it cannot join with that key under an unrestricted id.
             match voucher.subject_peer_id.is_restricted() {
                 true => held.hold(voucher.subject_peer_id, voucher.subject_public_key),
                 false => held.approve(voucher.subject_public_key, Ground::Voucher),

@@ -17,7 +17,8 @@ use std::{
     slice,
 };
 
-/// Returns what a host has protected so far: the networks that it holds, and the offers that it routes.
+/// Returns the offers whose traffic `host` keeps off plain routing: the held networks, and those that it has automatic routes
+/// for.
 pub fn protected_offers(host: PeerId, held: &BTreeSet<Offer>, services: &[Service]) -> BTreeSet<Offer> {
     let own = services.iter().filter(|service| service.body.automatic && service.body.source_peer_id == host);
     own.flat_map(routed_offers).chain(held.iter().copied()).collect()
@@ -25,7 +26,7 @@ pub fn protected_offers(host: PeerId, held: &BTreeSet<Offer>, services: &[Servic
 
 /// What a host has decided about the current offers, and on which grounds.
 pub struct Verdicts<'a> {
-    /// The offers of every member, including those that offer nothing.
+    /// The `site` record of every member, including the members that offer nothing.
     pub sites: &'a BTreeMap<PeerId, SiteBody>,
     pub grants: &'a Grants,
     pub states: &'a BTreeMap<Offer, OfferState>,
@@ -71,8 +72,8 @@ impl Verdicts<'_> {
         claims.filter(|claim| offer.network.contains(*claim)).map(|&network| Offer { network, ..offer }).collect()
     }
 
-    /// Limits what one peer can make this host store. Its grant stands in for too many parts of it, so that the peer cannot
-    /// displace a granted network by offering and withdrawing others.
+    /// Limits the number of networks held for one peer. If there are too many, the peer's granted networks replace their subnets,
+    /// so that the peer cannot push a granted network off the list by offering and withdrawing others.
     fn bounded(&self, peer: PeerId, mut networks: BTreeSet<IpNet>) -> impl Iterator<Item = Offer> {
         let whole = if networks.len() > ROUTES_PER_SERVICE_MAX { self.granted(peer) } else { &[] };
         networks.retain(|network| !whole.iter().any(|grant| grant.contains(network)));

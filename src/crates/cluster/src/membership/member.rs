@@ -42,8 +42,7 @@ pub enum FollowUp {
     Contacted(PeerId),
     /// The trusted peer no longer knows this agent, which means that it has lost its database (cluster.md §4).
     Unknown(PeerId),
-    /// Some peers may have been deleted from the ledger, so any handshakes that are scheduled with them must be
-    /// cancelled.
+    /// Some peers may have been deleted from the ledger, so any handshakes that are scheduled with them must be cancelled.
     Forgotten,
 }
 
@@ -299,7 +298,7 @@ impl Member {
 
     /// Returns whether this failure of an automatic handshake ends trust in the peer.
     pub fn ends_trust(&self, peer: PeerId, failure: &Failure) -> bool {
-        // A restart forgets the heartbeats, but the peer's voucher still shows that it has accepted this agent.
+        // A voucher from the peer counts like a heartbeat: it shows that the peer accepted this agent, and survives a restart.
         failure.ends_trust(
             self.gossip.peer_view(peer).is_some_and(|view| view.heard.is_some()) || self.gossip.is_vouched_by(peer),
         )
@@ -345,8 +344,7 @@ fn end_of_trust<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Ve
     Ok(steps)
 }
 
-/// Forgets the untrusted peers that no trusted peer vouches for any longer, and returns the actions to run after the
-/// commit.
+/// Forgets the untrusted peers that no trusted peer vouches for any longer, and returns the actions to run after the commit.
 fn forget_unvouched_candidates<L: Ledger>(ledger: &L, own: Own<'_>, now: UnixTime) -> Result<Vec<FollowUp>, L::Error> {
     let met = forget_unvouched(ledger, own, now)?;
     let met = met.into_iter().map(|(peer, endpoints)| FollowUp::Vouched(peer, endpoints));

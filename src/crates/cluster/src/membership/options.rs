@@ -16,7 +16,7 @@ struct WholeBody<'a> {
     options: &'a ServiceOptions,
 }
 
-/// A record with a class that this build does not know has none, so that its service is still carried.
+/// Returns the options in a service's record, or the defaults if they cannot be parsed, as with an unknown traffic class.
 pub fn read_options(record: &Record) -> ServiceOptions {
     record.body_as().unwrap_or_default()
 }

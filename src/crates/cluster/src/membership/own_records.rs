@@ -58,10 +58,10 @@ pub(super) fn was_deleted_here<L: Ledger>(ledger: &L, author: &Author, record: &
         return Ok(false);
     }
     match ledger.record(&record.key)? {
-        // Reverting an unconfirmed change restores a deleted service under its old id, which an earlier backup cannot
-        // know.
+        // Accept a service while a restored database catches up. It may have been deleted before the backup and then brought back
+        // under its old id, when an unconfirmed change was reverted.
         Some(_) if record.key.kind == kind::SERVICE && ledger.is_behind()? => Ok(false),
-        // A policy that was cleared and set again has the same key.
+        // Accept a policy despite a tombstone, because a policy that was cleared and set again has the same key.
         Some(_) if record.key.kind == kind::POLICY => Ok(false),
         Some(held) => Ok(held.deleted),
         None => {

@@ -7,13 +7,13 @@ use arctic_core::{
 };
 use std::time::Duration;
 
-/// The limit on concurrent handshakes with peers that no anchor reports. Such peers are probably offline.
+/// The limit on concurrent handshakes with peers that no anchor reports as alive. Such peers are probably offline.
 const UNREPORTED_AT_ONCE_MAX: usize = 2;
 /// How long the handshake with a vouched peer is delayed, to give an anchor time to report that peer.
 const REPORT_WAIT: Duration = Duration::from_secs(3);
-/// How long one member of a pair leaves the handshake to the other, so that they do not run two.
+/// How long one peer of a pair waits for the other to start the handshake, so that they do not both start one.
 const YIELD_FOR: Duration = Duration::from_secs(30);
-/// The members contact a newcomer this far apart on average, because it answers only a few requests from one relay at a time.
+/// The average gap between the members' handshakes with a new peer, which accepts only a few requests at a time from one relay.
 const SPACING_MS: u64 = 150;
 /// A relayed handshake that takes longer than this indicates overload. The next one is delayed by the excess, up to `PAUSE_MAX`.
 const USUAL_TIME: Duration = Duration::from_secs(1);

@@ -167,8 +167,9 @@ pub fn peer_was_revoked<L: Ledger>(
     Ok(row.is_some())
 }
 
-/// Removes a departed or removed peer from the targets of this agent's services. If the peer was removed, services
-/// without another target are deleted. An automatic one that fails closed stays until its networks are held.
+/// Removes a departed or removed peer from the targets of this agent's services. If the peer was removed, services without
+/// another target are deleted. An automatic one that fails closed is kept until its networks become held networks, so nothing
+/// leaks.
 fn drop_target<L: Ledger>(
     ledger: &L,
     author: &Author,
@@ -186,7 +187,7 @@ fn drop_target<L: Ledger>(
         let id = service.id.to_string();
         let is_kept = service.body.automatic && service.body.fail_closed;
         match service.body.without_target(target) {
-            // `drop_removed_targets` does this later. Meanwhile, traffic goes only to trusted targets.
+            // A peer may have a newer version, so `drop_removed_targets` rewrites it later. Only trusted targets get traffic.
             Some(body) if !body.automatic && ledger.recovered(author.peer_id)?.contains(&id) => {}
             Some(body) => {
                 let options = stored_options(ledger, author.peer_id, service.id)?;

@@ -51,8 +51,8 @@ pub fn routed_by_administrators(services: &[Service]) -> BTreeSet<(PeerId, Offer
     routed.filter(|(_, offer)| offer.peer.is_restricted()).collect()
 }
 
-/// Returns the new automatic services of `host` that exceed the license, because several hosts took its last places at
-/// once. Every host ranks them in the same way, by their ids.
+/// Returns the new automatic services of `host` that exceed the license's service limit, as happens when several hosts create
+/// services at once. All hosts rank the services by id, so they agree on which ones are over the limit.
 pub fn surplus_services(host: PeerId, services: &[Service], allowed: usize, now: UnixTime) -> Vec<ServiceId> {
     if services.len() <= allowed {
         return vec![];
@@ -66,7 +66,7 @@ pub fn surplus_services(host: PeerId, services: &[Service], allowed: usize, now:
         .collect()
 }
 
-/// Returns the copy of a peer's policy with which other hosts explain its refusals.
+/// Returns the policy that a peer has published, which other hosts use to explain why that peer refuses traffic.
 pub fn published_policy<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<Option<Policy>, L::Error> {
     let key = RecordKey { kind: kind::POLICY.into(), id: peer.to_string(), owner: peer };
     Ok(ledger.record(&key)?.and_then(|record| record.body_as().ok()))

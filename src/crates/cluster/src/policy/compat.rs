@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 
 /// The writer id of all 0.3.0 policies with a real timestamp. The timestamp serves as the sequence number, so the latest wins.
 pub(super) const WRITER: u32 = 0;
-/// The year 3084.
+/// The start of the far-future timestamps that this release writes, in ms since 1970. It falls in the year 3084.
 const FUTURE_MS: u64 = 1 << 45;
 /// Round times are multiples of this.
 const STEP_MS: u64 = 1 << 12;
@@ -40,7 +40,8 @@ impl ClusterPolicy {
         (self.set_at, self.set_by)
     }
 
-    /// Returns whether `host` is the one to publish this policy.
+    /// Returns whether `host` should publish this policy: either nobody has published it, or `host` has the lowest id of those
+    /// who have.
     pub fn is_published_by(&self, host: PeerId, published: &BTreeMap<PeerId, Self>) -> bool {
         published.iter().find(|(_, other)| other.stamp() == self.stamp()).is_none_or(|(owner, _)| *owner == host)
     }
@@ -72,7 +73,7 @@ impl ClusterPolicy {
         }
     }
 
-    /// Returns this policy as one whose predecessor is unknown.
+    /// Converts this 0.3.0 policy into a state without edit history, for use when the policy that it replaced is unknown.
     pub fn without_history(&self) -> PolicyState {
         self.replacing(&PolicyState::default())
     }
@@ -121,7 +122,8 @@ impl PolicyState {
         round(old.set_at) > self.base()
     }
 
-    /// Takes in `old` if it is a new edit of release 0.3.0. Its author became a member at `joined_at`.
+    /// Applies `old` to this state if it is a new edit by release 0.3.0. An edit from before its author joined, at `joined_at`,
+    /// is ignored if this state already has a round timestamp.
     pub fn absorb(&mut self, old: &ClusterPolicy, joined_at: Option<UnixTime>) {
         let is_mirror = round(old.set_at) == Some(old.set_at.as_ms());
         let is_foreign = self.base().is_some() && joined_at > Some(old.set_at);

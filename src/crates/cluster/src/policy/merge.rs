@@ -1,4 +1,4 @@
-//! Combines two copies of a policy so that nothing opens which an edit on either side has closed.
+//! Merges two copies of a policy without allowing any traffic that an edit on either side has blocked.
 
 use super::{Change, EditId, Entry, Intent, LOG_MAX, PolicyState};
 use arctic_core::model::{
@@ -34,7 +34,7 @@ impl PolicyState {
         let mut new = self.clone();
         new.peers = other.peers.clone().into_iter().chain(new.peers).collect();
         if self.rules.is_none() || other.rules.is_none() {
-            // Clearing the policy would also end what the other side has just denied.
+            // If only one side has cleared the policy, keep the other side's rules, or what it has just denied would be allowed.
             return Self { rules: self.rules.clone().or(other.rules.clone()), ..new };
         }
         let [(mut rules, dropped_here), (more, dropped_there)] = [self.survivors(other), other.survivors(self)];
@@ -109,7 +109,7 @@ impl PolicyState {
     }
 }
 
-/// Keeps as much of each dropped `allow` rule as the other side allows too.
+/// Adds to `rules` the part of each dropped `allow` rule that an `allow` rule of `other` also matches.
 fn add_common_parts(rules: &mut Vec<Entry>, dropped: &[Entry], other: &PolicyState) {
     for entry in dropped {
         for rule in other

@@ -126,7 +126,7 @@ pub struct PolicyState {
     pub log: BTreeSet<Change>,
     /// The hosts whose simultaneous changes were combined since the last edit.
     pub combined: BTreeSet<PeerId>,
-    /// The `allow` rules that such a combination has dropped.
+    /// The text of the `allow` rules that were dropped when simultaneous changes were merged.
     pub left_out: BTreeSet<String>,
 }
 
@@ -239,7 +239,7 @@ impl PolicyState {
         }
         new.seen.insert(change.id.0, change.id.1);
         new.hosts.insert(change.id.0, change.peer);
-        // The change stays in the log even if its host's clock is behind.
+        // Make room before inserting, so that the change stays in the log even if a slow clock makes it sort as the oldest.
         new.shorten_log(LOG_MAX - 1);
         new.log.insert(change.clone());
         new.stamp_after(Some((compat::shifted(change.at), change.peer)));

@@ -7,7 +7,7 @@ use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 /// The most accounts in memory.
 const ACCOUNTS_MAX: usize = 4096;
 
-/// A field is absent in an account that stands for several small ones.
+/// The key under which bytes are counted. When small accounts are merged to save space, the merged one lacks some fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Account {
     /// The named uplink, if the traffic took one.
@@ -56,8 +56,9 @@ impl Accounts {
         *sum = [0, 1].map(|way| sum[way].saturating_add(bytes[way]));
     }
 
-    /// Leaves at most `count` accounts, and one for the rest of each uplink. Small accounts lose their destination first, then their
-    /// client and then their peer, so that a client with many small destinations stays known. No byte is lost.
+    /// Merges small accounts until at most `count` remain, plus one per uplink for the rest. Small accounts lose their
+    /// destination first, then their client and then their peer, so that a client with many small destinations stays known. No
+    /// byte is lost.
     pub fn shrink(&mut self, count: usize) {
         for (details, kept) in [(3, count * 2 / 5), (2, count * 2 / 5), (1, count / 5)] {
             if self.0.len() <= count {

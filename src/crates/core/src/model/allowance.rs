@@ -30,7 +30,7 @@ impl Tally {
         self.bytes += match self.reading.replace((index, count)) {
             None => 0,
             Some((same, before)) if same == index && before <= count => count - before,
-            // The host has rebooted, or the interface was created again.
+            // The counter has restarted from zero, because the host has rebooted or the interface was created again.
             Some(_) => count,
         };
     }

@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 const CODEC_MS: f64 = 25.0;
-/// How well the codec bears random loss (ITU-T G.113, Appendix I).
+/// The codec's packet-loss robustness factor, Bpl, for random loss (ITU-T G.113, Appendix I).
 const LOSS_ROBUSTNESS: f64 = 25.1;
-/// The receiver chooses a playout delay for each stretch of this length.
+/// A call is scored in intervals of this length, and the receiver is assumed to choose the best playout delay for each.
 const STRETCH: Duration = Duration::from_secs(5);
 
 /// What each direction of a call sends.
@@ -57,7 +57,7 @@ pub struct CallQuality {
 }
 
 impl CallQuality {
-    /// Returns the worse figures of the two directions, with the delays counted from those on the idle link.
+    /// Returns the worse figures of the two directions under load. The delays are the increase over those on the idle link.
     pub fn compared(loaded: [CallQuality; 2], idle: [CallQuality; 2]) -> CallQuality {
         let added = |of: fn(&CallQuality) -> f64| (of(&loaded[0]) - of(&idle[0])).max(of(&loaded[1]) - of(&idle[1]));
         CallQuality {
@@ -81,7 +81,7 @@ fn best_score(delays: &[f64]) -> f64 {
     (1..).zip(arrived(delays)).map(at).fold(1.0, f64::max)
 }
 
-/// The term for the delay is the approximation of Cole and Rosenbluth (2001).
+/// Returns the mean opinion score for a one-way delay and a loss rate. The delay term follows Cole and Rosenbluth (2001).
 fn score(delay_ms: f64, loss_percent: f64) -> f64 {
     let of_delay = 0.024 * delay_ms + 0.11 * (delay_ms - 177.3).max(0.0);
     let rating = (93.2 - of_delay - 95.0 * loss_percent / (loss_percent + LOSS_ROBUSTNESS)).max(0.0);

@@ -17,7 +17,8 @@ json_words! {
     pub enum DeliveryMode {
         /// The forward and input rules judge TCP like a datagram from the tunnel, and see the client's real address.
         Forward, "forward";
-        /// Only the output rules see TCP, as a connection of the agent. The other rules see datagrams under an alias.
+        /// Only the output rules see TCP, as a connection of the agent. The other rules see only datagrams, from an alias
+        /// address.
         Output, "output";
     }
 }

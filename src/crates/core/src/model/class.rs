@@ -3,7 +3,7 @@
 use super::text::json_words;
 
 json_words! {
-    /// How much of a full link a flow gets. The classes are in order of urgency.
+    /// The priority of a flow when the network path is saturated. The classes are listed with the most urgent first.
     #[derive(Default)]
     pub enum TrafficClass {
         Realtime, "realtime";

@@ -8,8 +8,8 @@ use std::{
 };
 
 json_words! {
-    /// What a route does instead of capturing all that it matches. The kind is stored when the route is written, so that an
-    /// upgrade does not change the routes that exist.
+    /// How a route differs from an ordinary one, which captures all that it matches. The kind is stored when the route is
+    /// written, so that an upgrade does not change existing routes.
     pub enum RouteKind {
         /// The route leaves its traffic to plain routing.
         Direct, "direct";
@@ -89,7 +89,7 @@ impl ServiceOptions {
         }
     }
 
-    /// Returns the class that the route itself has.
+    /// Returns the traffic class that is set on the route, without falling back to the class of its service.
     pub fn of_route(&self, route: RouteId) -> Option<TrafficClass> {
         self.routes.get(&route).copied()
     }

@@ -17,7 +17,7 @@ pub type InterfaceId = u32;
 pub enum LocalPort {
     /// The port that the host announces.
     Main,
-    /// A random port, for which no NAT holds a stale entry. Each number stands for another socket.
+    /// A spare port, which is random so that no NAT has a stale mapping for it. The number identifies the socket.
     Spare(u64),
 }
 
@@ -34,7 +34,7 @@ pub enum Path {
     },
     /// Inside the sessions that both ends have with a third member.
     Relayed { relay: PeerId },
-    /// Inside a TLS connection to the peer. This host dials those with even numbers, and has accepted the others.
+    /// Inside a TLS connection to the peer. `connection` is even if this host dialled it, and odd if this host accepted it.
     Tcp { connection: u64 },
 }
 
@@ -63,11 +63,11 @@ json_words! {
     /// Whether the peer responds on a path. The states are in order of preference.
     pub enum PathHealth {
         Up, "up";
-        /// The path works, but another one should relieve it.
+        /// The path works, but it flaps, loses many packets or is throttled, so a healthy path is preferred.
         Degraded, "degraded";
         /// An acknowledgement is overdue.
         Suspect, "suspect";
-        /// The path carries nothing but challenges.
+        /// The path has failed. It carries no traffic, only the challenges that test whether it works again.
         Down, "down";
     }
 }
@@ -127,7 +127,7 @@ pub struct Congestion {
 /// This host's named uplinks. The default value stands for a host that has named none.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct HostUplinks {
-    /// An uplink that cannot be used has no addresses, and one without an interface has the index 0.
+    /// Each uplink with the index of its interface, or 0 if that does not exist. An uplink that cannot be used has no addresses.
     pub uplinks: Vec<(InterfaceId, Uplink)>,
     /// The networks that the host routes through other interfaces. Peers there need no uplink.
     pub elsewhere: Vec<IpNet>,
@@ -161,7 +161,7 @@ pub struct SessionReport {
     pub udp_silent_for: Option<Duration>,
     /// Whether either end has named uplinks.
     pub is_bonded: bool,
-    /// The figures of this host's uplinks, by slot. A path that could never be expected to open counts for nothing.
+    /// The path statistics of this host's uplinks, by slot. Paths that were never expected to work are not counted.
     pub uplinks: [UplinkPaths; UPLINKS_MAX],
     /// The bytes that each named uplink has carried for this peer since the start, in both directions.
     pub uplink_bytes: BTreeMap<InterfaceId, u64>,

@@ -131,7 +131,7 @@ fn parse_entry(text: &str) -> Result<Vec<Entry>, &'static str> {
             let number = number.parse().map_err(|_| "an IP protocol number is from 0 to 255")?;
             (vec![if number == ICMP_V6 { ICMP } else { number }], EVERY_PORT)
         }
-        // Docker and /etc/services put the protocol last.
+        // Also accept `443/tcp`, because Docker and /etc/services put the protocol last.
         Some((name @ ("tcp" | "udp"), range) | (range, name @ ("tcp" | "udp"))) => {
             (named(name).into_iter().collect(), parse_range(range)?)
         }
@@ -143,7 +143,7 @@ fn parse_entry(text: &str) -> Result<Vec<Entry>, &'static str> {
 }
 
 fn parse_range(text: &str) -> Result<(u16, u16), &'static str> {
-    // A colon is a range to iptables and a mapping to Docker.
+    // Refuse a colon, which is ambiguous: it means a range in iptables and a port mapping in Docker.
     if text.contains(':') || text.contains("..") {
         return Err("write a range with a hyphen, as in tcp/5000-5100");
     }
@@ -151,7 +151,7 @@ fn parse_range(text: &str) -> Result<(u16, u16), &'static str> {
         several if several.contains(char::is_whitespace) => Err(COMMAS),
         one => one.parse().ok().filter(|port| *port > 0).ok_or("a port is a number from 1 to 65535"),
     };
-    // Word processors turn a hyphen into a dash.
+    // Accept dashes too, because word processors turn a hyphen into a dash.
     let (first, last) = text.split_once(['-', '\u{2011}', '–', '—']).unwrap_or((text, text));
     let (first, last) = (port(first)?, port(last)?);
     if first <= last { Ok((first, last)) } else { Err("a range begins with its lower port") }

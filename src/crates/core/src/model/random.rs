@@ -17,8 +17,8 @@ enum Source {
 
 type Fill = fn(&mut [u8]);
 
-/// Returns a generator that is fast enough for the packet path, and that calls `fill` for each key, as its forks do. A
-/// process that resumes twice from one snapshot of its memory then repeats no ephemeral key.
+/// Returns a seeded generator that is fast enough for the packet path. It and its forks get secret keys from `fill` instead, so
+/// that a process that resumes twice from one memory snapshot does not repeat an ephemeral key.
 pub fn rng_with_secrets_from(seed: [u8; 32], fill: Fill) -> Rng {
     Rng(Source::Seeded(ChaCha20Rng::from_seed(seed), Some(fill)))
 }
@@ -40,8 +40,7 @@ impl Rng {
             Source::External(fill) => Self::from_source(fill),
         }
     }
-    /// Returns 32 random bytes for a key, and reseeds the generator so that the key cannot be reconstructed from its
-    /// later state.
+    /// Returns 32 random bytes for a key, and reseeds the generator so that the key cannot be reconstructed from its later state.
     pub fn secret(&mut self) -> [u8; 32] {
         if let Source::Seeded(_, Some(fill)) = self.0 {
             return Self::from_source(fill).bytes();
@@ -67,8 +66,7 @@ impl Rng {
         }
         out
     }
-    /// Returns a uniform value in `0..bound`, or 0 if `bound` is 0. The probability of each value is off by less than
-    /// 2^-64.
+    /// Returns a uniform value in `0..bound`, or 0 if `bound` is 0. The probability of each value is off by less than 2^-64.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.u64()) * u128::from(bound)) >> 64) as u64
     }

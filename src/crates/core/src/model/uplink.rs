@@ -15,7 +15,7 @@ json_words! {
     pub enum UplinkRole {
         #[default]
         Primary, "primary";
-        /// The uplink joins while the primary ones are full.
+        /// The uplink carries traffic in addition to the primary ones while those are saturated.
         Overflow, "overflow";
         /// The uplink is used only while all others are silent or degraded.
         Backup, "backup";
@@ -80,8 +80,7 @@ pub struct Uplink {
     pub is_metered: bool,
     /// Whether this uplink carries the traffic that is not spread over paths.
     pub is_preferred: bool,
-    /// The source addresses, of which a peer learns the first of each family. There is none while the uplink cannot be
-    /// used.
+    /// The source addresses, of which a peer learns the first of each family. There is none while the uplink cannot be used.
     pub addresses: Vec<IpAddr>,
 }
 

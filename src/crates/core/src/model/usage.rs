@@ -57,8 +57,8 @@ pub fn ip_header_bytes(remote: IpAddr) -> u64 {
     if remote.to_canonical().is_ipv4() { 20 } else { 40 }
 }
 
-/// Returns the size of a UDP datagram on the network. One at a loopback address does not leave the host by itself, so it
-/// counts as part of whatever carries it on.
+/// Returns the size of a UDP datagram with its IP and UDP headers. A datagram for a loopback address counts as 0, because its
+/// bytes are counted by the connection that carries it off the host.
 fn packet_bytes(remote: SocketAddr, datagram_bytes: usize) -> u64 {
     if remote.ip().to_canonical().is_loopback() {
         return 0;

@@ -1,4 +1,5 @@
-//! Finds the class that an operator has given to a flow. Both ends of a service have its record, and so agree.
+//! Finds the traffic class that an operator has given to a flow. Both ends of a service use its record, so they find the same
+//! class.
 
 use super::{
     CompiledRoute,

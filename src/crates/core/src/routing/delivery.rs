@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeliveryLimits {
     pub cluster_policy: Option<Policy>,
-    /// This is empty unless a policy names source networks.
+    /// The peers that offer each network. This is empty unless a policy names source networks.
     pub offerers: Offerers,
     /// See [`super::OwnSite::unrouted`].
     pub unrouted: BTreeSet<IpNet>,
@@ -23,7 +23,7 @@ pub struct DeliveryLimits {
 pub enum Withheld {
     ByHost(Denial),
     ByCluster(Denial),
-    /// The host offers the address, but could only send the traffic to its provider.
+    /// The host offers the address, but has only a default route for it, which would send the traffic to its internet provider.
     NoRoute,
     SiteDown,
 }
@@ -103,8 +103,8 @@ impl Forwarding {
     }
 }
 
-/// Returns whether this host's firewall may see the address that the peer `from` gives for its client. Through a plain tunnel, a
-/// forged address would get no replies. Here it would get them, and could pass the rules that trust the address's real owner.
+/// Returns whether this host's firewall may see the address that the peer `from` claims for its client. Unlike in a plain tunnel,
+/// a peer that forges the address still gets the replies, so it could abuse firewall rules that trust the address's real owner.
 pub fn is_credible_client(forwarding: &Forwarding, from: PeerId, client: IpAddr) -> bool {
     let sites = &forwarding.sites;
     let is_unclaimed = || is_private(client) && !sites.is_at_another_site(client);

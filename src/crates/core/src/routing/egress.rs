@@ -13,7 +13,7 @@ pub struct EgressLink {
     pub has_best_ipv6_route: bool,
 }
 
-/// The default value restricts nothing, as on a host without named uplinks.
+/// The interfaces by which the agent's own packets may leave. The default value, for a host without uplinks, restricts nothing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Egress {
     /// The usable uplinks with the preferred one first, or `None` if no uplink is named.
@@ -48,7 +48,8 @@ impl Egress {
         let links = links.iter().filter(move |link| owner.is_none_or(|owner| owner.index == link.index));
         Some(links.filter_map(move |link| {
             let own = link.addresses.iter().find(|ip| ip.is_ipv4() == remote.is_ipv4())?;
-            // Given an IPv6 source address, Linux heeds the interface only among the routes with the lowest metric.
+            // With an IPv6 source address, Linux honours the chosen interface only if its route has the lowest metric. For any
+            // other interface, leave the source address unspecified.
             let must_omit = own.is_ipv6() && !link.has_best_ipv6_route;
             Some((link.index, if must_omit { Ipv6Addr::UNSPECIFIED.into() } else { local.unwrap_or(*own) }))
         }))

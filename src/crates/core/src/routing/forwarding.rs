@@ -54,8 +54,7 @@ pub struct ForwardedService {
     pub routes: Vec<(Option<IpNet>, Option<IpNet>)>,
     /// The routes that match only some protocols and ports.
     pub port_routes: Vec<(Option<IpNet>, Option<IpNet>, Ports)>,
-    /// Whether the service has an interface but no routes, so that it carries all traffic that arrives on the
-    /// interface.
+    /// Whether the service has an interface but no routes, so that it carries all traffic that arrives on the interface.
     pub whole_interface: bool,
 }
 
@@ -98,7 +97,8 @@ pub struct Forwarding {
     /// The peers of version 0.2.0 and earlier, which have no session and speak the protocols of `arctic-compat`.
     pub released_peers: BTreeSet<PeerId>,
     pub classes: ClassTable,
-    /// The services that fail open at the moment. Their routes for everything come last, as in the kernel.
+    /// The services that currently fail open. Their routes for everything are used only if no other route matches, as in the
+    /// kernel.
     pub failed_open: BTreeSet<ServiceId>,
     /// Whether the host's forward and input rules judge what it delivers, as they do in the delivery mode `forward`.
     #[doc(hidden)]
@@ -140,8 +140,7 @@ impl Forwarding {
         &self.routes
     }
 
-    /// Returns the trusted peers that are the primary target or a fallback target of a service whose source peer is
-    /// `local`.
+    /// Returns the trusted peers that are the primary target or a fallback target of a service whose source peer is `local`.
     pub fn targets_of(&self, local: PeerId) -> BTreeSet<PeerId> {
         let outgoing = self.services.values().filter(|s| s.source == local);
         outgoing.flat_map(ForwardedService::targets).filter(|target| self.peers.contains_key(target)).collect()
@@ -193,14 +192,15 @@ impl Forwarding {
         find(false).map(|best| if has_failed(best) { find(true).unwrap_or(best) } else { best })
     }
 
-    /// Tells the checks which site each network belongs to. The routes of this host are added to `sites`.
+    /// Sets the map of which site each network belongs to, after adding each route's destination as a network of its target
+    /// peers.
     pub fn set_sites(&mut self, mut sites: SiteMap) {
         let precedence = Precedence::new(&self.routes);
         let locates =
             |route: &CompiledRoute| route.ports.is_any() && route.dest.is_some_and(|net| !is_default_route(net));
         for route in &self.routes {
             let Some((network, service)) = route.dest.zip(self.services.get(&route.service)) else { continue };
-            // An operator's route says where a network is, even if an offer names a part of it.
+            // Skip an automatic route that an operator's route overrides, because the operator's route says where the network is.
             if !(route.automatic && precedence.hiding(network).any(locates)) {
                 service.targets().for_each(|target| sites.insert(network, Owner::Peer(target)));
             }
@@ -233,8 +233,9 @@ impl Forwarding {
             && !self.passes_on(from, server)
     }
 
-    /// Returns whether the most specific accepted offer for `client` comes from `peer`, and no route of an operator
-    /// sends the replies of `server` elsewhere. Either gateway of a pair counts.
+    /// Returns whether the replies of `server` to `client` would return to `peer`. Both the best accepted offer for `client` and
+    /// the route that wins must have `peer` among their targets, unless `client` is an Internet host that is reached through
+    /// `peer`.
     pub fn routes_back(&self, peer: PeerId, client: IpAddr, server: IpAddr) -> bool {
         let dest_min = network_of(&self.own_networks, client).map(|own| own.prefix_len());
         let offer = self.index.first(server, client, Entered::By(None), dest_min, |at| self.routes[at].automatic);
@@ -252,8 +253,7 @@ impl Forwarding {
             && self.select(server, client, None).is_some_and(leads_there)
     }
 
-    /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from`
-    /// (dataplane.md §1).
+    /// Checks whether this target peer may connect to `dest` for a stream of `service` from peer `from` (dataplane.md §1).
     pub fn check_exit(&self, from: PeerId, service: ServiceId, dest: SocketAddr) -> Result<(), StreamRefusal> {
         self.check_exit_for(from, service, None, dest)
     }

@@ -13,7 +13,8 @@ pub struct NextHop {
 }
 
 impl NextHop {
-    /// A router has unrelated addresses in the two families, so between families only the interface can be compared.
+    /// Returns whether two next hops lead the same way. Across address families only the interface is compared, because a
+    /// router's IPv4 and IPv6 addresses are unrelated.
     fn is_same_as(&self, other: &Self) -> bool {
         let families_differ = self.gateway.zip(other.gateway).is_some_and(|(a, b)| a.is_ipv4() != b.is_ipv4());
         self.link == other.link && (self.gateway == other.gateway || families_differ)
@@ -29,8 +30,8 @@ pub struct KernelRoute {
     pub next_hops: Vec<NextHop>,
 }
 
-/// Returns the widest specific route that sends traffic for `offered` to none of the next hops `towards` the member.
-/// A route does not count if a better one in its table takes all of that traffic.
+/// Returns the widest non-default route that overlaps `offered` and uses none of the next hops `towards` the offering member. A
+/// route is ignored if a better one in its table leads towards the member and takes all of that traffic.
 pub fn conflicting_route<'a>(
     routes: &'a [KernelRoute],
     offered: IpNet,

@@ -15,7 +15,7 @@ pub struct Offer {
 /// Why a host that accepts routes does not take an offer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Declined {
-    /// The network is at the host's own site, as that of the other half of a gateway pair is.
+    /// The network is at the host's own site, for example because the other gateway of a redundant pair offers it.
     SameSite,
     /// The offer overlaps this network, which the host offers or is attached to.
     Overlaps(IpNet),
@@ -57,7 +57,7 @@ pub fn judge_offers(
 }
 
 impl OfferFacts {
-    /// Runs [`judge_offers`] with these facts. Without a `host`, it judges as a bystander would.
+    /// Runs [`judge_offers`] with these facts. If `host` is `None`, it judges all offers as a host that offers nothing would.
     pub fn judge(
         &self,
         host: Option<PeerId>,
@@ -139,7 +139,8 @@ impl Judge<'_> {
         overlap(one.network, other.network) && !self.nests(one, other) && !self.nests(other, one)
     }
 
-    /// Returns whether the longest prefix may decide between two offers.
+    /// Returns whether the offer `inner` may coexist with the wider offer `outer`, so that the longest prefix decides between
+    /// them.
     fn nests(&self, inner: Offer, outer: Offer) -> bool {
         is_part_of(inner.network, outer.network)
             && (self.facts.is_vetted(outer.peer) || is_single_address(inner.network))
@@ -159,7 +160,7 @@ impl Judge<'_> {
     }
 }
 
-/// Returns whether an administrator has set a part of `outer` aside for this offer.
+/// Returns whether the offer lies within one of its peer's granted networks that is a proper subnet of `outer`.
 pub fn is_granted_within(grants: &BTreeMap<PeerId, Vec<IpNet>>, offer: Offer, outer: IpNet) -> bool {
     let mut granted = grants.get(&offer.peer).into_iter().flatten();
     granted.any(|grant| grant.contains(&offer.network) && is_part_of(*grant, outer))

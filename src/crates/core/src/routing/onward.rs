@@ -47,7 +47,8 @@ impl Onward {
         }
     }
 
-    /// Returns the services of the cluster without those automatic ones that neither end at `peer` nor continue a chain.
+    /// Returns the services that matter to `peer`. An automatic service is left out unless `peer` is one of its ends, or it can
+    /// forward the traffic of another service.
     #[doc(hidden)]
     pub fn concerning(peer: PeerId, cluster: &[Service]) -> Vec<Service> {
         let mut arrivals = BTreeSet::new();
@@ -184,7 +185,7 @@ pub fn bypasses(service: &ServiceBody, exit: PeerId, cluster: &[Service]) -> BTr
     for (other, next) in elsewhere.flat_map(|other| other.body.routes.iter().map(move |route| (&other.body, route))) {
         for route in &service.routes {
             let Some((network, cause)) = judge(route, next, &onward, service.fully_transparent) else { continue };
-            // By offering a network, the target peer has said that it is at its site.
+            // This is no gap for an automatic service, because the target peer has offered the network as part of its own site.
             if service.automatic && cause == BypassCause::WiderRoute {
                 continue;
             }

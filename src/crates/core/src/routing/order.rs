@@ -98,7 +98,7 @@ impl<'a> Precedence<'a> {
         let (mut repeated, others): (BTreeSet<IpNet>, BTreeSet<IpNet>) =
             named.filter(|dest| !is_default_route(*dest)).partition(|dest| offered.contains(dest));
         repeated.retain(|network| !others.iter().any(|wider| is_part_of(*network, *wider)));
-        // Such a route only has to yield to the offers inside its network. If there are none, it is sorted like any other.
+        // A route in `repeated` matters only if there are offers inside its network for it to yield to, so drop the others.
         let inner = || routes.iter().filter(|route| route.automatic).filter_map(|route| route.dest);
         repeated.retain(|network| inner().any(|offer| is_part_of(offer, *network)));
         Self { written, repeated }

@@ -10,7 +10,7 @@ use std::{
     net::IpAddr,
 };
 
-/// The most networks that a host remembers as having been in use. Beyond that, all of its offers count as such.
+/// The limit on the networks that a host remembers as having been in use. Beyond it, all of its offers count as in use.
 const USED_MAX: usize = 1024;
 
 /// What a host has concluded about its own site. It is stored together with the automatic services.
@@ -19,11 +19,12 @@ const USED_MAX: usize = 1024;
 pub struct OwnSite {
     /// The parts of its offers for which the host has or once had a specific route.
     pub used: Vec<IpNet>,
-    /// The parts of its offers that the host could only send to its provider. They do not overlap.
+    /// The parts of its offers for which the host has only a default route, towards its internet provider. They do not overlap.
     pub unrouted: BTreeSet<IpNet>,
-    /// The networks that the routes for wider offers leave out.
+    /// The local networks that lie inside a wider accepted offer, and that the route for that offer must not capture.
     pub left_out: BTreeSet<IpNet>,
-    /// The accepted offers inside the host's own that it can reach by plain routing too.
+    /// The accepted offers that lie inside the host's own offers, and that it can reach by plain routing while their peers are
+    /// down.
     pub standby: BTreeSet<IpNet>,
 }
 
@@ -32,9 +33,9 @@ impl OwnSite {
         self.unrouted.iter().flat_map(|part| without(*part, &self.used)).collect()
     }
 
-    /// Removes the automatic routes of `host` whose peers are all `down`, where a wider offer can take their traffic. A
-    /// restricted member never stands in for another site. For a route that fails closed, only a peer that
-    /// `guards` the network does, because any other could send the traffic on in clear.
+    /// Removes the automatic routes of `host` whose target peers are all `down`, if a wider offer can take their traffic. A
+    /// restricted member's offer never does. If the route fails closed, `guards` must also hold for the wider offer's peers,
+    /// because any other peer could send the traffic on unencrypted.
     pub fn yield_to_wider_offers(
         &self,
         host: PeerId,
@@ -100,7 +101,7 @@ impl HostNetworks<'_> {
         found.map(|(_, address)| *address)
     }
 
-    /// Returns the attached networks by which a gateway reaches its providers. One with a single interface has none.
+    /// Returns the attached networks by which a gateway reaches its internet providers. A host with one interface has none.
     pub fn uplinks(&self) -> BTreeSet<IpNet> {
         let links = self.default_links();
         let networks = self.addresses.iter().filter(|(link, _)| links.contains(link)).map(|(_, net)| net.trunc());
@@ -112,22 +113,23 @@ impl HostNetworks<'_> {
         networks.filter(|network| self.is_gateway() && has_inner_side && !self.offers.contains(network)).collect()
     }
 
-    /// Returns a test of whether this host is a gateway, and an address is at its site. `remote` are other sites' offers.
+    /// Returns a function that tests whether an address is at this host's site, with this host as its gateway. `remote` holds the
+    /// offers of other sites.
     pub fn is_gateway_of(&self, remote: &BTreeSet<IpNet>) -> impl Fn(IpAddr) -> bool + use<'_> {
         let (mut networks, uplinks) = (self.behind_own_routers(remote), self.uplinks());
         networks.extend(self.addresses.iter().map(|(_, net)| net.trunc()).filter(|net| !uplinks.contains(net)));
         move |ip| self.is_gateway() && self.offers(ip) && networks.iter().any(|network| network.contains(&ip))
     }
 
-    /// Returns whether this host is an ordinary machine that reaches other networks from the address `ip`.
+    /// Returns whether this host is not a gateway, and `ip` is its address on an interface that has a preferred default route.
     pub fn is_machine_at(&self, ip: IpAddr) -> bool {
         !self.is_gateway() && self.addresses_towards_default().any(|own| own.addr() == ip)
     }
 
-    /// Returns which parts of the host's offers are in use and which lead nowhere, given what was in use `earlier`.
+    /// Returns which parts of the host's offers are in use, and which have no route. `earlier` is what was in use before.
     ///
-    /// An offer that never had a specific route relies on the default route or on NAT. So does every offer of a gateway
-    /// whose default route leads into its own site, as in a cloud network.
+    /// An offer that never had a specific route is assumed to work through the default route or NAT, so it never counts as
+    /// unrouted. Nor does any offer of a gateway whose default route leads into its own site, as in a cloud network.
     pub fn survey(&self, earlier: &[IpNet]) -> OwnSite {
         let links = self.default_links();
         let routed =

@@ -23,7 +23,7 @@ pub struct SiteMap {
     prefix_lengths: BTreeSet<u8>,
     /// The broadcast and anycast addresses at which this host receives, each with its own addresses on that network.
     shared_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
-    /// The networks whose servers see the addresses of their clients.
+    /// The networks to whose servers this host delivers traffic with the client's own source address.
     keeping: Vec<IpNet>,
 }
 

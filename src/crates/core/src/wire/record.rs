@@ -179,9 +179,9 @@ impl Record {
         match self.key.kind.as_str() {
             kind::PEER | kind::SITE | kind::POLICY | kind::FLOOR => self.key.id == owner.to_string(),
             kind::SERVICE => self.key.id.parse().is_ok_and(|id: ServiceId| id == id.owned_by(owner)),
-            // Only the member itself accepts these credentials.
+            // Any credential is permitted, because only the restricted member itself accepts the credentials that it issues.
             kind::CREDENTIAL => true,
-            // A revocation also covers the key that it names, so that must be the key which signed it.
+            // The member may revoke only itself. A revocation also bans the key that it names, so that must be its own key.
             kind::REVOCATION => self.body_as::<RevocationBody>().is_ok_and(|body| {
                 body.peer_id == Some(owner) && body.public_key.is_some_and(|key| self.verify(&key).is_ok())
             }),

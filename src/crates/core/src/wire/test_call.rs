@@ -6,9 +6,9 @@
 use crate::model::{Call, CallQuality};
 use std::ops::Range;
 
-/// No IP packet, no packet of a session and no datagram of an earlier release begins like this.
+/// The prefix of a test packet. No IP packet, session packet or datagram of an earlier release begins with these bytes.
 const MAGIC: &[u8] = b"\0ac\0call";
-/// A reply repeats this many arrivals, so that a lost reply is not mistaken for a lost request.
+/// Each reply lists up to this many of the latest requests received, so that a lost reply is not mistaken for a lost request.
 pub const ARRIVALS_MAX: usize = 16;
 
 /// The random number that names one call. The session tells calls apart by the bytes 12 to 19 of their packets.
@@ -18,7 +18,8 @@ pub type Token = [u8; 16];
 pub struct TestPacket {
     pub token: Token,
     pub number: u32,
-    /// The latest requests that have reached the peer, each with its time on the peer's clock. A request has none.
+    /// The number of each recent request that reached the peer, with its arrival time on the peer's clock. It is empty in a
+    /// request.
     pub arrivals: Vec<(u32, u32)>,
 }
 
@@ -61,8 +62,8 @@ impl Trip {
     }
 }
 
-/// Returns the worse figures of the two directions for a part of a call, or `None` if no packet of that part has
-/// returned. The fastest trip of the whole call is taken to be equally long in both directions.
+/// Returns the worse figures of the two directions for a part of a call, or `None` if no packet of that part has returned. To
+/// find the offset between the clocks, the call's fastest round trip is assumed to take equally long in both directions.
 pub fn quality(trips: &[Trip], part: Range<usize>) -> Option<CallQuality> {
     let [out, back] = trips.iter().map(Trip::delays).min_by(|a, b| (a[0] + a[1]).total_cmp(&(b[0] + b[1])))?;
     let offset = (out - back) / 2.0;

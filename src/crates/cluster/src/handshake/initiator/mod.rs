@@ -34,8 +34,7 @@ pub enum Purpose {
     /// An operator ran `peers add --dry-run`. The other agent's identity is checked as for a real `peers add`, but a
     /// failed attempt is not retried.
     Look,
-    /// The agent started the handshake itself, after discovering the peer or to renew trust. A revoked peer is
-    /// rejected.
+    /// The agent started the handshake itself, after discovering the peer or to renew trust. A revoked peer is rejected.
     Join,
 }
 
@@ -269,8 +268,7 @@ impl Initiator {
         self.outbox = Some(HandshakeRequest { endpoint, request });
     }
 
-    /// Records that the handshake failed at one endpoint. Then tries the next endpoint, schedules the next attempt, or
-    /// gives up.
+    /// Records that the handshake failed at one endpoint. Then tries the next endpoint, schedules the next attempt, or gives up.
     fn fail(&mut self, tried: Tried, now: Mono) {
         let ends = tried.reason.is_definite() || now >= self.started + LAST_REQUEST_AFTER;
         let is_dry_run = self.target.purpose == Purpose::Look;
@@ -319,8 +317,7 @@ impl Initiator {
             return Err(Reason::UnexpectedPeer.into());
         }
         if self.target.pinned_key.is_some_and(|pinned| pinned != public_key) {
-            // This address may belong to a different host on the local network, and the peer may be at the next
-            // endpoint.
+            // This address may belong to a different host on the local network, and the peer may be at the next endpoint.
             let is_last = self.endpoint + 1 == self.target.endpoints.len();
             return Err(if is_last { Reason::KeyChanged } else { Reason::UnexpectedPeer }.into());
         }
@@ -335,7 +332,7 @@ impl Initiator {
         let answered = self.target.endpoints.get(self.endpoint).cloned();
         let told = match (prior.trusted, self.is_operator_request()) {
             (false, _) => self.target.endpoints.clone(),
-            // The peer's other known endpoints may date from before it moved.
+            // Send only the endpoint that responded, because the peer's other known endpoints may date from before it moved.
             (true, true) => answered.into_iter().collect(),
             // The peer has lost its database, so it is sent all its known endpoints.
             (true, false) => answered.into_iter().chain(self.target.endpoints.iter().cloned()).collect(),
@@ -384,8 +381,8 @@ impl Initiator {
         let transcript = initiator_transcript(init, response);
         let signature = transcript.sign(&here.local.key);
         let mut part = here.local.sealed_part();
-        // A peer whose key is stored has already proved that it has the license, to this agent or to a peer that
-        // vouches for it.
+        // Send the secret license itself only to a peer whose key is stored. Such a peer has already proved that it has the
+        // license, to this agent or to a peer that vouches for it.
         let may_see_license = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
         let sent_proof = !may_see_license && !self.fallback.reveals_to(claim.public_key);
         if sent_proof {
@@ -420,7 +417,7 @@ impl Initiator {
         self.step = Step::Finished;
         let mut endpoints = if body.endpoints.is_empty() { self.target.endpoints.clone() } else { body.endpoints };
         if prior.trusted && self.is_operator_request() {
-            // The endpoints in the peer's own record may date from before it moved.
+            // Put the endpoint that responded first, because those in the peer's own record may date from before it moved.
             endpoints.splice(0..0, self.target.endpoints.get(self.endpoint).cloned());
             endpoints = bounded_endpoints(&endpoints);
         }

@@ -45,7 +45,7 @@ impl InvitationTerms {
 pub struct IssuedInvitation {
     id: InvitationId,
     proof: [u8; 32],
-    /// The id that the cluster had then, which the new host expects even if clusters have merged since.
+    /// The cluster id when the invitation was created. The new host expects this id even if clusters have merged since.
     pub cluster_id: ClusterId,
     pub created_at: UnixTime,
     pub is_restricted: bool,
@@ -63,7 +63,8 @@ impl IssuedInvitation {
         self.created_at.plus(self.terms.valid_for)
     }
 
-    /// A clock that has fallen far back, as on a host without a battery, must not revive an invitation.
+    /// Returns whether the invitation has expired. It also counts as expired if the clock is over an hour before its creation, so
+    /// that a clock that was reset, as on a host without a battery, cannot revive it.
     pub fn is_expired(&self, now: UnixTime) -> bool {
         now >= self.expires_at() || now.plus(INVITATION_LIFETIME) < self.created_at
     }
@@ -72,8 +73,9 @@ impl IssuedInvitation {
         self.used_by.len() >= self.terms.uses
     }
 
-    /// Counts the host of a request, and returns whether it is new. It may repeat a signed request, because the response
-    /// may have been lost. An unsigned request does not prove its key.
+    /// Records that the requesting host has used the invitation, and returns whether that took up a use. Repeating a signed
+    /// request takes none, because the response may have been lost. An unsigned request always takes one, as it does not prove
+    /// its key.
     pub fn take_use(&mut self, ask: &Redeem, now: UnixTime) -> Result<bool, Reason> {
         let is_new = ask.signature.is_none() || !self.used_by.contains(&ask.public_key);
         if is_new && self.is_used_up() {
@@ -135,7 +137,7 @@ impl InvitationBook {
     pub fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {
         let fits = |issued: &&mut IssuedInvitation| match ask.signature {
             Some(_) => mac_of(&issued.proof, ask).0.ct_eq(&ask.invitation.0).into(),
-            // Whoever overhears an unsigned request could repeat it with another key.
+            // Multi-use and long-lived invitations need a signature, or an eavesdropper could replay the request with its key.
             None => !issued.terms.is_lasting() && issued.id.0.ct_eq(&ask.invitation.0).into(),
         };
         let issued = self.0.iter_mut().find(fits).ok_or(Reason::InvitationUnknown)?;

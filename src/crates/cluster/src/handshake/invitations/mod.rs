@@ -1,5 +1,4 @@
-//! Invitations (cluster.md §11). An invitation lets a new host fetch the cluster's license from the peer that created
-//! it.
+//! Invitations (cluster.md §11). An invitation lets a new host fetch the cluster's license from the peer that created it.
 
 mod book;
 #[cfg(feature = "fuzzing")]
@@ -17,7 +16,7 @@ use std::time::Duration;
 use zeroize::Zeroizing;
 
 pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
-/// The number of invitations for one host and one hour that an agent remembers. Beyond it, the oldest is dropped.
+/// The limit on remembered invitations, not counting valid multi-use or long-lived ones. Beyond it, the oldest is dropped.
 pub const INVITATIONS_MAX: usize = 64;
 
 /// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether the agent that created
@@ -47,7 +46,7 @@ pub struct Inviter<'a> {
     pub license: &'a Value,
 }
 
-/// Invitations for one host and one hour, kept in memory and timed by the monotonic clock.
+/// Single-use invitations that are valid for one hour. They are kept in memory and timed by the monotonic clock.
 #[derive(Default)]
 pub struct Invitations(InvitationBook);
 

@@ -104,8 +104,7 @@ impl PeerRow {
         RecordKey { kind: kind::PEER.into(), id: self.peer_id.to_string(), owner: self.peer_id }
     }
 
-    /// Copies the body of the peer's signed `peer` record into its ledger entry, if the given record is not a
-    /// tombstone.
+    /// Copies the body of the peer's signed `peer` record into its ledger entry, if the given record is not a tombstone.
     pub fn with_record(mut self, record: Option<&Record>) -> Self {
         self.body = record.filter(|r| !r.deleted).and_then(|r| r.body_as().ok());
         self
@@ -168,8 +167,9 @@ pub trait LedgerView {
         Ok(false)
     }
 
-    /// Returns the ids of the services and the site that peers have returned to their owner `own`, and of which another
-    /// peer may still have a newer version (cluster.md §5). A policy has the site's id, so it is listed as `policy`.
+    /// Returns the ids of the service and `site` records that `own` has got back from peers after losing them, and of which
+    /// another peer may still have a newer version (cluster.md §5). A policy has the same id as the site, so it is listed as
+    /// `policy`.
     fn recovered(&self, _own: PeerId) -> Result<BTreeSet<String>, Self::Error> {
         Ok(BTreeSet::new())
     }
@@ -178,8 +178,8 @@ pub trait LedgerView {
         Ok(self.record(key)?.map(|record| record.head()).transpose()?)
     }
 
-    /// Returns the trusted peers, including the local peer, ordered by id. These count against the license's node
-    /// limit. An X25519 key that several of them publish is left only to its owner (cluster.md §1).
+    /// Returns the trusted peers, including the local peer, ordered by id. These count against the license's node limit. If
+    /// several publish the same X25519 key, all but its owner are returned with a placeholder key (cluster.md §1).
     fn trusted_peers(&self) -> Result<Vec<PeerRow>, Self::Error> {
         let mut trusted: Vec<_> = self.peers()?.into_iter().filter(|p| p.trusted).collect();
         tunnel_keys::settle(self, &mut trusted)?;
@@ -221,8 +221,7 @@ pub trait LedgerView {
         Ok(records.iter().filter_map(read_service).collect())
     }
 
-    /// Returns the peers whose service records are valid, which are the trusted peers and the peers that left
-    /// voluntarily.
+    /// Returns the peers whose service records are valid, which are the trusted peers and the peers that left voluntarily.
     fn owners_that_count(&self, owners: impl Iterator<Item = PeerId>) -> Result<BTreeSet<PeerId>, Self::Error> {
         let trusted: BTreeSet<PeerId> = self.trusted_peers()?.into_iter().map(|p| p.peer_id).collect();
         let (mut counted, others): (BTreeSet<_>, BTreeSet<_>) = owners.partition(|owner| trusted.contains(owner));
@@ -247,8 +246,7 @@ pub trait Ledger: LedgerView {
     fn forget_peer(&self, id: PeerId) -> Result<(), Self::Error>;
     /// Stores a record, overwriting any record with the same key regardless of version.
     fn put_record(&self, record: &Record, origin: Origin) -> Result<(), Self::Error>;
-    /// Deletes a record without leaving a tombstone. This is for records of removed owners and for garbage-collected
-    /// tombstones.
+    /// Deletes a record without leaving a tombstone. This is for records of removed owners and for garbage-collected tombstones.
     fn forget_record(&self, key: &RecordKey) -> Result<(), Self::Error>;
     fn set_cluster(&self, facts: &ClusterFacts) -> Result<(), Self::Error>;
     fn set_own_version(&self, version: u64) -> Result<(), Self::Error>;

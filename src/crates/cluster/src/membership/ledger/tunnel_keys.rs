@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
-/// The kind of record in which an administrator notes the first key that it saw of a restricted member without a proof.
-/// The record's id is that member's.
+/// The kind of record in which an administrator notes the first X25519 key that it saw a restricted member publish without a
+/// proof of possession. The record's id is the member's peer id.
 const WITNESS: &str = "witness";
 const PLACEHOLDER_DOMAIN: &[u8] = b"arctic/x25519/placeholder/v1";
 
@@ -23,7 +23,7 @@ struct WitnessBody {
     seen_at: UnixTime,
 }
 
-/// The body of a `peer` record with its proof, which version 0.2.0 and earlier do not write.
+/// The body of a `peer` record with the proof that the peer holds its X25519 key. Version 0.2.0 and earlier write no proof.
 #[derive(Serialize, Deserialize)]
 struct ProvenBody {
     #[serde(flatten)]
@@ -76,8 +76,8 @@ fn placeholder(peer: PeerId) -> X25519Public {
     X25519Public(Sha256::new().chain_update(PLACEHOLDER_DOMAIN).chain_update(peer.to_bytes()).finalize().into())
 }
 
-/// Leaves each key to the one trusted peer with the best evidence, and gives the other claimants a placeholder. After a
-/// tie nobody keeps the key, because one peer's traffic must not pass for another's.
+/// Resolves X25519 keys that several `peers` publish: the peer with the best evidence keeps the key, and the others get a
+/// placeholder. After a tie nobody keeps the key, because one peer's traffic must not be mistaken for another's.
 pub fn settle<L: LedgerView + ?Sized>(ledger: &L, peers: &mut [PeerRow]) -> Result<(), L::Error> {
     let mut claims: Vec<_> =
         peers.iter().enumerate().filter_map(|(at, peer)| Some((peer.body.as_ref()?.x25519_key, at))).collect();

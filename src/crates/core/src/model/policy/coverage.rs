@@ -15,7 +15,7 @@ pub(super) fn areas(rule: &PolicyRule) -> impl Iterator<Item = Area<'_>> {
     rule.to.iter().copied().chain(everywhere).map(|network| (network, &rule.ports))
 }
 
-/// Once its steps are used up, a search finds nothing covered.
+/// A search for whether rules cover some traffic, with a limit on its work. Past the limit, it reports nothing as covered.
 pub(super) struct Search {
     steps_left: usize,
 }

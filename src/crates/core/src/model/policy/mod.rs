@@ -27,7 +27,7 @@ const INTERNET: &str = "internet";
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Policy {
     pub rules: Vec<PolicyRule>,
-    /// The peers that the rules name, and their namesakes that root has left out of the `deny` rules.
+    /// The peers that the rules name, and any peers with the same name that the host's root has chosen not to deny.
     pub peers: BTreeMap<PeerId, PolicyPeer>,
 }
 
@@ -39,7 +39,7 @@ pub struct PolicyPeer {
     pub public_key: PublicKey,
 }
 
-/// An empty list matches everything.
+/// One `allow` or `deny` rule. An empty `from`, `to` or `ports` list matches everything.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRule {
     pub allows: bool,
@@ -78,10 +78,11 @@ impl Policy {
     pub fn decide(&self, sender: &Sender, to: Destination) -> Result<usize, Denial> {
         let mut allowed = Err(Denial::NotAllowed);
         for (index, rule) in self.rules.iter().enumerate() {
-            // A fragment without a port is useless without the first fragment, whose port is checked.
+            // A later IP fragment has no port, so the port check errs towards allowing it. It is useless without the first
+            // fragment, whose port is checked.
             let counts =
                 || if rule.allows { allowed.is_err() && rule.ports.may_match(to) } else { rule.ports.matches(to) };
-            // To allow the Internet must not open the host itself, although its addresses may be public.
+            // `allow to internet` does not match traffic for this host itself, even if the host's address is public.
             let is_internet =
                 |net| sender.targets_host && rule.allows && rule.has_internet() && internet().contains(net);
             let covers = rule.to.is_empty() || rule.to.iter().any(|net| net.contains(&to.ip) && !is_internet(net));
@@ -195,7 +196,7 @@ fn unquoted(item: &str) -> Result<String, String> {
         .map_err(|_| r#"a quoted name ends with ", and has \" and \\ for a quote and a backslash"#.to_owned())
 }
 
-/// Follows the quotes in a line. A quote is special only at the start of a word or of an item in a list.
+/// The state of a scan for quoted text in a line. A quote is special only at the start of a word or of an item in a list.
 #[derive(Clone, Copy, Default)]
 enum Quotes {
     #[default]
@@ -295,7 +296,7 @@ fn parse_destination(text: &str) -> Result<Vec<IpNet>, String> {
     if text.eq_ignore_ascii_case(INTERNET) { Ok(internet().to_vec()) } else { Ok(vec![parse_network(text)?]) }
 }
 
-/// An address stands for itself. An IPv4-mapped network is refused, because a `deny` rule with it would never match.
+/// Parses a network or a single address. An IPv4-mapped network is refused, because a `deny` rule with it would never match.
 fn parse_network(text: &str) -> Result<IpNet, String> {
     let net = text.parse::<IpAddr>().map(IpNet::from).or_else(|_| parse_route_cidr(text)).map_err(|e| e.to_string())?;
     match net.addr().to_canonical() == net.addr() {

@@ -5,7 +5,7 @@ use crate::model::name_key;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Policy {
-    /// Adds each member to the `deny` rules that show its name, unless the policy already knows it under that name.
+    /// Adds each member to the `deny` rules that name a peer with the same name, unless `peers` already lists it under that name.
     pub fn deny_namesakes(&mut self, members: &BTreeMap<PeerId, PolicyPeer>) {
         let names = self.name_keys();
         for (id, member) in members {

@@ -1,4 +1,5 @@
-//! Compares the traffic that rules match. Each function errs towards saying that two rules differ, and that they overlap.
+//! Compares the traffic that rules match. When in doubt, a function says that one rule does not cover another, or that they
+//! overlap.
 
 use super::{Policy, PolicyRule, Ports};
 use crate::wire::ip::TCP;
