@@ -33,8 +33,8 @@ pub fn signs_heartbeat_answers(peer: &PeerRow) -> bool {
     peer.body.as_ref().is_some_and(|body| body.enforces_admission)
 }
 
-/// Returns whether a peer with this version sends the test data of `arctic perf` with large buffers if it is asked to
-/// use BBR. Release 867fc11 keeps to the limit of its host.
+/// Returns whether a peer with this version sends the test data of `arctic perf` with large buffers if it is asked to use BBR.
+/// Release 867fc11 stays within its host's limit on socket buffers.
 pub fn measures_with_large_buffers(version: Option<&str>) -> bool {
     version != Some("v0.1.0")
 }

@@ -197,7 +197,7 @@ impl Node {
         port: DatagramPort,
         switched: impl Into<Switched>,
     ) -> Result<(), Refused> {
-        // The process from before an upgrade may still drain flows of the older protocols.
+        // Skip the version check while an old process is draining, because its flows may still use the older protocols.
         if self.inner.predecessors.still_running().is_empty() {
             self.inner.reachability.check_released(from)?;
         }

@@ -176,7 +176,7 @@ pub fn joining(node: &Node) -> impl Send + use<> {
     node.inner.cluster.handshakes.joins.token()
 }
 
-/// Returns the work of recording the usage of an old process until it has `drained`.
+/// Returns a future that keeps recording the usage of the old process of a reload until `drained` is cancelled.
 pub fn record_usage_until(
     node: &Node,
     drained: tokio_util::sync::CancellationToken,

@@ -102,7 +102,7 @@ impl Node {
         if stop.is_cancelled() {
             lifecycle.handle(Event::StopSignal);
             let _ = tokio::join!(delivered, timeout(RETIRED_STOP_TIMEOUT, self.inner.predecessors.exited()));
-            // A notice may travel in a session, so it must leave before the engines close those.
+            // Notify the peers now, because a notice may travel in a session, and the engines are about to close the sessions.
             self.inner.cluster.gossip.send_shutdown_notices().await;
             lifecycle.handle(Event::Delivered);
         } else {

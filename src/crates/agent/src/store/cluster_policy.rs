@@ -153,7 +153,7 @@ impl View<'_> {
         if is_orphaned {
             let mut authors = copy.state.authors_beyond(&published);
             if authors.is_empty() {
-                // Of release 0.3.0, only the last author is known.
+                // A policy in the format of release 0.3.0 names only its last author, so use that one.
                 authors.extend(stray.map(ClusterPolicy::stamp).or(copy.state.stamp()).map(|(_, author)| author));
             }
             is_orphaned = self.were_removed(&authors, &records)?;
@@ -298,7 +298,7 @@ impl Tx<'_> {
             return Err(arctic_cluster::membership::IdentityConflict.into());
         }
         let (current, is_foreign) = (self.current_policy()?, self.was_removed(author)?);
-        // A removed host starts a history of its own, so that its edits do not count if it is added again.
+        // A removed host starts a new edit history, so that the cluster ignores its edits if it is added again.
         let (old, writer) = if is_foreign { Default::default() } else { (current.in_force(), current.copy.writer) };
         let writer =
             writer.filter(|(process, _)| *process == editor.process).unwrap_or((editor.process, editor.new_writer | 1));

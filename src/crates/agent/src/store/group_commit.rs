@@ -77,7 +77,7 @@ impl Drop for Lead {
 }
 
 impl Tx<'_> {
-    /// Lets the watchers of the revision sleep until [`Store::announce`] or another write. Readers see the change at once.
+    /// Keeps this write from waking the revision's watchers until [`Store::announce`] or another write. Reads see it at once.
     pub(crate) fn announce_later(&self) {
         self.can_wait.set(true);
     }

@@ -66,7 +66,7 @@ impl Guards {
     }
 }
 
-/// The destinations that the guards leave open, and that only a running agent can find out.
+/// The destinations that the guards exempt. They are saved for use at boot, because only a running agent can determine them.
 #[derive(Default, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Exclusions {
     pub own_networks: BTreeSet<IpNet>,
@@ -151,7 +151,7 @@ impl GuardFile {
         is_saved
     }
 
-    /// Reports a damaged file for as long as this process runs, because the file is about to be replaced.
+    /// Logs a damaged file and sets a finding that lasts until this process exits, because the file is about to be replaced.
     fn report_damage(&self, error: &io::Error) {
         let cause = format!("{error}; the guard at boot needs this file, so the agent writes it again");
         let fix = "Check the disk that holds the agent's DATA_DIR. A reload of the agent ends this warning.";
@@ -242,7 +242,7 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Gives a new or restored database what is newer in `saved`, as if peers had returned it.
+    /// Merges the newer records and settings of `saved` into a new or restored database, as if peers had returned them.
     pub(crate) fn recover_guards(&self, saved: &Guards) -> Result<(), StoreError> {
         for record in &saved.records {
             self.put_verified(record)?;
@@ -263,7 +263,7 @@ impl Tx<'_> {
         self.set_meta(LOSS, &(now, &saved.unsaved))
     }
 
-    /// Prepares a restored database for the later versions of its records.
+    /// Prepares a restored database for the newer versions of its own records that peers will return.
     pub(crate) fn await_own_records(&self, own: PeerId) -> Result<(), StoreError> {
         // Peers may return a record that deletes an automatic service. No record says which networks must be dropped in its
         // place, so they are derived from the services now, while those still exist.
@@ -273,8 +273,8 @@ impl Tx<'_> {
         self.own_record(kind::POLICY, own)?.map_or(Ok(()), |record| self.put_record(&record, Origin::Taken))
     }
 
-    /// Adopts a later version of this host's policy that a peer has returned, before that record is stored. The rules that
-    /// root has written meanwhile stay.
+    /// Merges a newer version of this host's policy, which a peer has returned, into the local policy. Call this before the
+    /// record is stored. Rules that root has written on this host in the meantime are kept.
     pub(crate) fn take_returned_policy(&self, own: PeerId, records: &[Record]) -> Result<(), StoreError> {
         let Some(returned) = records.iter().rfind(|record| record.key.kind == kind::POLICY && record.key.owner == own)
         else {

@@ -86,7 +86,7 @@ impl View<'_> {
         Ok(self.meta::<Option<PendingConfirm>>(PENDING_CONFIRM)?.flatten())
     }
 
-    /// Returns the classes that the services of [`Self::pending_confirm`] had.
+    /// Returns the options, such as traffic classes, that the services of [`Self::pending_confirm`] had before the change.
     pub(crate) fn kept_classes(&self) -> Result<OptionsByService, StoreError> {
         Ok(self.meta::<Option<KeptClasses>>(PENDING_CONFIRM)?.flatten().unwrap_or_default().classes)
     }
@@ -144,7 +144,7 @@ impl View<'_> {
         self.meta(TCP_CAPTURE)
     }
 
-    /// Returns where this host's firewall judges what it delivers, or `None` if that has not been decided yet.
+    /// Returns this host's delivery mode, or `None` if that has not been decided yet.
     pub(crate) fn delivery_mode(&self) -> Result<Option<DeliveryMode>, StoreError> {
         self.meta(DELIVERY_MODE)
     }
@@ -215,7 +215,7 @@ impl Tx<'_> {
     pub fn set_pending_confirm(&self, pending: Option<&PendingConfirm>) -> Result<(), StoreError> {
         let mut stored = serde_json::json!(pending);
         if let Some(pending) = pending {
-            // A service that was saved earlier keeps the classes that it had then.
+            // Save each service's options for the revert. Options that an earlier call has saved are not overwritten.
             let (earlier, current) = (self.kept_classes()?, self.service_options()?);
             let ids = pending.kept.iter().filter_map(|kept| Some(kept.was.as_ref()?.id));
             let classes = ids.map(|id| (id, earlier.get(&id).or(current.get(&id)).cloned().unwrap_or_default()));

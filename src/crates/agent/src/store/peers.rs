@@ -25,7 +25,7 @@ impl Parsed {
     }
 }
 
-/// Returns whether a peer's signed record announces the session, which every version from 0.3.0 on has.
+/// Returns whether a peer's signed record shows a release that supports sessions, which is 0.3.0 or later.
 pub(crate) fn has_session(peer: &PeerRow) -> bool {
     peer.body.as_ref().is_some_and(|body| version_has_session(&body.version))
 }

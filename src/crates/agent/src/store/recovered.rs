@@ -1,5 +1,5 @@
-//! This host's services, site and policy as peers have returned them after the loss of its database. These kinds of
-//! record are edited in parts, so they lose a change when an old copy is edited.
+//! This host's services, site and policy as peers have returned them after the loss of its database. An edit changes only part of
+//! such a record but rewrites all of it, so editing an outdated copy would lose newer changes.
 
 use super::{StoreError, Tx, View};
 use arctic_core::{model::PeerId, wire::record::kind};

@@ -28,7 +28,7 @@ impl View<'_> {
         )
     }
 
-    /// Does [`Self::services`] without the direct routes, which capture nothing.
+    /// Like [`Self::services`], but omits the direct routes, which capture nothing.
     pub(crate) fn capturing_services(&self) -> Result<Arc<[Service]>, StoreError> {
         let records = self.service_records()?;
         if records.iter().all(|record| record.options.kinds.is_empty()) {
@@ -37,7 +37,7 @@ impl View<'_> {
         Ok(records.iter().map(|record| record.capturing()).collect())
     }
 
-    /// Does [`Self::services`] with their options, and without copying them.
+    /// Like [`Self::services`], but includes each service's options and does not copy the services.
     pub(crate) fn service_records(&self) -> Result<Arc<[Arc<ServiceRecord>]>, StoreError> {
         self.cached_or_read(|lists| &mut lists.records, || self.read_services())
     }
@@ -89,7 +89,7 @@ impl View<'_> {
         let mut found = self.parse_services()?;
         let counted = self.owners_that_count(found.iter().map(|s| s.body.source_peer_id))?;
         found.retain(|s| counted.contains(&s.body.source_peer_id));
-        // The automatic services of a peer that has left hold nothing that an operator might want to keep.
+        // Omit the automatic services of peers that have left, because they hold nothing that an operator might want to keep.
         if found.iter().any(|s| s.body.automatic) {
             let members: BTreeSet<PeerId> = self.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
             found.retain(|s| !s.body.automatic || members.contains(&s.body.source_peer_id));

@@ -30,7 +30,7 @@ impl View<'_> {
             down.extend(membership::published_policy(self, peer)?.is_none().then_some(peer));
         }
         if !down.is_empty() {
-            // Earlier releases decline the offers inside their own.
+            // Only peers of release 0.3.0 or later can guard a network, because earlier ones decline offers inside their own.
             let mut sites = BTreeMap::new();
             for peer in self.trusted_peers()?.into_iter().filter(super::has_session) {
                 sites.insert(peer.peer_id, membership::site_record(self, peer.peer_id)?);
@@ -48,7 +48,7 @@ impl View<'_> {
     /// Returns the held networks whose traffic this host drops now.
     pub(crate) fn dropped_networks(&self, own: PeerId) -> Result<BTreeSet<Offer>, StoreError> {
         let Some(held) = self.held_networks()?.filter(|held| !held.is_empty()) else { return Ok(BTreeSet::new()) };
-        // A restored host also holds the networks that it routes, until it has caught up.
+        // Until it has caught up, a restored host also lists networks that it routes as held. Their traffic is not dropped.
         let guarded = Vec::from_iter(
             self.services()?.iter().filter(|s| s.body.fail_closed && s.body.source_peer_id == own).cloned(),
         );

@@ -1,11 +1,11 @@
-//! The cluster's webhooks. They are not records, because restricted members get every record.
+//! The cluster's webhooks. Their URLs are secret, so they are not records, which restricted members would receive too.
 
 use super::{StoreError, Tx, View};
 use std::collections::BTreeMap;
 
 const WEBHOOKS: &str = "webhooks";
 
-/// The URL of each webhook by its ID. A deleted one keeps its ID, so that no administrator brings it back.
+/// The URL of each webhook by its ID. A deleted one stays as `None`, so that a merge with an older list cannot restore it.
 pub(crate) type Webhooks = BTreeMap<String, Option<String>>;
 
 impl View<'_> {
@@ -15,7 +15,7 @@ impl View<'_> {
 }
 
 impl Tx<'_> {
-    /// Takes the additions and the deletions in `others`, and returns whether any was new.
+    /// Merges the additions and the deletions in `others` into the stored webhooks, and returns whether any was new.
     pub(crate) fn merge_webhooks(&self, mut others: Webhooks) -> Result<bool, StoreError> {
         let mut all = self.webhooks()?;
         others.retain(|id, url| all.get(id).is_none_or(|known| known.is_some() && url.is_none()));

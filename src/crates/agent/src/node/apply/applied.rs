@@ -102,8 +102,7 @@ impl ApplyProgress {
         off.into_iter().map(|family| HostSetting::forwarding(family).assignment()).collect()
     }
 
-    /// Waits for at most the duration `within` until this agent's reconcilers have applied the current revision of the
-    /// store.
+    /// Waits for at most the duration `within` until this agent's reconcilers have applied the current revision of the store.
     pub async fn applied_all_here(&self, within: Duration) -> AppliedReply {
         self.store.announce();
         let Revision(wanted) = *self.store.revision().borrow();
@@ -121,7 +120,7 @@ impl ApplyProgress {
         self.ask(peer, json!(request), request.wait_ms).await
     }
 
-    /// Waits until `peer`, which may be this agent, enforces a policy of the cluster.
+    /// Waits until `peer`, which may be this agent, enforces the requested version of the cluster's policy.
     pub async fn policy_applied(&self, peer: PeerId, request: PolicyApplied) -> AppliedReply {
         if self.local.identity().is_none_or(|own| own.peer_id != peer) {
             return self.ask(peer, json!(request), request.wait_ms).await;

@@ -1,4 +1,4 @@
-//! Installs the stored guards while no agent runs, so that they hold from boot (operations.md §5).
+//! Installs the stored fail-closed rules (guards) while no agent runs, so that they apply from boot (operations.md §5).
 
 use crate::{
     node::process::{config::Config, identity},
@@ -28,7 +28,7 @@ pub enum GuardError {
     Kernel(#[from] KernelError),
 }
 
-/// Installs both locks for the guards in the data directory. The caller must hold the lock on the host's kernel state.
+/// Installs the firewall rules and the routing lock for the stored guards. The caller must have locked the kernel state.
 pub async fn install_stored_guards(kernel: &dyn Kernel, config: &Config) -> Result<InstalledGuards, GuardError> {
     let (file, mut warnings) = (GuardFile::new(&config.data_dir, Findings::default()), vec![]);
     let guards = match file.load() {
@@ -74,14 +74,14 @@ pub async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError>
     reconcile::remove_routing_lock(kernel).await
 }
 
-/// Stores the exclusions of the applied rules whenever they change. It never returns.
+/// Saves the exclusions (the traffic that the guards let pass) whenever they change, for use at the next boot. Never returns.
 pub(super) async fn keep_exclusions(kernel: &dyn Kernel, file: &GuardFile, mut status: watch::Receiver<Status>) {
     let mut saved = None;
     loop {
         let ruleset = status.borrow_and_update().ruleset.clone();
         // The status has no guards before the first pass, and a host without guards needs no exclusions.
         if !ruleset.guards.is_empty() {
-            // The reconciler reads the same ports, and reports a failure.
+            // An error is ignored here, because the reconciler reads the same ports and reports the error.
             let server_ports = match kernel.leak_control() {
                 Some(control) => control.read_server_ports().await.unwrap_or_default(),
                 None => Default::default(),

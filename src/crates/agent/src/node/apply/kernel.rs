@@ -37,8 +37,7 @@ use tokio_util::sync::CancellationToken;
 
 /// How often the host names in the endpoints of peers are resolved again.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(20);
-/// The delay before the first retry if the engines fail to start. It doubles after each further failure
-/// (operations.md §2).
+/// The delay before the first retry if the engines fail to start. It doubles after each further failure (operations.md §2).
 const ENGINE_RETRY_FIRST: Duration = Duration::from_secs(1);
 /// The longest backoff between two attempts to start the engines.
 const ENGINE_RETRY_LONGEST: Duration = Duration::from_secs(60);
@@ -48,7 +47,7 @@ type Addresses = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// Removes all of Arctic's kernel state. If one step fails, the remaining steps still run.
 pub async fn clear_kernel_state(kernel: &dyn Kernel, mask: MarkMask) -> Result<(), KernelError> {
-    // The tables go last, so that they drop a datagram that would take plain routing with its old conntrack entry.
+    // Remove the nftables tables last. Until then they drop datagrams that would take plain routing with a stale conntrack entry.
     let policy = kernel.set_policy(&PolicyRouting::default()).await;
     if let Err(e) = kernel.delete_flows(bound_to_tunnel(mask)).await {
         tracing::warn!(

@@ -97,7 +97,7 @@ impl Invites {
         stored.await
     }
 
-    /// Fails if a peer would treat a restricted member as an administrator.
+    /// Fails if any peer is not known to enforce restrictions, because it could treat a restricted member as an administrator.
     pub fn check_restrictions_enforced(&self) -> Result<(), Refused> {
         let peers = self.store.read(|v| v.peers())?;
         let older: Vec<String> =
@@ -160,7 +160,7 @@ impl Invites {
         if cluster_id != cluster.cluster_id && !cluster.aliases.contains(&cluster_id) {
             return Err(invitation_refused(Reason::InvitationUnknown));
         }
-        // The cluster may have changed since the invitation was created, and the host must not get the license then.
+        // The cluster may have stopped enforcing restrictions since the invitation was created. The host then gets no license.
         if is_restricted
             && (self.check_restrictions_enforced().is_err()
                 || self.store.read(|v| membership::admission_mode(v))? != AdmissionMode::Approval)

@@ -402,7 +402,7 @@ impl ClusterLock {
     /// Returns the healthy trusted peers, excluding this agent.
     fn healthy_peers(&self) -> Result<BTreeSet<PeerId>, StoreError> {
         let (peers, own) = (self.store.read(|v| v.trusted_peers())?, self.local.identity().map(|own| own.peer_id));
-        // A restricted member cannot take the lock, and must not be able to withhold it.
+        // Restricted members are not asked. They cannot take the lock, and must not be able to block it by refusing a grant.
         let healthy = |peer: &PeerId| self.member.is_healthy(*peer) && !peer.is_restricted();
         Ok(peers.into_iter().map(|p| p.peer_id).filter(|peer| Some(*peer) != own && healthy(peer)).collect())
     }

@@ -75,7 +75,7 @@ impl HealthView {
         self.describe(peer, &Registry::ALL)
     }
 
-    /// Does [`Self::peer_health`] without the digests, for the checks that run all the time.
+    /// Like [`Self::peer_health`], but omits the registry digests, which makes it cheaper for the periodic checks.
     pub fn brief_health(&self, peer: PeerId) -> PeerHealth {
         self.describe(peer, &[])
     }
@@ -103,7 +103,7 @@ impl HealthView {
         PeerHealth {
             status,
             reason: match view.status {
-                // An agent that restarts with a wrong clock gets no heartbeat through, so its shutdown notice still stands.
+                // Report clock skew first. An agent that restarts with a wrong clock is never heard, so it still seems stopped.
                 PeerStatus::Unhealthy => {
                     self.clocks_apart(peer).or_else(|| view.has_stopped.then(|| "stopped".to_owned()))
                 }

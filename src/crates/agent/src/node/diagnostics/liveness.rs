@@ -66,10 +66,10 @@ impl Liveness {
         let Some(own) = self.local.identity() else { return };
         let targets = self.engines.forwarding.subscribe().borrow().targets_of(own.peer_id);
         let mut probes = JoinSet::new();
-        // Gossip judges the peers of idle links.
+        // Skip idle links, because gossip already tracks whether their peers are alive.
         let links = targets.into_iter().filter_map(|peer| self.reachability.link(peer));
         for link in links.filter(|link| !link.read(|state| state.machine.is_idle())) {
-            // An idle session counts as responding until it is tested, which would delay the link's verdict.
+            // Make the session test its paths too. An idle one counts as responding, which would delay marking the link down.
             self.engines.questions().inspect(|engines| engines.watch_paths(link.peer));
             probes.spawn(async move { (!responds(&link).await).then_some(link.peer) });
         }
@@ -87,7 +87,7 @@ impl Liveness {
     }
 }
 
-/// Probes a link. The link to a target gives up on its peer sooner than a request would.
+/// Probes a link, and returns false as soon as the link goes down, which for a target is sooner than the probe times out.
 async fn responds(link: &PeerLink) -> bool {
     let down = link.until(|state| (state.machine.state() == PathState::Down).then_some(()));
     tokio::select! {

@@ -99,7 +99,7 @@ impl<T: Serialize + DeserializeOwned> History<T> {
         self.write();
     }
 
-    /// Adds entries that reach the file only with the next [`Self::record`].
+    /// Adds entries in memory only. They are written to the file at the next call of [`Self::record`].
     pub(crate) fn record_in_memory(&self, entries: impl IntoIterator<Item = T>) {
         let mut kept = self.kept();
         let mut number = *self.newest.borrow();

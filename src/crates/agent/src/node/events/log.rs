@@ -106,7 +106,7 @@ impl EventLog {
         self.history.kept().back().map(|event| event.entry.at)
     }
 
-    /// Returns the time of the latest event that may stand for a changed record.
+    /// Returns the time of the latest event that may reflect a changed record, ignoring path, uplink and problem events.
     pub(crate) fn last_change_at(&self) -> Option<UnixTime> {
         let is_observation =
             |kind: &str| ["path.", "uplink.", "problem."].iter().any(|family| kind.starts_with(family));

@@ -84,7 +84,7 @@ struct Snapshot {
     choices: BTreeMap<ServiceId, Choice>,
     /// How often each reconciler has repaired drift.
     drift_repairs: BTreeMap<Reconciler, u64>,
-    /// How many escaped connections those repairs have ended.
+    /// How many TCP connections those repairs have ended, because they were opened while the rules were damaged.
     escaped: u64,
     ip_forwarding: IpForwarding,
 }
@@ -176,7 +176,7 @@ impl Snapshot {
                 news.push(NewEvent::new("service.failed", data.clone()));
             }
         }
-        // A service whose peer is silent has failed, although it stays applied.
+        // A service with a silent peer fails without a change of its applied version, so detect its recovery separately.
         let has_recovered = old.iter().any(has_failed) && !new.iter().any(has_failed);
         if let Some(version) = applied_version(new)
             && (has_recovered || applied_version(old) != Some(version))
@@ -342,7 +342,7 @@ impl HealthReports {
             if reported.is_some_and(|reported| reported.status == *status) {
                 continue;
             }
-            // An agent that has just started has not had time to hear from its peers.
+            // Delay the event for a peer that has never been heard, until this agent has run long enough to hear from it.
             let is_unknown = *status == PeerStatus::Unhealthy && !was_seen && reason.is_none();
             let known_at = is_unknown.then(|| Mono::from_duration(SILENCE_LIMIT));
             if let Some(due) = reported.map(ReportedHealth::due).max(known_at).filter(|due| *due > now) {

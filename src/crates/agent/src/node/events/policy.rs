@@ -31,11 +31,11 @@ pub(super) fn events<'a>(
     };
     let changes = Vec::from_iter(new.log.iter().filter(|change| !old.has_seen(change.id)));
     let mut removed = new.removed_since(old);
-    // A rule that a merge has left out is reported as a conflict.
+    // Rules that a merge has left out are reported below as a conflict, so they do not count as removed.
     removed.retain(|(_, text)| !new.left_out.contains(text));
     let mut events = vec![];
     for (place, Change { id, peer, actor, summary, .. }) in changes.iter().enumerate() {
-        // The last change also names the rules whose edit is unknown.
+        // Removed rules that cannot be attributed to any of the changes are listed in the event of the last change.
         let own = removed.extract_if(.., |(edit, _)| *edit == Some(*id) || place + 1 == changes.len());
         events.push(changed(*peer, actor, summary, own.map(|(_, text)| text).collect()));
     }

@@ -5,7 +5,7 @@ use crate::node::reports::{Severity, journal::Notice};
 /// Some chat services refuse a message of more than 2,000 characters.
 const TEXT_MAX_CHARS: usize = 1900;
 
-/// Returns a line for each notice, and removes the notices that must wait for the next message.
+/// Returns one line for each notice that fits into a message, and truncates `notices` to those. The rest are sent later.
 pub fn compose(notices: &mut Vec<Notice>) -> String {
     let (mut lines, mut length) = (vec![], 0);
     for Notice { name, problem, is_open, .. } in &*notices {
@@ -25,8 +25,8 @@ pub fn compose(notices: &mut Vec<Notice>) -> String {
     lines.join("\n")
 }
 
-/// Keeps chat services from reading mentions, links or markup in a text. They share no way to escape those, so characters
-/// that look alike stand in.
+/// Keeps chat services from interpreting mentions, links or markup in a text. They have no common escape syntax, so the special
+/// characters are replaced with lookalikes.
 pub fn literal(text: &str) -> String {
     let alike = |c: char| match c {
         '<' => '‹',

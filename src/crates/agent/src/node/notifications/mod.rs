@@ -1,7 +1,7 @@
 //! Posts the beginning and the end of each problem to the cluster's webhooks (operations.md §4).
 //!
-//! The administrators tell each other the webhooks and what each has been told. One of them posts the difference between
-//! that and the current problems, so there is no queue, and another can take over at any time.
+//! The administrators share the list of webhooks and a journal of what was posted to each. One of them posts the difference
+//! between that journal and the current problems, so there is no queue, and another can take over at any time.
 
 mod message;
 mod post;
@@ -31,11 +31,11 @@ use tokio::{sync::watch, task::JoinSet, time::sleep};
 use tokio_util::sync::CancellationToken;
 
 const WEBHOOKS_MAX: usize = 4;
-/// The pause after the first failed post. It doubles with each further one, up to `ATTEMPTS_MAX`.
+/// The pause after the first failed post. It doubles with each further failure, until `ATTEMPTS_MAX` posts have failed.
 const RETRY_FIRST: Duration = Duration::from_secs(5);
 /// After this many failures in a row, the same message is tried only once in `FAILURE_MEMORY`.
 const ATTEMPTS_MAX: u32 = 8;
-/// After this many, the agent leaves the webhook to another administrator.
+/// After this many failures in a row, the agent lets another administrator post to the webhook.
 const ATTEMPTS_BEFORE_HANDOVER: u32 = 3;
 /// How long failures are remembered if nothing is left to post.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60 * 60);
@@ -61,7 +61,7 @@ struct Failures {
     count: u32,
     retry_at: Mono,
     reason: String,
-    /// What was due at the last attempt.
+    /// The keys of the notices that were due at the last attempt.
     due: BTreeSet<String>,
 }
 
@@ -156,7 +156,7 @@ impl Notifier {
         Ok(Webhook { id: id.to_owned(), origin: url.origin(), posted_by: Some(name), failure })
     }
 
-    /// Takes the message of another administrator.
+    /// Merges the webhooks, journals and delivery failures that another administrator has sent.
     pub async fn receive(&self, from: PeerId, body: &[u8]) -> Result<(), Refused> {
         let malformed = |_| Refused::new(Code::InvalidRequest, "the list of webhooks is malformed");
         let Message { webhooks, journals, failing } = serde_json::from_slice(body).map_err(malformed)?;
@@ -167,7 +167,7 @@ impl Notifier {
         let ids: Vec<String> = webhooks.keys().cloned().collect();
         let merged = self.merge(webhooks).await;
         if let Err(e) = &merged {
-            // The others must not wait for this host to post to a webhook that it could not save.
+            // Mark the webhooks that could not be saved as failing, so that another administrator posts to them.
             let known = self.store.read(|v| v.webhooks())?;
             for id in ids.into_iter().filter(|id| !known.contains_key(id)) {
                 let failures = Failures {
@@ -217,7 +217,7 @@ impl Notifier {
         lock(&self.failing).get(&poster)?.get(id).cloned()
     }
 
-    /// Returns the reachable administrator with the lowest ID, preferring those whose posts do not fail.
+    /// Chooses who posts to a webhook: the reachable administrator with the lowest ID, preferring those whose posts do not fail.
     fn poster(&self, id: &str) -> Option<PeerId> {
         let (members, failing) = (self.reports.reporting(), lock(&self.failing));
         let fails = |peer: &PeerId| failing.get(peer).is_some_and(|failing| failing.contains_key(id));
@@ -290,7 +290,7 @@ impl Notifier {
         id
     }
 
-    /// Brings `doctor` and the other administrators up to date.
+    /// Drops the state of deleted webhooks, updates the `doctor` findings, and sends the state to the other administrators.
     fn publish(&self, courier: &mut Courier) -> Result<(), StoreError> {
         let (own, webhooks) = (self.local.participant()?.identity.peer_id, self.store.read(|v| v.webhooks())?);
         self.journals.lock().retain(|id, _| webhooks.get(id) != Some(&None));

@@ -39,7 +39,7 @@ pub struct Url {
 }
 
 impl Url {
-    /// Fails with what the URL must be.
+    /// Parses a webhook URL. The error describes the form that the URL must have.
     pub fn parse(text: &str) -> Result<Self, &'static str> {
         const FORM: &str =
             "a URL such as https://chat.example.com/hooks/SECRET, of at most 2048 ASCII characters and without spaces";

@@ -152,7 +152,7 @@ impl HostBackup {
     /// backup.
     pub fn newer_license(&self, data_dir: &Path, roots: &TrustRoots) -> Option<LicenseDocument> {
         let saved = self.license.as_ref()?;
-        // A missing or damaged database is the usual reason for a restore.
+        // Ignore read errors, because a missing or damaged database is the usual reason for a restore.
         let present = stored_license(&data_dir.join(DATABASE)).ok()??;
         let dates = |license: &LicenseDocument| (license.issued_at(), license.expires_at());
         let is_renewal = present.customer_id() == saved.customer_id() && dates(&present) > dates(saved);
@@ -180,7 +180,8 @@ pub fn restore_from(
     let newer_license = backup.newer_license(data_dir, roots);
     let is_behind = backup.has_peers() && !allow_changes;
     let own = backup.identity.peer_id;
-    // A host that is alone, then and now, carries no traffic, and its operator gets exactly what the backup has.
+    // Keep the host's current guards, which may be newer than the backup's. A host that had no peers then and has none now
+    // carries no traffic, so it gets exactly what the backup has.
     let later = GuardFile::new(data_dir, Default::default())
         .read()
         .filter(|saved| saved.peer_id == own && (saved.has_peers || backup.has_peers()));
@@ -193,7 +194,7 @@ pub fn restore_from(
         // not be reverted.
         tx.set_pending_confirm(None)?;
         tx.confirm_remote_changes(None)?;
-        // The invitations may have been revoked or used up since.
+        // Delete the invitations, because they may have been revoked or used up since the backup.
         tx.set_invitations(&Default::default())?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;
         let Some((license, own)) = newer_license.as_ref().zip(tx.peer(backup.identity.peer_id)?) else { return Ok(()) };
@@ -279,7 +280,7 @@ pub(in crate::node) fn belongs_to(view: &View<'_>, identity: &Identity) -> Resul
     if wrote(&own)? {
         return Ok(true);
     }
-    // After a database was lost, the agent's own record may have been received back from a peer.
+    // After a database loss, the own record may have come back from a peer. Accept that unless another peer's record is local.
     for row in view.peers()? {
         if wrote(&row)? {
             return Ok(false);

@@ -67,7 +67,7 @@ fn replace(path: &Path, token: &str) -> io::Result<()> {
         fs::DirBuilder::new().recursive(true).mode(0o755).create(parent)?;
     }
     let partial = path.with_extension("new");
-    // A file left by a killed agent may have any mode.
+    // Remove a temporary file that a killed agent left behind, because its permissions could be too wide.
     if let Err(e) = fs::remove_file(&partial)
         && e.kind() != io::ErrorKind::NotFound
     {

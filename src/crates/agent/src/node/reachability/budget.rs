@@ -1,4 +1,4 @@
-//! The host's budget for automatic handshakes, and for dialling peers that have not responded before.
+//! A token bucket that limits the rate of automatic handshakes, and of dialling peers that have not responded before.
 
 use arctic_core::model::{Mono, TokenBucket};
 use std::time::Duration;

@@ -105,13 +105,13 @@ async fn receive(
             Frame::Requests(bytes) => (&mut served, bytes),
             Frame::Responses(bytes) => (&mut sent, bytes),
             Frame::Probe(probe) => {
-                // If the queue is full, the frames in it will show the peer just as well that the channel works.
+                // Drop the echo if the queue is full. The queued frames show the peer just as well that the channel works.
                 let _ = echoes.try_send(Frame::Echo(probe.sent_at));
                 continue;
             }
             _ => continue,
         };
-        // One HTTP/2 connection may end while the other goes on.
+        // Ignore write errors, because one HTTP/2 connection may end while the other goes on.
         let _ = if bytes.is_empty() { to.shutdown().await } else { to.write_all(&bytes).await };
     }
 }

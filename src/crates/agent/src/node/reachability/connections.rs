@@ -36,13 +36,13 @@ const CALL_BACKS_MAX: usize = 1024;
 const CALL_BACK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on connections that wait for the API server.
 const WAITING_MAX: usize = 64;
-/// How long one relay is asked alone for a peer that has no link.
+/// When connecting to a peer that has no link, how long one relay is tried before the next is tried in parallel.
 const RELAY_HEAD_START: Duration = Duration::from_millis(250);
 const RELAY_TIMEOUT: Duration = Duration::from_secs(5);
 
 type Arrival = (BoxStream, SocketAddr);
 
-/// Connections on which a peer speaks first although it did not connect to the API port.
+/// Connections that the API server must serve although its port did not accept them, such as reverse connections.
 pub struct Arrivals {
     sender: mpsc::Sender<Arrival>,
     receiver: Mutex<Option<mpsc::Receiver<Arrival>>>,
@@ -128,7 +128,7 @@ impl Reachability {
         let chosen = link.channel(Need::Tcp).await.map_err(RequestError::Io)?;
         match chosen.path {
             ChannelPath::Relay(relay) => {
-                // The link probes the relay, because requests may all be using the session, and would not notice its failure.
+                // Make the link probe the relay. If all requests use the session, nothing else would notice a failed relay.
                 link.update(|state, now| state.machine.request_probe(now));
                 Ok(Connection::to(peer, self.connect_via(relay, peer, purpose).await?))
             }
@@ -182,7 +182,7 @@ impl Reachability {
         relayed.map_err(|_| RequestError::Timeout)?.unwrap_or_else(|| Err(no_relay()))
     }
 
-    /// Opens a connection in the same direction as a channel that is not relayed.
+    /// Opens a connection on the path of a channel that is not relayed, by dialling its endpoint or asking the peer to dial.
     async fn connect_beside(&self, link: &PeerLink, chosen: Chosen) -> Result<Connection, RequestError> {
         if let ChannelPath::Endpoint(endpoint) = &chosen.path {
             return self.client.connect(endpoint).await;

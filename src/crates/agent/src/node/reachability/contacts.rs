@@ -27,7 +27,7 @@ impl Reachability {
         lock(&self.contacts).get(&peer).copied().unwrap_or_default()
     }
 
-    /// Returns whether this host knows only from its anchors that a peer is alive. Diagnostics leave such peers alone.
+    /// Returns whether this host knows only from its anchors that a peer is alive. Diagnostics do not probe such peers.
     pub fn is_left_to_anchors(&self, peer: PeerId) -> bool {
         matches!(self.contact(peer), Contact::Reported { .. })
             && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))

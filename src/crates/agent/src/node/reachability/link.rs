@@ -24,7 +24,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How long a request waits for a path. It covers a connection and a TLS handshake that both take as long as they may.
+/// How long a request waits for a path. It is the sum of the timeouts for connecting and for the TLS handshake.
 const PATH_TIMEOUT: Duration = CONNECT_TIMEOUT.saturating_add(ANSWER_TIMEOUT);
 /// The limit on channels that one peer has dialled, including those that only finish their requests.
 const ACCEPTED_MAX: usize = 32;

@@ -43,7 +43,7 @@ use tracing::Instrument;
 
 /// The number of administrators, and of restricted members, that a link may ask to relay.
 const RELAYS_MAX: usize = 3;
-/// The number of relays that a session is given, so that one that fails has a successor.
+/// The number of relays that a session is given, so that it has a spare if one fails.
 const SESSION_RELAYS_MAX: usize = 2;
 /// The shortest time between two updates of a link's paths by its driver.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
@@ -56,7 +56,7 @@ const RETIRED_LIFETIME: Duration = Duration::from_secs(10 * 60);
 /// How long an accepted channel waits for the caller to be trusted. The two sides of a handshake do not finish it at
 /// the same moment.
 const TRUST_WAIT: Duration = Duration::from_secs(1);
-/// How long a caller may take to prove its key, and how long an untrusted caller's channel then lasts.
+/// How long a caller may take to prove its key, and how long the channel then stays open if the caller is not trusted.
 const STRANGER_TIMEOUT: Duration = Duration::from_secs(10);
 /// The limit on channels that wait for the API server to take their requests.
 const INBOUND_WAITING_MAX: usize = 1024;
@@ -77,7 +77,7 @@ pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 /// What the links need from the store. Reading it for each request would be slow in a large cluster.
 #[derive(Default)]
 struct Stored {
-    /// Each trusted peer, and whether it has the session.
+    /// Each trusted peer, and whether its release supports sessions.
     trusted: BTreeMap<PeerId, bool>,
     has_uplinks: bool,
     /// Whether peers reject this agent because another one has the same identity.
@@ -162,7 +162,7 @@ impl Reachability {
         self.links.proven.subscribe()
     }
 
-    /// Wakes everything that reads the sessions, which exist from now on.
+    /// Wakes the links and everything else that reads sessions, because sessions exist only once the engines have started.
     pub fn on_engines_started(&self) {
         self.engines.questions().inspect(|engines| engines.on_upkeep_changed());
         self.path_changes.send_replace(());
@@ -173,13 +173,13 @@ impl Reachability {
         self.store.read(|v| v.peer(peer)).ok().flatten()
     }
 
-    /// Returns the link to a peer, or `None` if the peer is unknown or its signed record shows an older release.
+    /// Returns the link to a peer, starting it if needed, or `None` if the peer is unknown or its release has no channels.
     pub fn link(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
         match self.row(peer) {
             Some(row) if row.trusted && accepts_channels(&row) => Some(self.link_of(&row)),
             Some(row) if row.trusted => {
-                // A peer that has just been upgraded dials before its new record arrives. One that was downgraded has
-                // no channel.
+                // The record shows a release without channels. Keep the link if it has a channel anyway, because an upgraded peer
+                // dials before its new record arrives. Otherwise the peer was downgraded, so end the link.
                 let link = self.links.get(peer)?;
                 if link.read(|state| state.machine.chosen().is_none()) {
                     self.links.end(peer);
@@ -228,7 +228,7 @@ impl Reachability {
         let (relays, stored) = (few_of_each_role(&members), self.stored());
         let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
         link.update(|state, now| {
-            // The session keeps the relays that it has, however their RTTs vary.
+            // Sort the session's current relays ahead of new ones, so that varying RTTs do not change the choice.
             let place = |id: &PeerId| state.session_relays.iter().position(|given| given == id).unwrap_or(usize::MAX);
             let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&ChannelPath::Relay(*id));
             for_session.sort_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
@@ -246,7 +246,7 @@ impl Reachability {
         few_of_each_role(&self.possible_relays(peer))
     }
 
-    /// Returns whether a trusted peer's signed record announces the session.
+    /// Returns whether `peer` is trusted and its signed record shows a release that supports sessions.
     pub fn has_session(&self, peer: PeerId) -> bool {
         self.stored().trusted.get(&peer) == Some(&true)
     }
@@ -256,7 +256,7 @@ impl Reachability {
         let Some(engines) = self.engines.questions().filter(|_| self.has_session(peer)) else {
             return Default::default();
         };
-        // A session leads to whichever of two agents with one identity has opened it last, but TCP stays with the first.
+        // Ignore the session if two agents share an identity. It leads to the last one to open it, but TCP stays with the first.
         if self.stored().is_contested || self.member.status_and_view(peer).1.is_some_and(|view| view.has_two_copies) {
             return Default::default();
         }
@@ -302,8 +302,8 @@ impl Reachability {
         Ok(secured)
     }
 
-    /// Accepts a channel at the API port. If the caller is not trusted, this runs the channel for a short time, and so
-    /// within the API server's limit on connections.
+    /// Accepts a channel at the API port. The channel of an untrusted caller runs inside this call and only for a short time, so
+    /// that it counts against the API server's limit on connections.
     pub async fn accept_channel(&self, begun: StartHandshake<Prefixed>, source: IpAddr) -> io::Result<()> {
         let identity = self.local.identity().ok_or(io::ErrorKind::NotConnected)?;
         let greeted = async {
@@ -326,7 +326,7 @@ impl Reachability {
         let _ = timeout(TRUST_WAIT, trusted).await;
         let (channel, served, pump) = channel::prepare().await?;
         let inbound = Inbound { stream: Box::new(served), source, key, is_trusted: row.is_some() };
-        // Without an API server the peer sees at once that it cannot send requests on this channel.
+        // If no API server takes the stream, it is dropped, and the peer sees at once that it cannot send requests.
         let _ = self.links.inbound.try_send(inbound);
         let Some(row) = row else {
             drop(channel);
@@ -488,7 +488,7 @@ impl Running {
         self.report_relay();
     }
 
-    /// Tells the engines that a relayed channel has opened or ended, so that their pooled connections follow it.
+    /// Tells the engines that a relayed channel has opened or ended, so that they can update their pooled connections.
     fn report_relay(&self) {
         let engines = self.this.upgrade().and_then(|this| this.engines.questions());
         if let (ChannelPath::Relay(_), Some(engines)) = (&self.path, engines) {
@@ -496,7 +496,7 @@ impl Running {
         }
     }
 
-    /// Tells a relayed peer this host's private address, so that it finds out whether the two are neighbours.
+    /// Sends a relayed peer this host's private address, which the peer tries in case both hosts are in the same network.
     fn offer_address(&self) {
         let (&ChannelPath::Relay(relay), Some(this)) = (&self.path, self.this.upgrade()) else { return };
         let (link, id) = (self.link.clone(), self.id);

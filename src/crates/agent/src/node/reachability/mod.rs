@@ -187,7 +187,7 @@ impl Reachability {
         self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.has_only_session(self.clock.mono())))
     }
 
-    /// Returns whether no TCP connection without a relay responds, as far as this agent knows.
+    /// Returns whether the peer cannot be reached over TCP without a relay, as far as this agent knows.
     pub fn is_overdue(&self, peer: PeerId) -> bool {
         match self.links.get(peer) {
             Some(link) => link.read(|state| state.machine.channel_for(Need::Direct, self.clock.mono()).is_none()),
@@ -203,7 +203,7 @@ impl Reachability {
         }
     }
 
-    /// Refuses a request that only released agents need, if its sender has announced the session.
+    /// Refuses a request that only agents of version 0.2.0 and earlier need, if its sender's release supports sessions.
     pub fn check_released(&self, peer: PeerId) -> Result<(), Refused> {
         if self.has_session(peer) {
             return Err(Refused::new(Code::Conflict, "only agents of version 0.2.0 and earlier may make this request"));
@@ -318,7 +318,7 @@ impl Detours for WeakDetours {
             link.update(|state, now| {
                 state.path_events.push(change, now);
                 if change.is_preferred {
-                    // Whatever has moved the session may have cut the TCP channel.
+                    // Probe the TCP channel, because whatever made the session change its path may have broken the channel too.
                     state.machine.request_probe(now);
                 }
             });

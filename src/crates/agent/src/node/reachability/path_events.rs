@@ -1,4 +1,4 @@
-//! Records the changes of a session's paths as events, at a rate that a flapping path cannot raise.
+//! Records the changes of a session's paths as events, with a rate limit so that a flapping path cannot flood the log.
 
 use super::Reachability;
 use crate::node::{events::log::NewEvent, state::peers};

@@ -1,5 +1,5 @@
-//! The HTTP client for requests to other agents. A channel proves who sends. In plain HTTP, identity and handshake
-//! requests are unsigned, and all others are signed by this peer.
+//! The HTTP client for requests to other agents. On a channel, TLS authenticates the sender. In plain HTTP, identity and
+//! handshake requests are unsigned, and all others are signed by this peer.
 
 use crate::store::Author;
 use arctic_cluster::handshake::{ANSWER_TIMEOUT, CONNECT_TIMEOUT};

@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 /// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
-/// The limit on channels that one request tries. A new address kills the channels of both directions at once.
+/// The most channels that one request tries. It may need several, because an address change breaks both directions' channels.
 const CHANNELS_TRIED_MAX: usize = 4;
 
 /// Returns the error for a request that got no response. `sent` says whether the peer may have acted on it.
@@ -137,11 +137,11 @@ where
         let outcome = tokio::select! {
             biased;
             outcome = ask(Via::Channel(chosen.channel.requests)) => outcome,
-            // Gossip may be repeated, so it does not wait for its timeout in a channel that has died.
+            // Gossip is safe to repeat, so resend it on the new channel instead of waiting for a timeout on the dead one.
             () = replaced, if may_move && need != Need::Confirmed => continue,
         };
         match outcome {
-            // The channel had just ended, and the request has not left.
+            // The channel ended before the request was sent, so it is safe to retry on another channel.
             Err(RequestError::Io(_)) if may_move => {
                 link.update(|state, now| state.close(chosen.id, now));
             }

@@ -36,13 +36,13 @@ impl Reachability {
         *lock(&self.peers_on_reserve) = peers;
     }
 
-    /// Returns whether only a reserve, at either end, leads to a peer. Probes and requests for flows would use it up.
+    /// Returns whether only an exhausted uplink, at either end, leads to a peer. Probes and flows must then not use it.
     pub fn has_only_reserve(&self, peer: PeerId) -> bool {
         let session = || self.engines.questions()?.session(peer)?.preferred().copied();
         (self.is_on_reserve() || lock(&self.peers_on_reserve).contains(&peer)) && session().is_none()
     }
 
-    /// Connects for a channel to `peer`. The endpoint is that of the peer or of a relay.
+    /// Connects to the endpoint of `peer` or a relay, for a channel. For an administrator it falls back to exhausted uplinks.
     pub(super) async fn connect_for_requests(
         &self,
         peer: PeerId,

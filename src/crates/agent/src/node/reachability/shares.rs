@@ -1,7 +1,7 @@
-//! A limit on connections that no member can use up.
+//! A limit on connections that no single member can use up.
 //!
-//! A member's share depends on how much is still free, like the dynamic thresholds of a switch's shared buffer. A busy
-//! member thus gets much of an idle pool, and a member that holds nothing gets a place for as long as there is one.
+//! A member's share depends on how much is still free, like the dynamic thresholds of a switch's shared buffer. A busy member
+//! thus gets much of an idle pool, and a member without connections gets a slot as long as any is free.
 
 use arctic_core::model::{PeerId, lock};
 use std::{
@@ -17,7 +17,8 @@ enum Account {
 }
 
 impl Account {
-    /// A pair may take half of an idle pool, and a member three quarters. So no member fills the share of another.
+    /// Returns the account's limit while `free` slots are left. A pair can thus take half of an idle pool, and a member three
+    /// quarters, so no member can fill the share of another.
     fn limit(self, free: usize) -> usize {
         match self {
             Self::Pair(..) => free,
@@ -33,7 +34,7 @@ struct Pool {
 
 pub struct Shares(Arc<Mutex<Pool>>);
 
-/// One connection's place, which is freed when it is dropped.
+/// One connection's slot in the pool, which is freed when this value is dropped.
 pub struct Place {
     pool: Arc<Mutex<Pool>>,
     accounts: Vec<Account>,
@@ -44,7 +45,7 @@ impl Shares {
         Self(Arc::new(Mutex::new(Pool { free: places, held: BTreeMap::new() })))
     }
 
-    /// Takes a place for a connection of `from`, which leads on to `to` unless it ends at this host.
+    /// Takes a slot for a connection from `from` to `to`, or to this host if `to` is `None`. Returns `None` at a limit.
     pub fn take(&self, from: PeerId, to: Option<PeerId>) -> Option<Place> {
         let mut accounts = vec![Account::Member(from)];
         accounts.extend(to.into_iter().flat_map(|to| [Account::Member(to), Account::Pair(from.min(to), from.max(to))]));

@@ -116,7 +116,7 @@ pub struct Tickets {
 }
 
 impl Tickets {
-    /// Waits for the connection that presents `ticket`.
+    /// Registers `ticket` at once, and returns a future for the connection that presents it.
     pub fn receive(&self, ticket: Ticket) -> impl Future<Output = io::Result<BoxStream>> + use<> {
         let (sender, receiver) = oneshot::channel();
         let mut expected = lock(&self.expected);

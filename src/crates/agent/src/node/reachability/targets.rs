@@ -165,7 +165,7 @@ impl PathWatcher {
         *seen = current;
     }
 
-    /// Tells a link if its peer has lost UDP.
+    /// Refreshes the target's `auto` choice, waking the event observer if it changed, and tells the link if UDP has failed.
     fn report_delivery(&self, peer: PeerId, target: &mut Target, tunnel: &TunnelState) {
         let transport = self.engines.choice_for(peer).map(|choice| choice.transport);
         if std::mem::replace(&mut target.choice, transport) != transport {

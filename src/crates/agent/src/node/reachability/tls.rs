@@ -84,7 +84,7 @@ pub struct Tls {
 
 impl Tls {
     pub fn new(rng: Rng) -> Self {
-        // rustls wants a static reference, and a process has one agent.
+        // rustls needs a static reference. The leak is harmless, because a process has only one agent.
         let random: &'static Random = Box::leak(Box::new(Random(Mutex::new(rng))));
         Self {
             provider: CryptoProvider {

@@ -35,7 +35,7 @@ pub(super) fn summarize(hosts: &mut [Host]) {
     }
 }
 
-/// Every host declines a wrong offer. It is listed at the host that makes it, or else at the first one that declines it.
+/// Lists each wrong offer once, although every host declines it: at the offering host, or else at the first that declines it.
 fn list_offers_once(hosts: &mut [Host]) {
     let network = |problem: &Problem, start| {
         let rest = problem.cause.strip_prefix(start).filter(|_| problem.id == "site.offers")?;

@@ -28,7 +28,7 @@ pub struct Courier {
     requests: JoinSet<(PeerId, Option<u16>)>,
 }
 
-/// One run of an administrator's agent, for as long as it is healthy.
+/// The delivery state for one administrator. It is reset when that agent restarts or becomes unhealthy.
 #[derive(Default)]
 struct Recipient {
     instance: String,

@@ -30,7 +30,7 @@ pub struct Notice {
     pub name: String,
     pub problem: Problem,
     pub is_open: bool,
-    /// The time of the notice. It is later than that of the notice which this one replaces, whatever the clocks say.
+    /// The time of the notice. It is always later than that of the notice which it replaces, even if the clocks disagree.
     at: UnixTime,
     flaps: u32,
 }
@@ -51,7 +51,7 @@ impl Notice {
     }
 }
 
-/// The last notice that an audience has had about each problem.
+/// The last notice about each problem that was sent to one recipient, which is the event log or a webhook.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Journal(BTreeMap<String, Notice>);
 
@@ -81,7 +81,7 @@ pub struct Sightings {
     first_at: Option<Mono>,
     present: BTreeMap<String, (Mono, Notice)>,
     gone: BTreeMap<String, Mono>,
-    /// The hosts that cannot be judged now.
+    /// The hosts that are or just were unreachable. Their problems are not reported as ended.
     unsettled: BTreeSet<PeerId>,
 }
 
@@ -99,7 +99,7 @@ impl Sightings {
         self.unsettled = unsettled;
     }
 
-    /// Returns the notices that the journal's audience is due, beginning with the worst problem.
+    /// Returns the notices that the journal's recipient has not been sent yet, beginning with the worst problem.
     pub fn due(&self, Journal(told): &Journal, now: Mono, unix: UnixTime) -> Vec<Notice> {
         let is_recent = |notice: &&Notice| notice.is_open || unix.saturating_since(notice.at) < FLAP_MEMORY;
         let after = |last: &Notice| unix.max(last.at.plus(Duration::from_millis(1)));
@@ -123,7 +123,7 @@ impl Sightings {
         for (key, last) in told.iter().filter(|(key, last)| last.is_open && !self.present.contains_key(*key)) {
             let hold = END_AFTER.saturating_mul(4u32.saturating_pow(last.flaps)).min(END_AFTER_MAX);
             let ends = [Some(last.host), last.problem.peer];
-            // The problem of a path has not ended while one problem stands for all paths of either end.
+            // A path's problem has not ended if it was only merged into a summary of all paths of one of its ends.
             let stands_for_it = |(_, Notice { host, problem, .. }): &(Mono, Notice)| {
                 problem.peer == Some(*host) && problem.id == last.problem.id && ends.contains(&problem.peer)
             };

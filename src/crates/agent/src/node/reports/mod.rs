@@ -1,7 +1,7 @@
-//! Tells the administrators what is wrong with this host, and keeps what the other hosts tell (operations.md §4).
+//! Sends this host's problems to the administrators, and stores the reports of other hosts (operations.md §4).
 //!
-//! A report is a request and not a gossiped record. A host with a full disk could not write a record, release 0.2.0 would
-//! refuse that of a restricted member, and restricted members would learn the weaknesses of all others.
+//! A report is a request and not a gossiped record. A host with a full disk could not write a record, release 0.2.0 would refuse
+//! that of a restricted member, and restricted members would learn the weaknesses of all others.
 
 mod common_end;
 pub mod courier;
@@ -51,7 +51,7 @@ const BATCHES_PER_CHECK: u32 = 10;
 const FIGURES_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// How long the other hosts may take to notice that a host is back.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
-/// The checks that come out alike on every host, and are listed only for the first.
+/// The checks that have the same result on every host. Their problems are listed only for the first reachable host.
 const CLUSTER_WIDE: [&str; 5] =
     ["license.state", "license.limits", "member.restricted", "identity.duplicate", "service.state"];
 
@@ -138,7 +138,7 @@ impl Reports {
         })
     }
 
-    /// Takes a peer's report, which can only be about that peer.
+    /// Stores a peer's report under the sender's ID, so that a peer cannot report on another host.
     pub fn receive(&self, from: PeerId, body: &[u8]) -> Result<(), Refused> {
         let malformed = |_| Refused::new(Code::InvalidRequest, "the report is malformed");
         let message: Message = serde_json::from_slice(body).map_err(malformed)?;
@@ -149,7 +149,7 @@ impl Reports {
         Ok(())
     }
 
-    /// Keeps a host's latest report. New figures alone are not worth a write to flash.
+    /// Keeps a host's latest report. If only its figures have changed, the file is not rewritten, to limit flash wear.
     fn keep(&self, host: PeerId, message: Message) {
         let mut known = self.known.lock();
         let last = known.reports.get(&host).map(|(last, _)| last);
@@ -189,14 +189,14 @@ impl Reports {
         Ok(hosts)
     }
 
-    /// Adds to a host's report what it cannot report itself: its silence, and the `clock` for which it is rejected.
+    /// Builds a member's entry from its report, and adds what it cannot report itself: being unreachable, and clock skew.
     fn host(&self, own: PeerId, peer: &PeerRow, clock: Option<Check>) -> Host {
         let (id, name, health) = (peer.peer_id, peer.display_name(), self.health.brief_health(peer.peer_id));
         let is_reachable = health.status == PeerStatus::Healthy;
         let (message, heard_at) = self.known.lock().reports.get(&id).cloned().unzip();
         let mut report = message.map(|message| message.report).unwrap_or_default();
         if id != own && id.is_restricted() {
-            // An administrator might paste a command that the member has suggested.
+            // Replace the fixes that a restricted member suggests, because an administrator might run a malicious command.
             let fix = format!("arctic doctor --peer {}", shell_word(&name));
             report.problems.iter_mut().for_each(|problem| problem.fix.clone_from(&fix));
         }
@@ -241,7 +241,7 @@ impl Reports {
 
     async fn report(&self, rounds: &mut Rounds, courier: &mut Courier) -> Result<(), Refused> {
         let (own, mut others) = (self.local.participant()?.identity.peer_id, self.store.read(|v| v.trusted_peers())?);
-        // A peer that was downgraded would never withdraw its report.
+        // Drop the reports of removed peers, and of downgraded peers, which would never withdraw theirs.
         let reports = |id: &PeerId| others.iter().any(|peer| peer.peer_id == *id && crate::store::has_session(peer));
         self.known.lock().reports.retain(|id, _| *id == own || reports(id));
         others.retain(|peer| peer.peer_id != own);
@@ -285,14 +285,14 @@ impl Reports {
         Ok(Report { problems: problems.flatten().collect(), uplinks, on_reserve }.bounded())
     }
 
-    /// Records an event for each problem that has begun or ended.
+    /// Records an event for each problem that has begun or ended, and tells the links which peers have only exhausted uplinks.
     fn announce(&self) -> Result<(), Refused> {
         let mut current = vec![];
         let hosts = self.hosts()?;
         self.reachability
             .set_peers_on_reserve(hosts.iter().filter(|host| host.report.on_reserve).map(|host| host.id).collect());
         for Host { id, name, as_of, report, .. } in hosts {
-            // This time is not worth a write of its own. It is saved when the host falls silent, with that event.
+            // Update the report's time in memory only. It is saved with the next event, such as when the host falls silent.
             if let Some(((_, at), as_of)) = self.known.lock().reports.get_mut(&id).zip(as_of) {
                 *at = as_of;
             }

@@ -89,7 +89,7 @@ impl Problem {
     }
 }
 
-/// An uplink without its figures, which change all the time. The words are text, because a later release may add some.
+/// An uplink without its figures, which change all the time. Role and state are strings, as later releases may add values.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UplinkSummary {
     pub name: String,
@@ -120,7 +120,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Keeps the worst problems, and makes every text short and printable. The receiver does not rely on the sender for that.
+    /// Keeps only the worst problems, and makes every text short and printable. It is applied to received reports too.
     pub fn bounded(mut self) -> Self {
         self.problems.sort_by_key(|problem| problem.severity);
         let (mut counts, mut keys) = (BTreeMap::new(), BTreeSet::new());

@@ -32,7 +32,7 @@ impl<T: Default + Serialize + DeserializeOwned> Saved<T> {
         Self { path, value: Mutex::new(value), is_dirty: AtomicBool::new(false) }
     }
 
-    /// Locks the value. A change that is made this way is saved only with the next [`Self::edit`].
+    /// Locks the value without marking it as edited. A change is saved only by a flush after the next [`Self::edit`].
     pub fn lock(&self) -> MutexGuard<'_, T> {
         lock(&self.value)
     }

@@ -63,10 +63,10 @@ struct State {
     interfaces: Vec<UplinkFacts>,
     elsewhere: Vec<IpNet>,
     silent_peers: BTreeSet<PeerId>,
-    /// Whether the only session is with a peer that responds in no way, which may as well be the peer's fault.
+    /// Whether the only session's peer responds over neither UDP nor TCP. Silent uplinks are then not reported as faulty.
     only_peer_is_silent: bool,
     ration: reserve::Ration,
-    /// The period of the reserve and its uplinks, while it is open.
+    /// While channels may use the exhausted uplinks: the start of the current rationing period, and those uplinks.
     reserve: Option<(Mono, Vec<InterfaceId>)>,
     /// What the sockets and the engines were last told.
     egress: Egress,
@@ -155,7 +155,7 @@ impl Uplinks {
         }
     }
 
-    /// Reads the store and the kernel, and returns whether there are or were uplinks.
+    /// Updates the uplinks from the store and the kernel, and applies the result. Returns whether there are or were any.
     async fn refresh(&self) -> bool {
         let _reading = self.reading.lock().await;
         let (named, saved) = match self.store.read::<_, StoreError>(|v| Ok((v.uplinks()?, v.uplink_tallies()?))) {
@@ -245,7 +245,7 @@ impl Uplinks {
         self.report(state);
     }
 
-    /// Lets the channels take the exhausted uplinks while no other works. Each new period tries the others again.
+    /// Lets channels use the exhausted uplinks while no other works. Each new rationing period tries the other uplinks again.
     fn offer_reserve(&self, state: &mut State) {
         let exhausted = || state.uplinks.iter().filter(|uplink| uplink.state == UplinkState::Exhausted);
         let period = if exhausted().next().is_none() {
@@ -336,7 +336,7 @@ fn egress_of(uplinks: &[UplinkStatus], elsewhere: &[IpNet]) -> Egress {
     let link = |uplink: &UplinkStatus| {
         let facts = uplink.facts.as_ref()?;
         let mut addresses = facts.sources();
-        // The kernel's choice comes first. With a delegated prefix, it can be an address of the LAN.
+        // List the kernel's choice of IPv6 source first. With a delegated prefix, it can be an address of the LAN.
         for chosen in uplink.chosen_sources.iter().filter(|ip| ip.is_ipv6() && facts.has_best_ipv6_route) {
             addresses.retain(|ip| ip != chosen);
             addresses.insert(0, *chosen);

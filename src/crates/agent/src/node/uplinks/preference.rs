@@ -18,8 +18,8 @@ pub(super) fn choose(uplinks: &[UplinkStatus], current: Option<u8>) -> Option<u8
         (Reverse(uplink.preferred_by), is_other && uplink.preferred_by == 0, is_silent, uplink.cost(), is_other)
     };
     let best = uplinks.iter().filter(|uplink| uplink.state.is_usable()).min_by_key(rank)?;
-    // A session moves to a backup uplink even for a short pause. TCP connections would have to be dialled again, so the
-    // current uplink stays preferred while it is cheaper and sound.
+    // A session moves to a backup uplink even for a short outage, but following it would mean redialling TCP connections. The
+    // current uplink therefore stays preferred while it is cheaper and healthy.
     let is_sound =
         |uplink: &UplinkStatus| uplink.state.is_working() && uplink.paths.silent == 0 && uplink.degradation.is_none();
     let stays =
@@ -44,8 +44,8 @@ pub(super) struct Trials {
 }
 
 impl Trials {
-    /// `overdue` lists the peers that do not respond, and `has_failed` says whether a connection has failed by the
-    /// preferred uplink.
+    /// Returns the trial that is due now, if any. `overdue` lists the peers that do not respond, and `has_failed` says whether a
+    /// connection through the preferred uplink has failed.
     pub fn poll(&mut self, now: Mono, overdue: BTreeSet<PeerId>, has_failed: bool) -> Option<Trial> {
         let is_news = has_failed || !overdue.is_subset(&self.overdue);
         self.doubted_at = if is_news { Some(now) } else { self.doubted_at.filter(|_| !overdue.is_empty()) };

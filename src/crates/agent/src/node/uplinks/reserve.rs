@@ -1,11 +1,11 @@
-//! Rations the reserve, which keeps a host manageable when only exhausted uplinks are left. It does no I/O.
+//! Rations the reserve: the few bytes for which exhausted uplinks stay usable, so that a host can be managed. It does no I/O.
 
 use arctic_core::model::Mono;
 use std::time::Duration;
 
 const PERIOD: Duration = Duration::from_secs(60 * 60);
 const PERIOD_BYTES: u64 = 4_000_000;
-/// The part of each period in which the reserve stays open regardless, because other programs may use up its bytes.
+/// The reserve stays open for this long in each period even if its bytes are used up, because other programs may use them.
 const OPEN_AT_LEAST: Duration = Duration::from_secs(5 * 60);
 
 /// When the current period began, and what the exhausted uplinks had carried by then.
@@ -13,7 +13,7 @@ const OPEN_AT_LEAST: Duration = Duration::from_secs(5 * 60);
 pub(super) struct Ration(Option<(Mono, u64)>);
 
 impl Ration {
-    /// Returns the start of the current period if the reserve is open.
+    /// Begins a new period if one is due, and returns the start of the current period unless its ration is used up.
     pub fn poll(&mut self, now: Mono, carried: u64) -> Option<Mono> {
         self.0.take_if(|(since, _)| now - *since >= PERIOD);
         let (since, before) = *self.0.get_or_insert((now, carried));

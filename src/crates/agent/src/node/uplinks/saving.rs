@@ -1,5 +1,5 @@
-//! Decides when the bytes that the uplinks have carried are saved. A power failure loses what is not, but each write wears
-//! a router's flash, and the counts grow even while the agent is idle.
+//! Decides when the uplinks' byte counts are saved. A power failure loses unsaved counts, but each write wears a router's flash,
+//! and the counts grow even while the agent is idle.
 
 use super::UplinkStatus;
 use arctic_core::model::Tally;
@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 const INTERVAL: Duration = Duration::from_secs(12 * 60 * 60);
 const PAUSE: Duration = Duration::from_secs(10);
-/// A metered uplink is also saved after a hundredth of its allowance, within these bounds.
+/// A metered uplink's count is also saved each time it grows by 1 % of the allowance, clamped to these bounds.
 const STEP_MIN_BYTES: u64 = 10_000_000;
 const STEP_MAX_BYTES: u64 = 100_000_000;
 

@@ -19,7 +19,7 @@ json_words! {
     pub enum UplinkState {
         /// The uplink carries traffic, or would if there were any.
         Active, "active";
-        /// The uplink works, and its role keeps it in reserve.
+        /// The uplink works, but its role keeps it unused for now.
         Standby, "standby";
         /// No session shows whether the uplink works.
         Untested, "untested";
@@ -98,8 +98,8 @@ impl UplinkStatus {
         };
         self.preferred_by =
             reports.clone().filter(|report| report.preferred().is_some_and(|path| path.slot == Some(slot))).count();
-        // An idle session cannot judge, so one verdict is enough. It must single out this uplink, or else all sessions
-        // must share it, because the fault may lie at the peer's end.
+        // Idle sessions cannot detect degradation, so one session's verdict is enough if that session has another healthy uplink.
+        // Otherwise the fault may lie at the peer's end, so all sessions must agree.
         let verdict = |report: &SessionReport| {
             let working =
                 report.paths.iter().filter(|path| path.slot == Some(slot) && path.health <= PathHealth::Degraded);
@@ -223,7 +223,7 @@ impl UplinkStatus {
         Some(Finding::new(id, cause, fix))
     }
 
-    /// Warns that the allowance is running out. The warning stands when it has run out, so that it is not reported as over.
+    /// Warns that the allowance is running out. The warning remains after it has run out, or it would be reported as resolved.
     pub fn allowance_warning(&self, largest_clients: impl FnOnce() -> Vec<String>) -> Option<Finding> {
         let allowance =
             self.named.allowance_bytes.filter(|bytes| self.tally.bytes >= bytes * ALLOWANCE_WARN_PERCENT / 100)?;

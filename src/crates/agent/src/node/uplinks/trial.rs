@@ -51,7 +51,7 @@ impl Uplinks {
         overdue
     }
 
-    /// Returns the endpoints to try. Failed trials take turns among them, because any peer may be down.
+    /// Returns the endpoints to try. Each failed trial advances `turn`, which rotates the list, because any peer may be down.
     fn probe_targets(&self, overdue: &BTreeSet<PeerId>, turn: usize) -> Vec<(PeerId, Endpoint)> {
         let rows = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
         let mut all: Vec<_> =

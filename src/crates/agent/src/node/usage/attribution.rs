@@ -1,4 +1,4 @@
-//! Divides the bytes of each sample among the uplinks, in the shares in which those have carried the traffic of its peer.
+//! Attributes the bytes of each sample to the uplinks, in proportion to how much of that peer's traffic each has carried.
 
 use super::Period;
 use crate::node::UplinkStatus;

@@ -1,4 +1,4 @@
-//! Stores each hour in one block of the disk, as compressed JSON. An old process adds to the same files while it drains.
+//! Stores each hour as a file of compressed JSON that fits in one disk block. A draining process adds to the same files.
 
 use super::{KEPT_HOURS, Period};
 use arctic_core::model::Tally;

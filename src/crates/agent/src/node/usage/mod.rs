@@ -75,7 +75,7 @@ struct State {
     /// The keys are hours since 1970.
     unsaved: BTreeMap<u64, Period>,
     saved_at: Option<Mono>,
-    /// The uplinks' counters as far as they are in the record.
+    /// The uplinks' counters at the last sample. The next sample records how much they have grown.
     tallies: BTreeMap<String, Tally>,
     has_new_tallies: bool,
 }
@@ -117,7 +117,7 @@ impl UsageRecord {
             );
             state.has_new_tallies = true;
         }
-        // What was counted while the clock was far off, as after a boot without a battery, belongs to the present.
+        // Move bytes that were counted while the clock was far off, as after a boot without a clock battery, to the current hour.
         state
             .unsaved
             .extract_if(.., |hour, _| hour.abs_diff(hour_of(now)) > KEPT_HOURS)
@@ -130,7 +130,7 @@ impl UsageRecord {
         }
     }
 
-    /// Saves the record if that is worth a write to flash, or if it `is_last`. What cannot be written waits for the next time.
+    /// Saves the record if a save is due or `is_last` is set. Hours that cannot be written stay in memory for the next save.
     pub fn save(&self, now: Mono, is_last: bool) -> io::Result<()> {
         let mut state = lock(&self.state);
         let is_busy = state.unsaved.values().map(Period::bytes).sum::<u64>() >= SAVE_BYTES;

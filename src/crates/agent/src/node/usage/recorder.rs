@@ -19,8 +19,8 @@ use tokio_util::sync::CancellationToken;
 
 const DRAINING_INTERVAL: Duration = Duration::from_secs(5);
 
-/// It outlives the node in a process that drains, so it must hold neither the store nor the kernel. The kernel's monitor would
-/// put the old tables back over those of the new process.
+/// Samples the usage. It outlives the node in a draining process, so it must hold neither the store nor the kernel handle, whose
+/// monitor would restore the old nftables tables over those of the new process.
 pub struct Recorder {
     clock: Arc<dyn Clock>,
     meter: Arc<UsageMeter>,
@@ -40,7 +40,7 @@ impl Recorder {
         })
     }
 
-    /// Goes on recording in an old process, whose successor counts the uplinks.
+    /// Keeps recording in the old process of a reload until `drained`. The new process records the uplinks' own counters.
     pub async fn record_usage_until(self: Arc<Self>, drained: CancellationToken) {
         let mut is_last = false;
         while !is_last {
@@ -49,7 +49,7 @@ impl Recorder {
         }
     }
 
-    /// Records what has passed since the last sample. Without `current`, the uplinks are those of that sample.
+    /// Records the traffic since the last sample. If `current` is `None`, the uplinks of the last sample are used.
     pub fn sample(&self, used: &UsageByPeer, current: Option<Vec<UplinkStatus>>, is_last: bool) {
         let Some(engines) = self.engines.questions() else { return };
         let tallies = Vec::from_iter(current.iter().flatten().map(|uplink| (uplink.named.name.clone(), uplink.tally)));

@@ -7,7 +7,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-/// The most groups in memory. Beyond that, the smaller half joins the rest.
+/// The most groups in memory. Beyond that, the smaller half of them is merged into groups of the kind `Other`.
 const GROUPS_MAX: usize = 24_000;
 
 json_words! {
@@ -70,7 +70,7 @@ impl<'a> Summary<'a> {
             let payload: u64 = own().flat_map(|(_, bytes)| bytes).sum();
             let of_arctic = wire.get(name).map_or(payload, |wire| payload.max(*wire));
             let total = totals.get(name).copied().unwrap_or(of_arctic);
-            // Datagrams that were dropped in the agent's queue have never reached the uplink.
+            // Scale the payload down to the uplink's total, because datagrams dropped in the agent's queue never reached it.
             own().for_each(|(account, bytes)| {
                 self.count(
                     hour,

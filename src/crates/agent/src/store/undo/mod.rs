@@ -161,7 +161,7 @@ impl Tx<'_> {
         Ok(self.connection.execute("INSERT INTO meta (key, value) VALUES (?1, ?2)", row).map(drop)?)
     }
 
-    /// Keeps the remote changes for good, up to the one with the key `last` or else all of them.
+    /// Makes remote changes permanent by deleting their undo data, up to the key `last`, or all of them if it is `None`.
     pub(crate) fn confirm_remote_changes(&self, last: Option<&str>) -> Result<(), StoreError> {
         Ok(self
             .connection

@@ -69,7 +69,7 @@ fn named(parts: &Parts) -> Value {
 
 pub(super) fn of_service(body: &ServiceBody, options: &ServiceOptions) -> Parts {
     let (mut object, all) = (json!(body), json!(ServiceSettings::of(body, options)));
-    // A record leaves out the options that have their defaults, and spells the transport for earlier releases.
+    // Take these fields from the full settings, because a record omits default options and may name the transport differently.
     for &key in ServiceOptions::KEYS.iter().chain(&["transport_type"]) {
         object[key] = all[key].clone();
     }

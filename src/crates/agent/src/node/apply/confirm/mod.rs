@@ -1,5 +1,5 @@
-//! Reverts a change that nobody has confirmed in time, even if the agent restarts in between. The operator confirms one that
-//! was made with `--confirm-within` (compose.md §5), and any administrator's response confirms a remote one.
+//! Reverts a change that nobody has confirmed in time, even across a restart. The operator confirms a change made with
+//! `--confirm-within` (compose.md §5). A change made from another host is confirmed when an administrator responds to a probe.
 
 mod remote;
 
@@ -20,11 +20,9 @@ use arctic_host::env::Clock;
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
-/// The shortest time that an API client may request for confirming a configuration change before the agent reverts the
-/// change.
+/// The shortest time that an API client may request for confirming a configuration change before the agent reverts the change.
 pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
-/// The longest time that an API client may request for confirming a configuration change before the agent reverts the
-/// change.
+/// The longest time that an API client may request for confirming a configuration change before the agent reverts the change.
 pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
@@ -83,7 +81,8 @@ impl ConfirmTimer {
             Some((old, due)) if (&old.id, old.deadline) == (&pending.id, pending.deadline) => (pending, due),
             _ => {
                 let left = pending.deadline.saturating_since(clock.unix());
-                // The host has booted without its time, perhaps because the change has locked its operator out.
+                // A deadline this far away means that the host booted with an unset clock, so revert at once. The change may have
+                // locked the operator out.
                 let is_clock_unset = left > 2 * CONFIRM_MAX;
                 (pending, now + if is_clock_unset { Duration::ZERO } else { left.min(CONFIRM_MAX) })
             }

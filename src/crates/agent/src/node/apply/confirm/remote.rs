@@ -1,4 +1,4 @@
-//! Undoes a remote change after which this host hears no administrator (operations.md §6).
+//! Undoes a change that was made from another host if no administrator responds to this host afterwards (operations.md §6).
 
 use super::ConfirmTimer;
 use crate::{
@@ -20,7 +20,7 @@ const SETTLE: Duration = Duration::from_secs(1);
 /// The same delay after a change of the uplinks. It is longer, because connections need time to move to another uplink.
 const SETTLE_UPLINKS: Duration = Duration::from_secs(10);
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
-/// The first round asks only this many administrators, and later ones ask all.
+/// The number of administrators that the first round of probes goes to. Later rounds probe all of them.
 const FIRST_PROBES: usize = 4;
 
 /// Returns the members whose response confirms a change: the other administrators or, without any, the restricted members.
@@ -61,7 +61,7 @@ impl ConfirmTimer {
             *is_cut_off = false;
             return self.store.write_as_member(move |tx| tx.confirm_remote_changes(Some(&key)).map(|()| true)).await;
         }
-        // A change that has arrived meanwhile is judged first, and gets the rest of its own minute.
+        // If a newer change arrived meanwhile, wait for the rest of its own timeout, and then undo that one first.
         let Some((key, latest)) = self.store.read(|v| v.remote_changes())?.pop_last() else { return Ok(false) };
         let rest = latest.at.saturating_since(judged_at).min(HEARD_WITHIN);
         if timeout(rest, self.hear_administrator(author.peer_id, of_uplinks || latest.is_of_uplinks())).await.is_ok() {

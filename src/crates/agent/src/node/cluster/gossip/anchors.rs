@@ -23,7 +23,7 @@ impl GossipDriver {
         self.reachability.set_contacts(contacts.unwrap_or_default());
     }
 
-    /// Returns the header for a heartbeat to `peer`, or for the response to one.
+    /// Returns the roster header to attach to a heartbeat for `peer`, or to the response to its heartbeat.
     pub fn roster_note(&self, peer: PeerId) -> Option<(HeaderName, HeaderValue)> {
         let note = self.member.with(|member, _| member.gossip.roster_note(peer))?;
         Some((HeaderName::from_static(RosterNote::HEADER), note.to_string().try_into().ok()?))

@@ -1,5 +1,4 @@
-//! Drives the gossip state machine. It sends and receives requests, and commits merged records to the store before it
-//! responds.
+//! Drives the gossip state machine. It sends and receives requests, and commits merged records to the store before it responds.
 
 mod anchors;
 mod unchanged;
@@ -40,7 +39,7 @@ use tokio::task::JoinSet;
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::Instrument;
 
-/// The longest time between two reviews of the contacts and of the handshakes that wait.
+/// The longest time between two checks of which peers to stay in contact with and which handshakes are due.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `arctic cluster sync` waits for every trusted peer to respond to the gossip round that it starts.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
@@ -108,8 +107,7 @@ impl GossipDriver {
         let reply = match reply.ok_or_else(not_bootstrapped)?? {
             Ok(reply) => reply,
             Err(reject) => {
-                // If two agents use one identity, rejecting one of them may make the state machine send a request to
-                // the other.
+                // If two agents use one identity, rejecting one of them may make the state machine send a request to the other.
                 self.member.wake_driver();
                 if !matches!(reject, Reject::IdentityConflict) {
                     return Err(reject.into());
@@ -288,7 +286,7 @@ impl GossipDriver {
         let (link, outgoing) = (self.reachability.link(to), PeerRequest::post(op.path(), request.encode()));
         let answered = match (&link, &request) {
             (Some(link), Request::Heartbeat(heartbeat)) => self.send_heartbeat(link, heartbeat, &outgoing).await,
-            // Gossip alone is no reason to open a session with a peer that is left to the anchors.
+            // Prefer TCP. Gossip alone is no reason to open a session with a peer to which this host keeps no connection.
             _ if !self.reachability.contact(to).is_kept() => {
                 self.reachability.gossip(to, link.as_deref(), Need::Heartbeat, &outgoing).await
             }
@@ -312,7 +310,7 @@ impl GossipDriver {
             }
             Err(refused) => Err(refused.text.clone()),
         };
-        // This was the last request to a removed peer, so its endpoint is no longer needed.
+        // If the peer has been removed, this was the last request to it, so its endpoint is no longer needed.
         if self.store.read(|v| v.peer(to)).is_ok_and(|known| known.is_none()) {
             self.reachability.forget(to);
         }
@@ -480,7 +478,7 @@ impl GossipDriver {
     }
 }
 
-/// Returns whether an event only adds what a new member causes. Nothing that restricts traffic waits for such records.
+/// Returns whether an event only adds the routine records of a new member. They restrict no traffic, so they can be batched.
 fn is_part_of_join(tx: &Tx<'_>, event: &Event) -> bool {
     let is_addition = |record: &Record| {
         let is_routine = match record.key.kind.as_str() {

@@ -1,5 +1,5 @@
-//! Shortens the heartbeats of an idle cluster (cluster.md §6). A heartbeat usually differs from the last one only in its
-//! time, so a fingerprint stands for it. The gossip state machine always sees whole heartbeats.
+//! Shortens the heartbeats of an idle cluster (cluster.md §6). A heartbeat usually differs from the last one only in its time, so
+//! only its fingerprint is sent. The gossip state machine always sees full heartbeats.
 
 use super::GossipDriver;
 use crate::node::reachability::{
@@ -33,7 +33,7 @@ impl GossipDriver {
         Some(Heartbeat { facts: view.heard?, digests: view.registries?, lives: Default::default(), stopping: false })
     }
 
-    /// Sends `heartbeat`, for which `whole` is the request, and returns a response with the peer's whole heartbeat.
+    /// Sends `heartbeat` as a fingerprint if possible, or else as the request `whole`. The result is always the full response.
     pub(super) async fn send_heartbeat(
         &self,
         link: &PeerLink,
@@ -61,13 +61,13 @@ impl GossipDriver {
         let time = answer.headers.get(HEADER_TIMESTAMP).and_then(|text| text.to_str().ok()?.parse().ok());
         match (answer.status, time) {
             (204, Some(time)) => {
-                // Only one of two idle peers sends heartbeats, so this response may be the only sight of the other's clock.
+                // Record the peer's clock. Only one of two idle peers sends heartbeats, so there may be no other sample.
                 self.health.note_clock(link.peer, UnixTime::from_ms(time), self.env.clock.unix());
                 link.update(|state, _| state.machine.handle_round_trip(answer.round_trip));
                 let body = Reply::Heartbeat(at(expected, UnixTime::from_ms(time))).encode().into();
                 Ok(PeerAnswer { status: 200, body, ..answer })
             }
-            // The peer does not know this heartbeat, or its refusal must be signed for the whole request.
+            // Send the full heartbeat. The peer does not know the fingerprint, or must sign its refusal over the full request.
             (409, _) => send(whole).await,
             _ => Ok(answer),
         }

@@ -87,7 +87,7 @@ impl CachedContext {
 
 /// Runs handshakes, as either the initiator or the responder. A handshake makes two agents trust each other.
 pub struct Handshakes {
-    /// The running requests of `up --join`. See [`crate::node::joining`].
+    /// Tracks the running requests of `up --join`. While there is one, this agent counts as the joining side of a handshake.
     pub joins: tokio_util::task::TaskTracker,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
@@ -407,7 +407,7 @@ impl Handshakes {
         let here = context.here(self.local.own(&participant));
         let pending = self.responder().handle_finish(here, &finish, clock.mono()).inspect_err(log)?;
         let (answer, is_reverse) = self.call_back(&pending).await;
-        // The store may have changed during the callback.
+        // Read the context again, because the store may have changed during the callback.
         let context = self.handshake_context(&participant)?;
         let mut rng = self.ids.fork_rng();
         let (response, accepted) = self

@@ -123,7 +123,7 @@ impl Membership {
         Ok(Arc::new(minted))
     }
 
-    /// Returns the identity with which this host redeems an invitation. A restricted member's id says that it is one.
+    /// Loads or creates the identity for redeeming an invitation. Fails unless both or neither are of a restricted member.
     fn identity_for(&self, invitation: &Invitation) -> Result<Arc<Identity>, Refused> {
         let (dir, now) = (&self.config.data_dir, self.env.clock.unix());
         if invitation.is_restricted && identity::load(dir).map_err(Refused::internal)?.is_none() {

@@ -62,7 +62,7 @@ impl Membership {
                 let foreign = tx.all_records()?.into_iter().map(|r| r.key).filter(|k| k.owner != author.peer_id);
                 let foreign: Vec<RecordKey> = foreign.collect();
                 membership::start_new_cluster(tx, &author, &foreign, id, now)?;
-                // Reverting an unconfirmed change would restore services of the old cluster.
+                // Discard the undo data of unconfirmed changes, because a revert would restore services of the old cluster.
                 tx.confirm_remote_changes(None)?;
                 tx.set_pending_confirm(None)
             })

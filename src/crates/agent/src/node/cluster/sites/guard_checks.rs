@@ -26,7 +26,7 @@ pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Ve
         let fix = "Create them again with `arctic notifications add`, `arctic uplinks add` or `arctic peers invite`.";
         found.push(Finding::new("database.lost", cause, fix));
     }
-    // A host that is no target may well be closed on purpose.
+    // Report a policy that allows nothing only on a target peer. Any other host may refuse all traffic on purpose.
     if view.policy(own)?.as_ref().is_some_and(refuses_everything)
         && view.services()?.iter().any(|s| s.body.targets().any(|target| target == own))
     {

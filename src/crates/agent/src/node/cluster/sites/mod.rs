@@ -33,13 +33,14 @@ use tokio_util::sync::CancellationToken;
 
 /// How long further changes are awaited, so that a burst of them is handled in one pass.
 const COALESCE: Duration = Duration::from_millis(100);
-/// After it has updated its services, a host rests this many times as long, so that under load it handles more
-/// changes each time. Policies and guards do not wait for it.
+/// After updating its automatic services, a host pauses for this multiple of the time that the update took, so that under load
+/// each update covers more changes. Policies and guards are still updated during the pause.
 const REST_FACTOR: u32 = 3;
 const REST_MAX: Duration = Duration::from_secs(2);
 /// The pause before a failed pass is repeated.
 const RETRY: Duration = Duration::from_secs(5);
-/// How often a host with an orphaned policy checks whether it has caught up. Heartbeats do not change the store.
+/// How often a host with policy edits from removed administrators checks whether it has caught up and may discard them. It must
+/// poll, because heartbeats do not change the store.
 const ORPHAN_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 pub struct Sites {
@@ -164,7 +165,7 @@ pub(crate) fn publish_policy(tx: &Tx<'_>, author: &Author) -> Result<(), StoreEr
     let (own, id) = (author.peer_id, author.peer_id.to_string());
     match tx.policy(own)? {
         policy if policy == published_policy(&**tx, own)? || tx.is_contested()? => Ok(()),
-        // The record would replace a later one that peers are about to return. Signing it only checks its size.
+        // After a restore, publishing could replace a newer record on the peers. Sign the record only to check its size.
         policy if tx.is_behind()? => {
             Ok(Record::sign(&author.key, own, kind::POLICY, &id, 0, serde_json::json!(policy.unwrap_or_default()))
                 .map(drop)?)

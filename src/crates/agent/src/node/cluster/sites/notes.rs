@@ -1,4 +1,4 @@
-//! Says where the traffic for an offer does not go where its status suggests (sites.md §1).
+//! Explains why some of an offer's traffic takes another way than the offer's status suggests (sites.md §1).
 
 use super::{OfferStatus, SeenOffer};
 use crate::store::{StoreError, View};
@@ -20,7 +20,7 @@ fn is_narrowed(route: &CompiledRoute) -> bool {
     !route.ports.is_any() || route.source.is_some_and(|source| source.prefix_len() > 0)
 }
 
-/// Returns the routes that hide an offer. One that only gives some of its traffic another service to the same peer does not.
+/// Returns the routes that override an offer, except those that send only some of its ports or clients to the same peer.
 fn hiding<'a>(precedence: &Precedence<'a>, offer: Offer) -> impl Iterator<Item = &'a CompiledRoute> {
     precedence.hiding(offer.network).filter(move |route| route.target != offer.peer || !is_narrowed(route))
 }
@@ -35,14 +35,14 @@ fn listed(networks: impl Iterator<Item = IpNet>) -> Option<String> {
     }
 }
 
-/// Returns a warning if these routes of a service hide accepted offers.
+/// Returns a warning if the routes `new` of `service` take precedence over accepted offers.
 pub(crate) fn hiding_warnings(
     view: &View<'_>,
     service: &Service,
     new: &[RouteId],
 ) -> Result<Option<String>, StoreError> {
     let mut routes = routes_of(service.body.source_peer_id, &view.capturing_services()?);
-    // A dry run has not stored the service.
+    // Add the service's routes explicitly, because a dry run has not stored the service.
     routes.retain(|route| route.service != service.id);
     routes.extend(CompiledRoute::of(service));
     let precedence = Precedence::new(&routes);
@@ -52,7 +52,7 @@ pub(crate) fn hiding_warnings(
     Ok(listed(hidden).map(|hidden| format!("this route hides the offer of {hidden}; see `arctic sites list`")))
 }
 
-/// Gives a reason to the routed and local offers that need one.
+/// Fills in `reason` for each routed or local offer whose traffic does not all go where its status suggests.
 pub(super) fn annotate(
     seen: &mut [SeenOffer],
     host: PeerId,

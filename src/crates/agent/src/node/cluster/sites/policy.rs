@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 const RULES_REPORTED_MAX: usize = 10;
 
 impl View<'_> {
-    /// Returns the members as a rule that is written now would record them.
+    /// Returns the current name and key of each member, in the form in which a policy stores the peers that its rules name.
     pub(crate) fn policy_peers(&self) -> Result<BTreeMap<PeerId, PolicyPeer>, StoreError> {
         let members = self.trusted_peers()?.into_iter().map(|peer| {
             let name = clip(&peer.display_name().replace(char::is_control, ""));
@@ -22,7 +22,7 @@ impl View<'_> {
         Ok(members.collect())
     }
 
-    /// Returns this host's policy with the namesakes of denied peers, including those that are not stored in it yet.
+    /// Returns this host's policy, with its `deny` rules extended to every member that has taken a denied peer's name.
     pub(crate) fn policy_in_force(&self, own: PeerId) -> Result<Option<Policy>, StoreError> {
         let Some(mut policy) = self.policy(own)? else { return Ok(None) };
         policy.deny_namesakes(&self.policy_peers()?);
@@ -31,7 +31,7 @@ impl View<'_> {
 }
 
 impl Sites {
-    /// Stores the namesakes of denied peers, so that a later rename does not free them, and publishes the policy.
+    /// Adds peers that have taken a denied peer's name to the stored policy, so that they stay denied, and publishes it.
     pub(super) async fn keep_policy(&self) -> Result<(), StoreError> {
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let (own, author) = (participant.identity.peer_id, participant.identity.clone());
@@ -43,15 +43,15 @@ impl Sites {
             self.store.write_as_member(move |tx| tx.set_policy(tx.policy_in_force(own)?.as_ref())).await?;
             tracing::warn!("a peer has taken the name of a denied peer, and is denied too; see `arctic policy list`");
         }
-        // This is a write of its own, because a namesake stays denied even if it makes the record too large.
+        // Publish in a separate write, so that the denial above is stored even if it makes the record too large to publish.
         if should_publish {
             self.store.write_as_member(move |tx| publish_policy(tx, &author)).await?;
         }
         Ok(())
     }
 
-    /// Stores the cluster's policy, and publishes it if this host is an administrator. Returns whether it has
-    /// edits of removed administrators that it cannot discard yet.
+    /// Stores the cluster's policy, and publishes it if this host is an administrator. A restricted member also discards the
+    /// edits that only it got from removed administrators. Returns true if that must wait until this host has caught up.
     pub(super) async fn keep_cluster_policy(&self) -> Result<bool, StoreError> {
         let Some(author) = self.local.identity() else { return Ok(false) };
         let own = author.peer_id;
@@ -95,7 +95,7 @@ impl Sites {
     pub(super) fn rule_checks(&self, own: PeerId) -> Result<Vec<Check>, StoreError> {
         let (of_host, of_cluster) =
             self.store.read::<_, StoreError>(|v| Ok((v.policy_in_force(own)?, v.cluster_policy()?)))?;
-        // A restricted member can do nothing about the cluster's policy.
+        // Do not report the cluster's policy on a restricted member, which cannot change it.
         let of_cluster = of_cluster.filter(|_| !own.is_restricted());
         let mut checks = vec![];
         for (policy, host) in of_host.iter().zip([Some(own)]).chain(of_cluster.iter().zip([None])) {
@@ -114,7 +114,7 @@ impl Sites {
     }
 }
 
-/// What the rules of a policy are compared with, to find those that do not do what they say.
+/// The members and offers against which a policy's rules are checked, to find rules that do not have their intended effect.
 pub(crate) struct RuleContext {
     members: BTreeMap<PeerId, PolicyPeer>,
     offerers: Offerers,

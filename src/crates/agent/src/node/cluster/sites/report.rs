@@ -56,7 +56,7 @@ impl Sites {
         Ok(seen)
     }
 
-    /// Reports the interfaces without a carrier to which peers send traffic. A static address keeps its route regardless.
+    /// Reports served networks whose interface has no carrier. The kernel keeps the route of a static address in that state.
     pub(super) async fn report_carriers(&self, own: PeerId) -> Result<(), Refused> {
         let links = self.env.kernel.read_host().await.map_err(Refused::internal)?.links;
         let mut findings = vec![];
@@ -69,7 +69,7 @@ impl Sites {
             let routes =
                 services.iter().filter(|s| s.body.targets().any(|target| target == own)).flat_map(|s| &s.body.routes);
             let served = Vec::from_iter(routes.filter_map(|route| route.dest_cidr).chain(record.site.advertise));
-            // A bridge for containers has no carrier while none runs, and may lie within a summary.
+            // A container bridge has no carrier while no container runs, so ignore a bridge that only lies within a wider route.
             let is_served = |net: &ipnet::IpNet| {
                 served.iter().any(|wide| {
                     net.contains(wide) || wide.contains(net) && !is_default_route(*wide) && !link.is_bridge()

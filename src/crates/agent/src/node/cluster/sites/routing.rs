@@ -24,7 +24,7 @@ pub(super) struct RoutingWatch {
     /// The routes as they were last read, and a watch that shows whether they have changed since.
     routes: Mutex<Option<(Vec<KernelRoute>, watch::Receiver<()>)>>,
     first_routes: OnceLock<BTreeSet<KernelRoute>>,
-    /// Earlier next hops stay valid, so that a failover to another line does not end a member's routes.
+    /// All next hops seen towards each member. Earlier ones are kept, so that an uplink failover does not end its routes.
     towards: Mutex<BTreeMap<PeerId, BTreeSet<NextHop>>>,
 }
 
@@ -45,7 +45,7 @@ impl RoutingWatch {
         let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
         let new_routes = routes.iter().filter(|route| !first.contains(route)).cloned().collect();
         let proven = self.proven.borrow().clone();
-        // A member that connects through an administrator's relay or service arrives from that host's address.
+        // Ignore administrators' addresses. A member that connects through an administrator's relay or service arrives from one.
         let borrowed: BTreeSet<IpAddr> =
             proven.iter().filter(|(peer, _)| !peer.is_restricted()).filter_map(|(_, at)| *at).collect();
         for (member, address) in proven.iter().filter(|(peer, _)| members.contains(peer)) {

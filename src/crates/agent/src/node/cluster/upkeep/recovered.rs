@@ -43,7 +43,7 @@ impl StoreUpkeep {
         Ok(self.end_recovery().await?)
     }
 
-    /// Completes a recovery whenever peers have returned records.
+    /// Whenever peers have returned records, waits for the other members' copies and then allows edits of those records again.
     pub(super) async fn complete_recoveries(&self) {
         let mut revision = self.store.revision();
         loop {

@@ -47,7 +47,7 @@ impl Doctor {
         Ok(found)
     }
 
-    /// Returns the faults of the path to each of the `others`.
+    /// Returns the faults of the path to each of `others`. It first probes the doubtful paths and updates `verdicts`.
     pub async fn link_checks(
         &self,
         others: &[PeerRow],
@@ -122,7 +122,7 @@ impl Doctor {
         Finding::new("path.api", format!("{} does not respond", peer.display_name()), advice)
     }
 
-    /// Returns the hosts whose clocks are wrong. If this host disagrees with most of its peers, it is the one.
+    /// Returns a check for each host whose clock is wrong. If this host disagrees with most peers, only this host is reported.
     pub fn clock_checks(&self, own: PeerId, peers: &[PeerRow]) -> BTreeMap<PeerId, Check> {
         let mut offsets: Vec<_> =
             peers.iter().filter_map(|peer| Some((peer, self.health.clock_offset(peer.peer_id)?))).collect();

@@ -28,7 +28,7 @@ pub(super) fn graded(check: Check, config: &Config, now: UnixTime) -> Check {
 
 fn fault(valid: &RangeInclusive<UnixTime>, now: UnixTime) -> Option<String> {
     let (start, end) = (*valid.start(), *valid.end());
-    // ACME clients renew when a third of the lifetime is left, which may be a day or two.
+    // Warn only in the last quarter of the lifetime, because ACME clients renew when a third is left, which may be a day or two.
     let margin = WARN_BEFORE.min(end.saturating_since(start) / 4);
     if now > end {
         Some(format!("expired at {end}, so browsers reject this agent"))

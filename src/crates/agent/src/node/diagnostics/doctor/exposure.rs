@@ -16,7 +16,8 @@ impl Doctor {
         };
         // A public address that NAT maps to this host appears only among the endpoints of its record.
         let own = self.local.identity().and_then(|own| peers.iter().find(|peer| peer.peer_id == own.peer_id));
-        // Peers also record the address of a router that forwards nothing, so it takes the operator's word or a connection.
+        // A recorded endpoint may be a router that forwards no port, so it counts only if the operator set it or a peer has
+        // connected from outside.
         let is_forwarded =
             peers.len() == 1 || !self.config.advertise_endpoints.is_empty() || self.health.is_dialled_from_outside();
         let mapped = own.filter(|_| is_forwarded).map(PeerRow::all_endpoints).unwrap_or_default();
@@ -29,7 +30,7 @@ impl Doctor {
 
 /// Reports what any client may use at `address`, if that address is public.
 fn exposure(config: &Config, address: IpAddr) -> Option<Finding> {
-    // A setting admits the unspecified address only if it admits the whole address family.
+    // Test with the unspecified address, which a setting admits only if it admits every address of that family.
     let anyone: IpAddr = if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let is_http_open = config.api_access == ApiAccess::Public && config.may_use_plain_http(anyone);
     let (open, setting) = match (is_http_open, config.may_read_metrics(anyone)) {

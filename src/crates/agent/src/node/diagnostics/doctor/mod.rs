@@ -187,7 +187,7 @@ impl Doctor {
             );
             found.push(Finding::new("identity.duplicate", cause, DUPLICATE_ADVICE));
         }
-        // An agent that has just started has not had time to hear from its peers.
+        // Do not report a peer that has never been heard until this agent has run long enough to hear from it.
         let has_listened = self.clock.mono().since_start() >= SILENCE_LIMIT;
         for peer in peers {
             let (health, name) = (self.health.brief_health(peer.peer_id), peer.display_name());
@@ -357,7 +357,7 @@ impl Doctor {
 
     fn disk_check(&self) -> Option<Check> {
         let directory = &self.config.data_dir;
-        // A router's whole flash can be smaller than what a server should keep free.
+        // Require less on a small disk, because a router's whole flash can be smaller than what a server should keep free.
         let needed = (disk_bytes(directory).unwrap_or(u64::MAX) / 8).clamp(FREE_MIN_BYTES / 8, FREE_MIN_BYTES);
         match free_bytes(directory) {
             Ok(free) if free >= needed => None,
@@ -468,7 +468,7 @@ fn orphan_checks(services: &[Service], peers: &[PeerRow], departed: &BTreeSet<Pe
         let (why, fix) = if missing.iter().all(|peer| departed.contains(peer)) {
             ("has left the cluster", format!("arctic services delete {}", service.id))
         } else if body.automatic {
-            // Such a service can arrive before this host has met a new member, and that peer has its own check.
+            // An automatic service can arrive before the handshake with a new member. Another check reports that member.
             return None;
         } else {
             ("is not trusted by this agent", format!("Check the state of {} in `arctic peers list`.", missing[0]))

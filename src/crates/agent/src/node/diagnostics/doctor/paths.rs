@@ -26,7 +26,7 @@ impl Doctor {
             }
         }
         others.retain(|peer| !self.health.is_left_to_anchors(*peer));
-        // Probes would wait in vain for a session that is silent.
+        // Skip peers whose session is silent, because probes to them would only time out.
         others.retain(|peer| engines.session(*peer).is_none_or(|session| session.silent_for < Some(super::UDP_SILENT)));
         let mut probed = JoinSet::new();
         let down = self.engines.forwarding.subscribe().borrow().unreachable.clone();

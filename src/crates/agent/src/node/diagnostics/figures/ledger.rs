@@ -11,7 +11,7 @@ use std::{
 /// A rate is averaged over at least this long, if there are enough samples.
 const RATE_WINDOW: Duration = Duration::from_secs(3);
 const LOSS_WINDOW: Duration = Duration::from_secs(60);
-/// The fewest packets from which a loss is stated. With fewer, no loss would say little about the path.
+/// The fewest packets from which a loss rate is reported. With fewer, a rate of 0 % would say little about the path.
 const PACKETS_MIN: u64 = 50;
 
 /// The current figures of the traffic with one peer.

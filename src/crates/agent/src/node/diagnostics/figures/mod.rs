@@ -30,7 +30,7 @@ const HISTORY_INTERVAL: Duration = Duration::from_secs(5 * 60);
 const HISTORY_SPAN: Duration = Duration::from_secs(24 * 60 * 60);
 /// A day has 288 intervals, and each restart adds a short one.
 const INTERVALS_MAX: usize = 400;
-/// An interval in which no peer has exchanged more than this is not worth a write to flash of its own.
+/// If no peer has exchanged more bytes than this, the interval is saved only with a later one, to limit flash wear.
 const IDLE_MAX_BYTES: u64 = 1_000_000;
 
 /// One interval in the history of one peer.
@@ -92,7 +92,7 @@ impl Figures {
 
     fn intervals(&self, select: impl Fn(&[(PeerId, IntervalFigures)]) -> Option<IntervalFigures>) -> Vec<PeerInterval> {
         let now = self.clock.unix();
-        // In this order, an interval that is closed meanwhile is left out instead of listed twice.
+        // Read the closed intervals first, so that one which closes between the two reads is omitted instead of listed twice.
         let closed = self.history.after(0);
         let open = lock(&self.ledger).open_interval((self.clock.mono(), now));
         let intervals = closed.iter().map(|numbered| &numbered.entry).chain([&open]);
@@ -130,7 +130,7 @@ impl Figures {
     fn sample(&self, is_last: bool) -> Option<Interval> {
         let (used, now) = (self.usage.take(), self.clock.mono());
         self.recorder.sample(&used, Some(self.uplinks.statuses()), is_last);
-        // The link keeps its last RTT through an outage.
+        // Ignore the RTT of an unhealthy peer, because its link keeps the last RTT through an outage.
         let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
         let mut ledger = lock(&self.ledger);
         ledger.handle_sample(used, round_trip, now);

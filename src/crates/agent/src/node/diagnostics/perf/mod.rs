@@ -45,8 +45,8 @@ const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How far the sender of a throughput measurement may fall behind its pacing schedule and still catch up by sending
 /// faster. After a longer delay, the schedule restarts from the current time.
 const CREDIT: Duration = Duration::from_millis(20);
-/// The most test data that is written at once, as a time at its rate. On a slow transfer, a whole block would fill the
-/// congestion window of `kcp`, and the requests of real flows would wait for a round trip.
+/// The most test data that is written at once, expressed as the time needed to send it. On a slow transfer, a whole block would
+/// fill the congestion window of `kcp`, and the requests of real flows would wait for a round trip.
 const PIECE: Duration = Duration::from_millis(20);
 const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes of `arctic perf`.
@@ -146,7 +146,7 @@ pub(super) async fn send(
             }
             let (now, pause) = (clock.mono(), Duration::from_secs_f64(piece.len() as f64 / bytes_per_second));
             due = if now - due > CREDIT { now } else { due } + pause;
-            // A sleep lasts at least a millisecond, in which a fast path carries several blocks.
+            // Sleep only when ahead of schedule. Any sleep lasts a millisecond, in which a fast link carries several blocks.
             if due > now {
                 sleep(due - now).await;
             }
@@ -290,7 +290,7 @@ impl PerfRunner {
         told.push(b'\n');
         line.stream.write_all(&told).await?;
         line.stream.flush().await?;
-        // Closing with unread bytes would reset the connection and discard the result.
+        // Read until the peer closes. Closing with unread bytes would reset the connection and discard the result.
         let mut rest = vec![0; BLOCK_BYTES];
         while line.stream.read(&mut rest).await? > 0 {}
         Ok(())

@@ -18,7 +18,7 @@ const LOAD: f64 = 3.0;
 /// How much of their transfer time the real flows may lose to test data before the comparison is abandoned.
 const DISPLACED_MAX: Duration = Duration::from_millis(100);
 
-/// A time that grows with the RTT.
+/// A duration of `round_trips` RTTs, but of at least `at_least_ms`.
 #[derive(Clone, Copy)]
 pub(super) struct Span {
     pub at_least_ms: u64,
@@ -26,7 +26,7 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// A peer ends a measurement after this time.
+    /// The upper limit of a span, because a peer ends a measurement after this time.
     const MAX: Duration = Duration::from_secs(10);
 
     pub fn at(self, round_trip: Duration) -> Duration {
@@ -40,7 +40,7 @@ const RATE_WINDOW: Span = Span { at_least_ms: 500, round_trips: 3 };
 const TCP_LIMIT: Span = Span { at_least_ms: 1000, round_trips: 16 };
 /// How long `kcp` is loaded. Only the second half counts, because the first one may empty a policer's token bucket.
 const KCP_LOAD: Span = Span { at_least_ms: 1500, round_trips: 8 };
-/// How long `kcp` is loaded in a recheck, when the bucket is full and the congestion controller expects a low rate.
+/// How long `kcp` is loaded in a recheck. It is longer, because a policer's bucket is then full and `kcp` starts at a low rate.
 const KCP_RELOAD: Span = Span { at_least_ms: 4000, round_trips: 16 };
 
 /// The bytes that each transport has delivered so far in the direction that is compared.
@@ -56,11 +56,11 @@ pub(super) struct Sample {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// Can `tcp` deliver much more, without taking it from `kcp`? Most paths end here, after very little test data.
+    /// Tests whether `tcp` can deliver much more without slowing `kcp`. Most comparisons end here, after very little test data.
     Screen,
-    /// Is it the path that limits `kcp`, rather than the applications?
+    /// Loads `kcp` with test data, to check that the path limits its rate and not the applications.
     Saturate,
-    /// Is `tcp` still faster? If not, the rate of the whole link has changed in the meantime.
+    /// Tests whether `tcp` is still faster. If not, the rate of the whole link has changed in the meantime.
     Confirm,
 }
 
@@ -141,7 +141,7 @@ impl Comparison {
             |now: u64, before: u64| now.saturating_sub(before) as f64 / span.max(sample.at - oldest.at).as_secs_f64();
         let (kcp, mut tcp) = (rate(sample.kcp, oldest.kcp), rate(sample.tcp_test, oldest.tcp_test));
         if self.is_recheck {
-            // Real flows use `tcp` by now, and leave the test data only a share of the link.
+            // Count the real flows too, because they use `tcp` by now and leave the test data only a share of the link.
             tcp += rate(sample.tcp_flows, oldest.tcp_flows);
         }
         let is_faster = tcp >= self.rate() * if self.is_recheck { STILL_FASTER } else { FASTER };
@@ -152,7 +152,7 @@ impl Comparison {
             Step::Screen if has_headroom => exceeded,
             Step::Screen if self.displaces_kcp(sample) => not_throttled,
             Step::Screen if is_faster => self.go_to(Step::Saturate),
-            // Outside a recheck, the flows have kept a policer's bucket empty.
+            // In a first comparison the flows have kept a policer's bucket empty, so a high rate is no burst and counts at once.
             Step::Saturate if has_headroom && !self.is_recheck => exceeded,
             Step::Saturate if elapsed < kcp_load => None,
             Step::Saturate if has_headroom => exceeded,
@@ -169,8 +169,8 @@ impl Comparison {
         self.suspected.bytes_per_s as f64
     }
 
-    /// Returns whether `kcp` has lost a noticeable amount, and at least half of what `tcp` has delivered. Both
-    /// transports then share one bottleneck.
+    /// Returns whether `kcp` has fallen noticeably behind its earlier rate, by at least half of the bytes that `tcp` has
+    /// delivered. Both transports then share one bottleneck.
     fn displaces_kcp(&self, sample: Sample) -> bool {
         let before = self.undisturbed.unwrap_or(sample);
         let lost = self.rate() * (sample.at - before.at).as_secs_f64() - (sample.kcp - before.kcp) as f64;

@@ -10,19 +10,19 @@ use std::{collections::VecDeque, ops::RangeInclusive, time::Duration};
 const SUSPECT_RATES: RangeInclusive<f64> = 12_500.0..=6_250_000.0;
 /// How long `kcp` must deliver at a steady rate before that rate is suspected to be a limit.
 const STEADY_FOR: Span = Span { at_least_ms: 2000, round_trips: 8 };
-/// A higher rate must last for one second for each 3 Mbit/s. Test data takes capacity from the flows whenever a varying
-/// link speeds up during a comparison, and a high limit is both less likely and less harmful than a low one.
+/// A rate must also stay steady for one second per 3 Mbit/s before it is suspected. Test data takes capacity from the flows
+/// whenever a varying link speeds up during a comparison, and a high limit is less likely and less harmful than a low one.
 const RATE_PER_STEADY_SECOND: f64 = 375_000.0;
 /// A rate is steady if its lowest and its highest value in that time differ by at most this factor.
 const STEADY_RATIO: f64 = 4.0 / 3.0;
 /// The fewest samples that can show a steady rate.
 const SAMPLES_MIN: usize = 5;
-/// A comparison also stands for the rates within this factor of its own. Any other rate is compared without a pause.
+/// After a comparison, the backoff applies to rates within this factor of the tested rate. Other rates are compared at once.
 const SIMILAR_RATIO: f64 = 3.0;
 /// A limit is rechecked only when flows have carried this many bytes between two samples, so that the keepalives of
 /// idle flows cause no test data.
 const ACTIVE_BYTES: u64 = 16 << 10;
-/// Every suspect rate delivers at least this many bytes between two samples.
+/// The bytes between two samples from which `kcp` counts as carrying a transfer. Every suspect rate delivers more.
 const TRANSFER_BYTES: u64 = 4 << 10;
 /// TCP waits in a queue if the median of its last `SAMPLES_MIN` RTTs exceeds its lowest RTT by this much.
 const QUEUE_DELAY: Duration = Duration::from_millis(20);
@@ -182,7 +182,7 @@ impl Detector {
         let direction = &mut self.directions[usize::from(suspected.to_target)];
         match (outcome, self.throttle) {
             (Outcome::Throttled(throttle), _) => {
-                // If the limit ends and returns, the next transfer finds it again.
+                // Clear the backoff's range, so that the next transfer finds the limit again if it ends and later returns.
                 direction.compared = None;
                 self.throttle = Some(throttle);
                 self.recheck.extend(now);

@@ -88,7 +88,7 @@ pub struct Trusted {
     /// A service that is not listed keeps its limit.
     #[serde(default)]
     limits: BTreeMap<ServiceId, u32>,
-    /// The target peers that respond, which a process without channels cannot find out for itself.
+    /// The target peers that respond to the new process. A draining process has no channels, so it cannot probe them.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub responding: BTreeSet<PeerId>,
 }

@@ -1,4 +1,4 @@
-//! Copies the bytes of a relayed connection, with buffers that follow its traffic.
+//! Copies the bytes of a relayed connection, with buffers that grow under load and shrink when it is idle.
 
 use std::{io, time::Duration};
 use tokio::{

@@ -20,7 +20,7 @@ use std::{io, time::Duration};
 use tokio::{io::split, time::sleep};
 
 const RELAYED_MAX: usize = 4096;
-/// Further connections that only requests between agents get, so that the flows of clients cannot cut two members off.
+/// The number of extra connections reserved for requests between agents, so that client flows cannot crowd those out.
 const RESERVED_FOR_REQUESTS: usize = 1024;
 /// How long the old process of a reload still relays channels, while their ends connect to the new one.
 const CHANNELS_KEPT_FOR: Duration = Duration::from_secs(3);
@@ -39,8 +39,8 @@ pub enum Purpose {
 }
 
 impl Relayed {
-    /// Takes a place for a connection. The relay cannot verify the purpose that a member claims, so each member gets
-    /// only a share of the reserved places too.
+    /// Reserves a slot for a relayed connection, or fails at the limit. The relay cannot verify the purpose that a member claims,
+    /// so each member gets only a share of the slots reserved for requests too.
     pub(super) fn take(&self, purpose: Purpose, from: PeerId, to: Option<PeerId>) -> Result<Place, Refused> {
         let place = match self.shared.take(from, to) {
             None if purpose == Purpose::Request => self.reserved.take(from, to),
@@ -73,7 +73,7 @@ impl Reachability {
         if !peers::is_trusted(&self.store, to) || !self.member.is_healthy(to) {
             return Err(unreachable("it is not a healthy member of the cluster"));
         }
-        // The owner of a name could point it at a host behind this one, which the relay would then connect to.
+        // Do not dial a host name for two restricted members. Its owner could point it at a host in the relay's own network.
         let is_named = || {
             self.links
                 .get(to)
@@ -87,7 +87,7 @@ impl Reachability {
         let (meter, engines) = (self.meter.clone(), self.engines.clone());
         let lost_target = forgotten(to, meter.net.watch_silence(&onward), engines.reached_by_successor.subscribe());
         meter.count(to, &mut onward);
-        // A channel never ends by itself and is easily dialled again, so a reload does not wait for it.
+        // Only flows delay the exit of a draining process. A channel never ends by itself and is easily dialled again.
         let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
         let dismissed = self.dismissed(purpose, [from, to]);
         tokio::spawn(async move {
@@ -126,7 +126,7 @@ impl Reachability {
         let (lifecycle, engines) = (self.lifecycle.clone(), self.engines.clone());
         async move {
             if purpose == Purpose::Request {
-                // Only the ends know which of their connections are idle, and they replace those with their channel.
+                // Close the channel soon after a reload. Its ends then redial it, and replace their idle connections too.
                 lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })).await;
                 sleep(CHANNELS_KEPT_FOR).await;
                 return "a reload has replaced this process";

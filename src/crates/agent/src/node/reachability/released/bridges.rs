@@ -63,7 +63,7 @@ pub fn open(agent: &Arc<Reachability>, peer: PeerId, port: DatagramPort) -> Opti
             }
         };
         while let Some(this) = weak.upgrade().filter(is_wanted) {
-            // Whatever ends the channel has probably cut the bridge's connection too.
+            // Reconnect when the link replaces its channel, because whatever ended that has probably cut this connection too.
             let replaced = this.clone().channel_replaced(peer);
             let carrying = async { pass(this.open_datagrams(peer, port).await?, &socket, None).await };
             tokio::select! {

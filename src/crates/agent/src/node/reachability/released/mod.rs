@@ -143,7 +143,7 @@ impl Reachability {
     fn endpoints(&self, peer: PeerId) -> Vec<Endpoint> {
         match self.row(peer) {
             Some(row) => self.reached().in_order(peer, row.all_endpoints(), self.clock.mono()),
-            // A peer that was just removed must still be told.
+            // A peer that was just removed must still be told of its removal, so use the endpoint at which it last responded.
             None => self.reached().endpoint(peer).into_iter().collect(),
         }
     }

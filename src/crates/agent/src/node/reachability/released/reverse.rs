@@ -88,7 +88,7 @@ impl Reverse {
     }
 }
 
-/// Returns whether an unused connection has ended. The other end sends nothing on it, so any read shows that.
+/// Returns whether an unused connection has ended. The other end sends nothing on it, so a read completes only if it has.
 fn has_ended(stream: &mut BoxStream) -> bool {
     let mut byte = [0];
     Pin::new(stream).poll_read(&mut Context::from_waker(Waker::noop()), &mut ReadBuf::new(&mut byte)).is_ready()
@@ -138,10 +138,10 @@ async fn keep_open(agent: Arc<Reachability>, peer: PeerId) {
         while used.front().is_some_and(|at| agent.clock.mono() - *at > LATELY) {
             used.pop_front();
         }
-        // After a failure, one connection at a time finds out whether the peer is back.
+        // After a failure, open only one connection at a time until the peer is reachable again.
         let wanted = if pause.is_some() { 1 } else { (2 * used.len()).clamp(SPARE_MIN, SPARE_MAX) };
         while opened.len() < wanted {
-            // The pause precedes an attempt, so an event that ends many connections causes only one.
+            // Pause before the attempt and not after a failure, so that many connections ending at once cause only one pause.
             let (agent, pause) = (agent.clone(), pause.unwrap_or_default());
             opened.spawn(async move {
                 sleep(pause).await;

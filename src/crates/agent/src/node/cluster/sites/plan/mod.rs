@@ -28,7 +28,7 @@ pub(super) struct Host {
     pub attached: BTreeSet<IpNet>,
     pub addresses: Vec<(u32, IpNet)>,
     pub routing: HostRouting,
-    /// The members for which `routing` was read.
+    /// The members whose next hops `routing` contains, so that their offers can be checked against the kernel's routes.
     pub judged: BTreeSet<PeerId>,
     /// The address at which each member has last proved its key.
     pub proven: BTreeMap<PeerId, Option<IpAddr>>,
@@ -48,7 +48,7 @@ pub(super) struct SiteState {
 /// What the store contributes to a plan.
 #[derive(Default)]
 struct Stored<'a> {
-    /// The record of every member, including those that never wrote one.
+    /// The `site` record of every member. A member that never wrote one has the default record.
     records: BTreeMap<PeerId, SiteRecord>,
     /// The members whose record this host lacks. It may still be on its way, so their offers do not count as withdrawn.
     silent: BTreeSet<PeerId>,
@@ -90,7 +90,7 @@ pub(super) fn plan(
         records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);
         silent.extend(view.own_record(kind::SITE, member.peer_id)?.is_none().then_some(member.peer_id));
     }
-    // Release 0.2.0 drops the option from the record when it writes that, but it leaves the held networks alone.
+    // Detect a downgrade to release 0.2.0, which rewrites the record without `fail_closed` but keeps the held networks.
     let was_downgraded = view.own_record(kind::SITE, own)?.is_some_and(|record| record.body["fail_closed"].is_null());
     let state = SiteState {
         record: membership::site_record(view, own)?,
@@ -116,7 +116,7 @@ pub(super) fn plan(
             update.push((*id, ServiceBody { updated_at: now, ..body.clone() }));
         }
     }
-    // A record that has arrived since the kernel was read causes another pass.
+    // Skip this plan if an offer has arrived from a member whose next hops were not read. Its record triggers another pass.
     let mut offering = stored.records.iter().filter(|(_, record)| !record.site.advertise.is_empty());
     let is_outdated = stored.state.record.site.accept_routes
         && offering.any(|(peer, _)| needs_routing(*peer, own, &stored.grants) && !host.judged.contains(peer));
@@ -158,7 +158,7 @@ impl Stored<'_> {
         let options = PlanOptions { services: record.options, facts };
         let services = options.plan(own, &admitted, services, &host.attached, self.spare, now);
 
-        // What a restricted member without a grant offers must not take traffic out of the route to another site.
+        // Ignore offers from restricted members without a grant, which must not divert traffic from the route to another site.
         let same_site = options.facts.same_site.iter().filter(|offer| !needs_routing(offer.peer, own, grants));
         let offered_here = Vec::from_iter(same_site.map(|offer| offer.network).chain(offers.iter().copied()));
         let taken = services.offers.iter().filter(|(_, state)| **state == OfferState::Taken);
@@ -178,8 +178,8 @@ impl Stored<'_> {
         Planned { services, barred, state: SiteState { record, site, held, exempt }, should_apply: true }
     }
 
-    /// Returns the members at the site of this gateway. One stays there until it is seen elsewhere, so that an outage or a
-    /// connection in the other address family changes nothing.
+    /// Returns the members at the site of this gateway, with their addresses. A member stays listed until it connects from
+    /// elsewhere, so that an outage or a connection in the other address family changes nothing.
     fn members_inside(&self, host: &Host, networks: &HostNetworks<'_>) -> BTreeMap<PeerId, IpAddr> {
         let offers = self.records.values().flat_map(|record| record.site.advertise.iter().copied());
         let remote = offers.filter(|offer| !is_single_address(*offer) && !networks.offers.contains(offer));
@@ -193,7 +193,7 @@ impl Stored<'_> {
         self.records.keys().filter_map(address).collect()
     }
 
-    /// Returns the offers of this machine's gateways, and the addresses that machines at this gateway's site offer.
+    /// Returns the offers made at this host's own site: those of its gateways and, on a gateway, the addresses of its machines.
     fn offers_at_same_site(
         &self,
         own: PeerId,
@@ -206,7 +206,7 @@ impl Stored<'_> {
             let offered =
                 advertise.iter().filter(|net| !is_default_route(**net)).map(|&network| Offer { network, peer });
             let is_here = |ip: &IpAddr| networks.is_machine_at(*ip) && offered.clone().any(|o| o.network.contains(ip));
-            // Another peer's word must not make traffic that fails closed leave in clear.
+            // When failing closed, ignore a peer's claim to be this host's gateway, which would let traffic leave unencrypted.
             let is_gateway = !record.options.fail_closed && self.records[&peer].inside.get(&own).is_some_and(is_here);
             let address = record.inside.get(&peer).map(|ip| IpNet::from(*ip));
             offers.extend(offered.filter(|offer| is_gateway || Some(offer.network) == address));
@@ -229,7 +229,7 @@ impl Planned {
         tx.set_exempt_from_hold(&exempt)?;
         tx.set_held_networks(held.as_ref())?;
         tx.set_own_site(&site)?;
-        // A peer may have a newer version of a recovered record, which this write would replace.
+        // Do not write a record that was recovered from peers, because that could replace a newer version on another peer.
         if !tx.recovered(author.peer_id)?.contains(&author.peer_id.to_string()) {
             tx.put_site(author, &record)?;
         }

@@ -125,8 +125,8 @@ impl Advisor<'_> {
         by_chain.into_iter().map(check).collect()
     }
 
-    /// Of several LANs, one may be for guests. A command therefore admits only those that the host offers, and without an
-    /// offer the operator must name the interface.
+    /// Returns the fix for the dropped traffic. Of several LANs, one may be for guests, so the command admits only the LANs that
+    /// the host offers. If it offers none of them, the operator must name the interface.
     fn fix(&self, dropped: &[Dropped<'_>]) -> String {
         let mut rules: BTreeSet<Accept<'_>> = dropped.iter().flat_map(Accept::of).collect();
         let lans =
@@ -181,7 +181,7 @@ impl Advisor<'_> {
                 firewalld_input(&clients, &destinations, &self.gateway.addresses)
             }
             BarrierHook::Input if needs_mark && is_ufw => {
-                // ufw drops packets for other hosts' addresses before it reaches the rules of `ufw allow`.
+                // Edit `before.rules`, because ufw drops packets for other hosts' addresses before the rules of `ufw allow` run.
                 let six = if *family == "ip6" { "6" } else { "" };
                 let edit = |rule: &Accept<'_>| {
                     let script = format!("/^# End required lines/a -A ufw{six}-before-input {}", rule.iptables(mask));
@@ -206,7 +206,8 @@ impl Advisor<'_> {
     }
 }
 
-/// firewalld cannot match a fwmark, so these rules name the destinations. None may open the host's own ports.
+/// firewalld cannot match a fwmark, so these rules match destinations. A network with one of this host's addresses is left out,
+/// because its rule would open the host's ports.
 fn firewalld_input(clients: &BTreeSet<&str>, destinations: &[IpNet], own_addresses: &[IpAddr]) -> String {
     let (wide, remote): (Vec<&IpNet>, Vec<&IpNet>) =
         destinations.iter().partition(|net| own_addresses.iter().any(|own| net.contains(own)));
@@ -254,7 +255,7 @@ fn define(kind: &str, name: &str, options: &[&str]) -> String {
 /// Returns the command that puts the rules just before the point at which the base chain drops the traffic.
 fn plain_rules(barrier: &Barrier, at: DropPoint, rules: &BTreeSet<Accept<'_>>, mask: u32) -> String {
     let Barrier { family, table, chain, .. } = barrier;
-    // iptables cannot read rules that nft has added to its tables.
+    // Use iptables for the tables that it owns, because it cannot read rules that nft has added to them.
     let iptables = match (*family, table.as_str(), chain.as_str()) {
         ("ip", "filter", "INPUT" | "FORWARD" | "OUTPUT") => Some("iptables"),
         ("ip6", "filter", "INPUT" | "FORWARD" | "OUTPUT") => Some("ip6tables"),

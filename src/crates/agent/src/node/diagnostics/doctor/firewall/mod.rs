@@ -23,7 +23,7 @@ use std::{
 /// The checks that cannot be run if the firewall cannot be read.
 const DROP_CHECKS: [&str; 2] = ["fw.input_drop", "fw.forward_drop"];
 
-/// A sample on the interfaces that its traffic most likely uses, and the same sample on the other possible ones.
+/// A sample packet that the firewall must pass, on the interfaces that it most likely uses and on the other possible ones.
 struct Expectation {
     likely: Need,
     /// The sample on the less likely interfaces. If the firewall passes it, the hosts are assumed to be behind those.
@@ -173,7 +173,7 @@ impl Doctor {
         for traffic in outgoing {
             expected.extend(Expectation::on(client_interfaces(&gateway, traffic), |from| {
                 let mut needs = gateway.connection(traffic, from, capture);
-                // A forward chain that admits only some TCP ports does its job.
+                // Do not report a forward chain that admits only some TCP ports, because that is deliberate filtering.
                 needs.iter_mut().for_each(|need| need.sample.any_port = need.leg == Leg::IntoTunnel);
                 needs.extend(gateway.datagrams(traffic, from).into_iter().filter(|_| has_tunnel));
                 needs
@@ -218,7 +218,7 @@ impl Doctor {
                 if of_virtual.is_some() && virtual_passes && !cuts_lan { Verdict::Warn } else { Verdict::Fail };
             dropped.push(Dropped { obstacle, need, verdict });
         }
-        // Without the offers, the advice only asks the operator for more.
+        // A failed read is harmless. Without the offers, the advice just asks the operator to name the clients' interfaces.
         let record = self.local.identity().and_then(|own| self.store.read(|v| site_record(v, own.peer_id)).ok());
         let offers = record.into_iter().flat_map(|record| record.site.advertise).collect();
         Ok(Advisor { gateway, has_ufw: self.kernel.has_ufw().await?, offers }.checks(dropped))

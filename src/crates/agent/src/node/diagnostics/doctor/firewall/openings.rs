@@ -97,7 +97,7 @@ impl Doctor {
         Ok(Some(Finding::new("fw.uplink_open", cause, fix)))
     }
 
-    /// Reports a target peer whose firewall does not judge the TCP that it delivers, or cannot.
+    /// Reports a target peer whose firewall's forward and input rules do not or cannot apply to the TCP that it delivers.
     pub(super) async fn delivery_check(&self, mode: DeliveryMode) -> Option<Check> {
         let obstacle = self.capture.why_not_judged(&*self.kernel).await;
         if mode == DeliveryMode::Forward {
