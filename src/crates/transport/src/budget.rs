@@ -73,7 +73,7 @@ impl Budget {
         self.taken_bytes() >= self.total_bytes
     }
 
-    /// Charges memory that is in use until the returned share is dropped.
+    /// Charges `bytes` that are already in use to the budget, until the returned share is dropped.
     pub fn charge(self: &Arc<Self>, bytes: usize) -> Share {
         let mut share = self.share(Pool::Sockets);
         share.set_backlog(bytes);
@@ -148,7 +148,8 @@ impl Share {
         }
     }
 
-    /// Does [`Self::set_backlog`], unless the charge would grow while the part `used_max` of the budget is taken.
+    /// Does [`Self::set_backlog`] and returns true. If that would raise the charge while at least the fraction `used_max` of the
+    /// budget is taken, it changes nothing and returns false.
     pub fn try_set_backlog(&mut self, bytes: usize, used_max: f64) -> bool {
         let is_granted = bytes.saturating_sub(self.bytes()) <= self.backlog
             || (self.budget.taken_bytes() as f64) < used_max * self.budget.total_bytes as f64;

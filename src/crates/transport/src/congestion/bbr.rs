@@ -33,23 +33,23 @@ const MAX_WINDOW: f64 = (64 << 20) as f64;
 /// Startup goes on while the rate grows by this factor, and for `FULL_BW_ROUNDS` rounds without that growth.
 const FULL_BW_GROWTH: f64 = 1.25;
 const FULL_BW_ROUNDS: u32 = 3;
-/// For this many rounds, every probe raises the sending rate to compensate for all loss that may be random, even if unproven.
+/// For this many rounds at the start, every probe sends faster to make up for loss that may be random, even without proof.
 const CLIMBING_ROUNDS: u64 = 24;
 /// The most RTTs that Drain lasts, because a queue that others fill never drains.
 const DRAIN_RTTS: u32 = 3;
-/// A queue stands if the mean RTT of a round exceeds the base RTT by this factor.
+/// A round counts as having a standing queue if its mean RTT exceeds the base RTT by this factor.
 const QUEUE_FACTOR: f64 = 1.25;
 /// Loss comes from a policer if the mean RTT exceeds the base RTT by no more than this factor.
 const POLICER_RTT_FACTOR: f64 = 1.05;
 /// Behind a queue that overflows, `max_bw` is at most this multiple of the mean delivery rate.
 const FULL_QUEUE_BW_FACTOR: f64 = 2.0;
-/// The least data of a probe or a burst, and of an RTT. On a slow link, a share of the bandwidth-delay product would be
-/// less than a packet.
+/// The least extra data of a probe, the smallest burst, and the least data sent per RTT. On a slow link, a share of the
+/// bandwidth-delay product would be less than a packet.
 const QUANTUM: f64 = 2.0 * PACKET_BYTES;
 /// The least data that ProbeBwDown and ProbeRtt send, so that their measurements rest on several packets.
 const DOWN_MIN_BYTES: f64 = 6.0 * PACKET_BYTES;
 const PROBE_RTT_MIN_PACKETS: u32 = 8;
-/// ProbeBwDown is below the path's rate only if the last round delivered this share of `max_bw`.
+/// Packets of ProbeBwDown count as sent below the path's rate only if the last round delivered this share of `max_bw`.
 const BELOW_RATE_SHARE: f64 = 0.8;
 /// After a scheduling delay, the sender may send the data of a tenth of the RTT in one burst. These are the bounds of that
 /// time. A short path often has a short queue, which a longer burst would overflow.
@@ -60,7 +60,7 @@ const TIMER: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
-    /// Finds the path's rate. `full_bw` is the rate after the last round that grew.
+    /// Finds the path's rate. `full_bw` is the rate after the last round that grew, and `full_bw_count` counts the rounds since.
     Startup { full_bw: f64, full_bw_count: u32 },
     /// Empties the queue that Startup has built.
     Drain,
@@ -112,7 +112,7 @@ impl Bbr {
         }
     }
 
-    /// Returns to Startup, which treats the last rate like one from an earlier session.
+    /// Returns to Startup, which resumes from the last measured rate as if an earlier session had saved it.
     pub fn restart(&mut self, now: Mono) {
         let before = std::mem::replace(self, Self::new(now, self.base_rtt.get(), self.saved_rate));
         self.random_loss = before.random_loss;
@@ -120,18 +120,18 @@ impl Bbr {
         self.overflow = before.overflow;
     }
 
-    /// Returns to Startup without an estimate, because the sender has been holding back.
+    /// Returns to Startup and discards the saved rate, which is too low because the low-delay loop was limiting the sender.
     pub fn start_afresh(&mut self, now: Mono) {
         self.saved_rate = None;
         self.restart(now);
     }
 
-    /// Forgets a rate that has not been confirmed for too long, and returns whether it did.
+    /// Returns to Startup if the saved rate has not been confirmed for too long, and returns whether it did.
     pub fn expire(&mut self, now: Mono) -> bool {
         let relied_on = self.saved_rate.or_else(|| self.resume.as_ref()?.estimate());
         let is_expired = relied_on.is_some_and(|rate| now >= rate.expires);
         if is_expired {
-            // Flows that never fill the path go on at the rate that they have.
+            // Keep the current delivery rate as the estimate, so that flows that never fill the path are not slowed down.
             let mean_bw = self.mean_bw;
             self.restart(now);
             self.max_bw = MaxBandwidth::starting_at(now, mean_bw);
@@ -239,7 +239,7 @@ impl Bbr {
         in_flight as f64 <= (self.bdp() / 2.0).max(QUANTUM)
     }
 
-    /// Records a sent packet, and returns whether it measures the base RTT.
+    /// Records a sent packet, and returns whether it is sent in ProbeRtt and so measures the base RTT.
     pub fn on_sent(&mut self, now: Mono) -> bool {
         let State::ProbeRtt { first_sent_at, packets, .. } = &mut self.state else { return false };
         first_sent_at.get_or_insert(now);
@@ -251,7 +251,7 @@ impl Bbr {
         self.round.has_download = true;
     }
 
-    /// Adds to the packets that were acknowledged or lost in this round. They were sent in the same way as `packet`.
+    /// Adds `tally` to the counts of acknowledged and lost packets. `packet` tells whether they were sent below the path's rate.
     pub fn count(&mut self, packet: &SentPacket, tally: Tally) {
         self.round.count(packet, tally);
         self.queue.count(tally);
@@ -315,7 +315,7 @@ impl Bbr {
         self.max_bw.on_round(is_app_limited);
         let lossy_rounds = self.excess_loss.on_round(&round, &self.random_loss);
         let is_overloaded = has_queue || lossy_rounds > 0;
-        // A single lossy round may be a burst of random loss or a probe. In Startup, it counts once the rate is flat.
+        // One lossy round may be due to random loss or a probe, so it shows congestion only if it also ends Startup.
         let is_congested = match self.state {
             // A download inside UDP has its own window, so it looks application-limited even while it fills the path.
             State::Startup { .. } if !is_app_limited || (round.has_download && is_overloaded) => {
@@ -381,7 +381,7 @@ impl Bbr {
         let next = match self.state {
             State::Drain if is_drained || elapsed > rtt * DRAIN_RTTS => State::ProbeBwCruise,
             State::ProbeBwCruise if !self.probing.is_pending() && self.base_rtt.is_probe_due(now) => {
-                // On a varying link the maximum is too high to empty the queue, and the mean may be that of a pause.
+                // Use the mean rate, as `max_bw` may be too high to empty the queue. A pause lowers the mean, hence the floor.
                 let rate = self.send_rate_for(self.mean_bw.max(self.max_bw() / 2.0));
                 let window = PROBE_RTT_CWND_GAIN * rate * rtt.as_secs_f64();
                 State::ProbeRtt { window, first_sent_at: None, packets: 0 }

@@ -14,7 +14,7 @@ use std::{collections::VecDeque, time::Duration};
 const LIFETIME: Duration = Duration::from_millis(1500);
 const LIFETIME_RTTS: u32 = 16;
 const LIFETIME_ROUNDS: u64 = 3;
-/// A rate is sustained if all packets that were sent within this share of the base RTT have shown it.
+/// The sustained rate is the lowest sample among the packets that were sent within this share of the base RTT.
 const SUSTAINED_RTT_SHARE: f64 = 0.25;
 /// The highest sustained rate is a ceiling if `CEILING_ROUNDS` of the last `RECENT_ROUNDS` sustained this share of it.
 const CEILING_SHARE: f64 = 0.95;
@@ -26,7 +26,7 @@ const RECENT_ROUNDS: usize = 16;
 pub(super) struct MaxBandwidth {
     peak: MaxFilter,
     sustained: MaxFilter,
-    /// The send times and rates of the samples that are or may become the lowest of their share of an RTT.
+    /// The send times and rates of the samples for the sliding minimum that gives the sustained rate. The first is the lowest.
     latest: VecDeque<(Mono, f64)>,
     /// The highest sustained rate of the current round, and of each recent one that was not application-limited.
     this_round: f64,
@@ -69,7 +69,7 @@ impl MaxBandwidth {
         let sustained = self.latest[0].1;
         self.this_round = self.this_round.max(sustained);
         for (filter, rate) in [(&mut self.peak, rate), (&mut self.sustained, sustained)] {
-            // A sender that has run out of data shows only that the path is at least this fast.
+            // An application-limited sample may understate the path's rate, so it is used only if it raises the maximum.
             if !ack.newest.delivery.is_app_limited || rate > filter.get() {
                 filter.add(Sample { round: self.round, at: ack.now, rate }, base_rtt);
             }

@@ -63,8 +63,7 @@ pub(crate) struct SentPacket {
     /// about the queue of the other packets.
     pub is_aside: bool,
     delivery: DeliveryState,
-    /// Whether the packet bypassed the window and the pacer. `paced_bytes` is the total size of all packets so far that did
-    /// not.
+    /// Whether the packet bypassed the window and the pacer. `paced_bytes` is the total size of all packets so far that did not.
     is_exempt: bool,
     paced_bytes: u64,
     /// Whether the sender was well below the path's rate, so that it cannot have caused the packet's loss.
@@ -103,8 +102,7 @@ pub(crate) struct CongestionController {
     is_exempt: bool,
     /// The packets of the ACK frame that is being processed: the one that was sent last, and the size of all of them.
     newly_acked: Option<(SentPacket, u64)>,
-    /// The acknowledged bytes of packets with a minority DSCP. They are added to the next delivery rate sample of the main
-    /// DSCP.
+    /// The acknowledged bytes of packets with a minority DSCP. They are added to the next delivery rate sample of the main DSCP.
     acked_aside: u64,
 }
 
@@ -198,7 +196,7 @@ impl CongestionController {
         self.in_flight - if self.mode.keeps_queue_short() { self.exempt_in_flight } else { 0 }
     }
 
-    /// Lets the next packet, which belongs to a call, leave regardless of the controller.
+    /// Exempts the next packet, which belongs to a call, from the congestion window and the pacer.
     pub fn spare_next(&mut self) {
         self.is_exempt = true;
     }
@@ -251,7 +249,7 @@ impl CongestionController {
         }
     }
 
-    /// Records that the session has nothing to send.
+    /// Records that the session has nothing to send. If the window has room, the next rate samples are application-limited.
     pub fn on_app_limited(&mut self) {
         if self.has_room() {
             self.sampler.on_app_limited(self.in_flight);
@@ -271,7 +269,7 @@ impl CongestionController {
         }
     }
 
-    /// Records one newly acknowledged packet. `was_lost` tells that it had been declared lost, but was only late.
+    /// Records one newly acknowledged packet. `was_lost` is true if it had been declared lost, in which case that loss is undone.
     pub fn on_acked(&mut self, now: Mono, packet: &SentPacket, was_lost: bool) {
         if !was_lost {
             self.leave_flight(packet);
@@ -301,7 +299,7 @@ impl CongestionController {
         self.mode.on_highest_acked(now, packet);
     }
 
-    /// Returns whether the peers on this path's uplinks should be asked to keep the queue short.
+    /// Returns and clears the flag that asks for all peers on this path's uplinks to keep the overloaded queue short.
     pub fn take_crowded(&mut self) -> bool {
         std::mem::take(&mut self.mode.finds_crowd)
     }

@@ -1,4 +1,4 @@
-//! Decides which of the two control loops governs a path. BBR goes on measuring while it does not.
+//! Decides whether BBR or the low-delay loop controls a path. BBR keeps measuring even while it is not in control.
 
 use super::{
     SentPacket,
@@ -11,12 +11,12 @@ use crate::packet::frame::{CrossTraffic, Feedback};
 use arctic_core::model::{CongestionMode, Mono};
 use std::time::Duration;
 
-/// Several peers overload a queue if it overflows, or if it stands for this many seconds.
+/// A queue that several peers share counts as overloaded if it overflows, or if it persists for this many seconds.
 const CROWDED_AFTER: f64 = 2.0;
-/// A queue that exceeds its tolerance by this many seconds shows the link's rate before BBR has found it.
+/// If the queue exceeds its tolerance by this many seconds, the link is full, so the low-delay loop need not wait for BBR's rate.
 const STARTUP_QUEUE: f64 = 0.02;
-/// BBR competes for a contested link until the shared clock, in microseconds, is a multiple of 2 to the power of one of
-/// these. The period is about 4 s at first, and 17 s if the link is contested again within `RECURS_WITHIN`.
+/// After BBR has taken over a contested link, it stays in control until the shared clock, in microseconds, is a multiple of 2 to
+/// the power of one of these. That period is about 4 s, or 17 s if the link is contested again within `RECURS_WITHIN`.
 const PERIOD_BITS: [u32; 2] = [22, 24];
 const RECURS_WITHIN: Duration = Duration::from_secs(10);
 
@@ -95,7 +95,7 @@ impl Mode {
         self.shared_clock_us = clock;
     }
 
-    /// Records the packet to which the feedback's time belongs.
+    /// Feeds the highest acknowledged packet, with its arrival time from the ACK's feedback, to the one-way delay measurement.
     pub fn on_highest_acked(&mut self, now: Mono, packet: &SentPacket) {
         self.has_reading = self.arrived_us.is_some_and(|at| self.one_way.on_arrival(now, packet, at));
     }

@@ -9,9 +9,9 @@ use super::{PACKET_BYTES, SentPacket};
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
-/// The shortest interval between two readings.
+/// The shortest interval between two readings. A reading is the measurement of the queue and the rates over one interval.
 const INTERVAL: f64 = 0.025;
-/// A longer interval holds a pause, and counts only as this long.
+/// The limit on the length with which an interval counts, because a longer one includes a pause in sending.
 const INTERVAL_MAX: f64 = 0.5;
 /// Rates are measured over at least this time, this multiple of the noise and this much data, or else over a second.
 const SPAN: f64 = 0.08;
@@ -26,7 +26,7 @@ const RTT_SAMPLES: f64 = 16.0;
 /// Jitter makes closely spaced packets wait for each other. That looks like a queue and also lowers the measured noise, so
 /// the noise counts as at least this multiple of what was measured on the idle path.
 const IDLE_NOISES: f64 = 1.3;
-/// The idle path's noise fades within this time while it is in doubt.
+/// The time constant with which `fade_idle_noise` lowers the noise that was measured on the idle path.
 const IDLE_NOISE_FADING: f64 = 3.0;
 /// A delay of up to `TOLERANCE` plus `TOLERANCE_NOISES` times the noise does not count as a queue.
 const TOLERANCE: f64 = 0.004;
@@ -40,13 +40,13 @@ pub(super) struct Reading {
     pub end: Mono,
     pub length: f64,
     pub queue: f64,
-    /// The queue that noise can explain, and for how long the queue has been above it.
+    /// The queueing delay that noise can explain, and for how long the measured delay has exceeded it.
     pub tolerance: f64,
     pub standing_for: f64,
     /// The rate of the packets that the controller has paced, and that of the others.
     pub paced_rate: f64,
     pub exempt_rate: f64,
-    /// How much longer recent packets took to arrive than to leave. It is the bottleneck's load while it has a queue.
+    /// The time over which recent packets arrived, divided by the time over which they were sent. It exceeds 1 if a queue grows.
     pub stretch: f64,
     /// The mean time in flight without the queue, and its mean deviation.
     pub rtt: f64,
@@ -80,7 +80,7 @@ impl Average {
         self.value += (value - self.value) / self.count;
     }
 
-    /// Adds a value for the noise. A step or a peak of the delay counts only in part.
+    /// Adds a sample of the noise. The sample is capped, so that a single step or spike of the delay has little effect.
     fn add_noise(&mut self, value: f64) {
         self.add(value.min(3.0 * self.value + TOLERANCE / 2.0), NOISE_READINGS);
     }

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 /// The overflow persists if the mean loss of recent rounds exceeds the random loss by this much.
 const PERSISTENT_LOSS: f64 = 0.014;
-/// Above this mean, most rounds have overflowed, and the RTT need not be steady.
+/// If the mean excess loss is above this share, most rounds have overflowed, so a bound begins even without a steady RTT.
 const CERTAIN_LOSS: f64 = 0.035;
 /// The most that one round adds to that mean, so that a single burst of loss is not enough.
 const ROUND_LOSS_MAX: f64 = 0.05;
@@ -46,14 +46,14 @@ const SHALLOW_FLOOR: Floor = Floor { bdps: 2.5, falls_from: 0.08, ends_at: 0.18 
 const DOUBTFUL_RTT: Duration = Duration::from_millis(180);
 /// When the floor is computed, the drained RTT counts as at most this multiple of the RTT with an empty queue.
 const DRAINED_RTT_FACTOR_MAX: f64 = 1.5;
-/// Delay that remains after this many cuts belongs to the path, or to traffic that does not yield.
+/// The drained RTT is the lowest one over this many cuts. Delay that remains so long is not due to this sender's queue.
 const DRAINING_CUTS: u32 = 4;
-/// The bound grows by a step in each round, and the step by a factor.
+/// In each round without a cut, the bound grows by a step that begins at `STEP` and is multiplied by `STEP_GROWTH`.
 const STEP: f64 = 0.5 * PACKET_BYTES;
 const STEP_GROWTH: f64 = 1.15;
-/// Without a queue, the bound grows by this share for each round that has had none.
+/// While there is no queue, the bound grows in each round by at least this share times the number of rounds without one.
 const DRAINED_GROWTH: f64 = 0.05;
-/// The bound ends at this multiple of the bandwidth-delay product.
+/// The bound is removed once it exceeds this multiple of the bandwidth-delay product.
 const BOUND_MAX_BDPS: f64 = 3.0;
 
 /// A multiple of the bandwidth-delay product that falls to zero between two levels of excess loss.
@@ -106,7 +106,7 @@ impl Overflow {
     /// Adjusts the bound at the end of a round. `rate` and `bdp` are the control loop's estimates.
     pub fn on_round(&mut self, now: Mono, round: &Round, queue: &Queue, loss: &RandomLoss, rate: f64, bdp: f64) {
         self.measure(now, round, loss);
-        // The round after a cut holds the packets that were sent before it.
+        // Skip the round after a cut, because its packets were sent before the cut and cannot show its effect.
         if self.bound.as_ref().is_some_and(|bound| round.start <= bound.cut_at) {
             return;
         }
@@ -126,7 +126,7 @@ impl Overflow {
         let least = bdps * rate * drained_rtt.min(queue.empty_rtt().mul_f64(DRAINED_RTT_FACTOR_MAX)).as_secs_f64();
         let in_flight = (round.max_in_flight as f64).min(self.bound().unwrap_or(f64::MAX));
         if overflows && (loss.is_extreme() || (bdps < 0.0 && queue.is_standing())) {
-            // A policer that many senders share shows no queue.
+            // Cut even if the RTT does not show a full queue, because a policer that many senders share builds none.
             self.cut(now, queue, BETA_MIN * in_flight);
         } else if overflows && is_full {
             let beta = queue.empty_rtt().div_duration_f64(queue.rtt()).clamp(BETA_MIN, BETA_MAX);

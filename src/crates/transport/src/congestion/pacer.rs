@@ -15,7 +15,7 @@ const SLOWEST: f64 = 0.25;
 pub(super) struct Limits {
     /// The pacing rate in bytes per second.
     pub rate: f64,
-    /// The bytes in flight above which the pacing rate falls, the more the closer they come to `window`.
+    /// The bytes in flight above which the pacing rate is reduced. The reduction grows as they approach `window`.
     pub target: f64,
     /// The most bytes in flight.
     pub window: f64,

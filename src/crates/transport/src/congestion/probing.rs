@@ -74,7 +74,7 @@ impl Probing {
         if self.is_steady { STEADY.0 } else { VARYING.0 }
     }
 
-    /// Records that the path has carried all that was expected of it, and returns the pacing gain of the next probe.
+    /// Starts a series of growing probes, because the path has carried the expected rate. Returns the next probe's pacing gain.
     pub fn start_growing(&mut self) -> f64 {
         self.is_steady = false;
         self.is_growing = true;
@@ -94,7 +94,7 @@ impl Probing {
         self.pending.filter(|_| self.is_growing).map(|pending| pending.target)
     }
 
-    /// Returns the pacing gain of a further probe, if the packet that was sent at `sent_at` completes a successful one.
+    /// Ends the pending probe if the packet sent at `sent_at` came after it. If it succeeded, returns the next probe's gain.
     pub fn on_acked(&mut self, sent_at: Mono, max_bw: f64) -> Option<f64> {
         let pending = self.pending.take_if(|_| sent_at >= self.since).filter(|pending| max_bw >= pending.found_from)?;
         self.start_growing();

@@ -18,7 +18,7 @@ const SLICE_PACKETS: f64 = 4.0;
 const SLICE_WEIGHT: f64 = 1.0 / 64.0;
 /// Two RTTs differ only if they are this share apart, in addition to the jitter.
 const RESOLUTION: f64 = 0.02;
-/// Room in the queue must exceed this multiple of the jitter.
+/// The queue counts as having room only if the RTT is below its highest value by more than this multiple of the jitter.
 const ROOM_JITTERS: u32 = 3;
 /// An RTT is near the lowest one within this factor and this multiple of the jitter.
 const NEAR_FACTOR: f64 = 1.1;
@@ -94,7 +94,7 @@ impl Queue {
         self.room_share
     }
 
-    /// Returns the packets since the last call that cannot have met a full queue.
+    /// Returns and resets the count of the packets that were sent while the queue had room, so that it cannot have dropped them.
     pub fn take_with_room(&mut self) -> Tally {
         std::mem::take(&mut self.with_room)
     }
@@ -122,7 +122,7 @@ impl Queue {
     }
 
     fn end_slice(&mut self, now: Mono) {
-        // A loss shows a few packets late, so the latest RTT counts for the next slice too.
+        // A loss is detected a few packets after it happens, so the latest RTT also counts for the next slice.
         let next = Slice { start: now, tally: Tally::default(), lowest: Duration::MAX, highest: self.latest };
         let Slice { tally, lowest, highest, .. } = std::mem::replace(&mut self.slice, next);
         self.top = self.top.max(lowest.min(self.lowest_of_last_slice));

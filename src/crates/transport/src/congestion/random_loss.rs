@@ -19,8 +19,8 @@ const EXTREME_FROM: f64 = 48.0;
 /// If the RTT shows neither a queue nor room in one, the path may have a policer, or a queue that has always been full. The
 /// background loss then counts as random up to this value.
 const UNPROVEN_LOSS: f64 = 0.02;
-/// Beside a standing queue, only this much needs no proof. Jitter can look like a queue, and making up for so little loss
-/// cannot feed congestion.
+/// With a standing queue, loss up to this share counts as random without proof. Jitter can look like a queue, and sending faster
+/// to make up for so little loss cannot cause congestion.
 const NEGLIGIBLE_LOSS: f64 = 0.01;
 /// The weight that older packets keep in each cycle of the controller, once there are `FADE_FROM` of them.
 const FADE: f64 = 0.75;
@@ -89,7 +89,7 @@ impl RandomLoss {
     /// Returns the loss against which parity should protect, or `None` while too few packets have been counted. It is
     /// zero while congestion causes much loss, because parity would then only displace data.
     pub fn for_parity(&self) -> Option<f64> {
-        // A sender of short messages never builds a queue, so it cannot prove that there is room in one.
+        // Include unproven loss, because a sender of short messages never builds a queue and so cannot prove its loss random.
         let loss = self.at_most();
         if self.all.lost >= CONGESTED_PACKETS && self.all.loss() > loss + CONGESTED_LOSS {
             return Some(0.0);
@@ -166,7 +166,7 @@ impl ExcessLoss {
         Self { since: now, lossy: Tally::default(), lossy_rounds: 0 }
     }
 
-    /// Returns the number of lossy rounds in a row that end with this one, or zero if chance could explain their loss.
+    /// Records a round. Returns the number of consecutive lossy rounds up to it, or zero if chance could explain their loss.
     pub fn on_round(&mut self, round: &Round, random_loss: &RandomLoss) -> u32 {
         if round.start > self.since && round.at_rate.loss() > random_loss.background + LOSS_THRESH {
             self.lossy.add(round.at_rate);

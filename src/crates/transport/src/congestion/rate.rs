@@ -49,7 +49,7 @@ impl RateSampler {
         self.delivered += bytes;
         self.delivered_at = now;
         self.first_sent_at = self.first_sent_at.max(newest.at);
-        // Acknowledgements that arrive bunched up cannot show more than the rate at which the data was sent.
+        // Use the longer of the send and ACK intervals, so that bunched ACKs cannot show more than the sending rate.
         let then = newest.delivery;
         let interval = (newest.at - then.first_sent_at).max(now - then.delivered_at);
         let is_valid = interval >= min_rtt && !interval.is_zero();

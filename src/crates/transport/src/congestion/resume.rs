@@ -14,7 +14,7 @@ use std::time::Duration;
 pub const RATE_LIFETIME: Duration = Duration::from_secs(3600);
 /// Packets that are sent within this time form a train.
 const TRAIN_SPREAD: Duration = Duration::from_micros(500);
-/// The bytes of a train that must have arrived for an estimate, after its first ACK. Two further ACKs cover them.
+/// A train gives an estimate once this many of its bytes are acknowledged after its first ACK. That takes two further ACKs.
 const TRAIN_MIN_BYTES: f64 = 15.0 * PACKET_BYTES;
 /// The number of trains that a sender without a saved rate measures. The second corrects the first if a host stalled
 /// for a few milliseconds, which stretches a train to several times its length.
@@ -24,10 +24,10 @@ const TRAIN_CLOCK: Duration = Duration::from_millis(1);
 /// The estimate counts as reached at this share of it. Until then, the sender exceeds it by at most `OVERSHOOT`.
 const REACHED: f64 = 0.85;
 const OVERSHOOT: f64 = 1.2;
-/// The jump has failed if it multiplies the RTT by this factor, or loses this share in addition to the random loss.
+/// The jump to the estimated rate has failed if it multiplies the RTT by this factor, or loses this share beyond random loss.
 const FAILED_RTT_FACTOR: u32 = 2;
 const FAILED_LOSS: f64 = 0.2;
-/// A path that loses this share of a train, as a policer with a small bucket does, would lose the next train too.
+/// The sender stops sending trains if one loses this share, as with a policer's small bucket, because the next would too.
 const TRAIN_FAILED_LOSS: f64 = 0.35;
 
 /// The rate that a path had in an earlier session.
@@ -38,7 +38,7 @@ pub struct SavedRate {
     pub expires: Mono,
 }
 
-/// Packets that leave together arrive as far apart as the bottleneck needs to send them.
+/// Packets sent back to back. The bottleneck spaces them out, so their arrival times reveal its rate.
 #[derive(Debug, Clone, Copy)]
 struct Train {
     sent_at: Mono,

@@ -4,7 +4,7 @@ use super::{Ack, SentPacket, random_loss::Tally, rtt::MeanRtt};
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// On a slow link a round lasts several RTTs, until it has this many packets for its means or this time has passed.
+/// A round is extended until it has this many packets or has lasted this long, so that its means are usable on a slow link.
 const MIN_PACKETS: u32 = 12;
 const MIN_PACKETS_TIMEOUT: Duration = Duration::from_secs(1);
 

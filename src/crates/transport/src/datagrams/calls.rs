@@ -16,11 +16,11 @@ const BYTES_MAX: u32 = 250_000;
 /// packets have at least 1,228 bytes when they are full, whereas video is cut into smaller ones.
 const FULL_PACKET_BYTES: u32 = 1220;
 const DOWNLOAD_RATIO: u32 = 8;
-/// An exchange becomes a call after this many periods, so that the start of a download does not.
+/// An exchange counts as a call only after this many steady periods, so that the start of a download is not taken for one.
 const STEADY_PERIODS: u8 = 2;
-/// A direction keeps its order for this many periods after its last full packet.
+/// The packets of a direction are delivered in order for this many periods after its last full-sized packet.
 const ORDERED_PERIODS: u64 = 3;
-/// A call has had packets in both directions within this many periods, even if one side is muted.
+/// An exchange is interactive if the other direction had a packet within this many periods, as even a muted caller sends some.
 const ANSWERED_PERIODS: u64 = 20;
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -28,7 +28,7 @@ pub(super) enum Kind {
     Call,
     #[default]
     Other,
-    /// The exchange is very fast, or its full packets are acknowledged, so it probably takes what it can get.
+    /// The exchange is very fast, or has full-sized packets in one direction and little in the other, like a bulk transfer.
     Download,
 }
 
@@ -115,7 +115,7 @@ impl Exchange {
         (0..2).any(|way| is_full(way) && bytes[way] / DOWNLOAD_RATIO > bytes[1 - way])
     }
 
-    /// Random bytes sometimes look like the start of RTP, so nearly all packets must.
+    /// Returns whether nearly all recent packets of one direction look like media. A few could resemble RTP by chance.
     fn is_media(&self) -> bool {
         self.media.iter().any(|bits| bits.count_zeros() <= 2)
     }
@@ -151,7 +151,7 @@ impl Calls {
             let inside = self.find(!hash, period);
             let seen = inside.count(period, way, bytes as u32, features.is_media);
             is_tunnelled = seen.kind == Kind::Call && seen.is_interactive && inside.is_regular[way];
-            // The replay windows of the other VPNs are too short for a call to overtake their download.
+            // Only inside WireGuard may a call overtake a download, because the other VPNs' replay windows are too short.
             if is_tunnelled && features.is_wireguard {
                 return Seen { is_tunnelled, overtakes: true, ..seen };
             }

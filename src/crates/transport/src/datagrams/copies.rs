@@ -1,5 +1,5 @@
-//! Copies the packets of calls to a second path while the first is doubtful. A copy names its original's path and packet
-//! number, so the receiver delivers only the one that arrives first.
+//! Copies the packets of calls to a second path while the first is doubtful, meaning that it may be failing or congested. A copy
+//! names its original's path and packet number, so the receiver delivers only the one that arrives first.
 
 use crate::{
     multiplexer::{
@@ -14,9 +14,9 @@ use crate::{
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
-/// A packet that is older than this could no longer be played.
+/// A packet that is older than this is not copied, because it would arrive too late to be played.
 const PLAYABLE_FOR: Duration = Duration::from_millis(150);
-/// A path is doubtful while it is suspect, or while packets wait this long on their way to the peer.
+/// A path is doubtful while an ACK is overdue on it, or while its packets are queued for this long on their way to the peer.
 const DOUBTFUL_DELAY: Duration = Duration::from_millis(80);
 /// How long a path stays doubtful after the cause has passed.
 const DOUBT_LASTS: Duration = Duration::from_secs(2);
@@ -41,7 +41,7 @@ pub(super) struct Copies {
 }
 
 impl Space {
-    /// Keeps the datagram frames of the next packet.
+    /// Keeps the datagram frames of the packet that is about to be sent, in case they must be copied to another path.
     pub(super) fn keep_for_copy(&mut self, now: Mono, avoids_metered: bool, dscp: u8, frames: &[u8]) {
         let (path, number, frames) = (self.id, self.next_number, frames.to_vec());
         self.datagram_queue.copies.originals.push_back(Original {
@@ -87,7 +87,7 @@ impl Spaces {
             }
             for _ in 0..if now < *doubtful_until { originals.len() } else { 0 } {
                 let Some(original) = all[index].datagram_queue.copies.originals.pop_front() else { break };
-                // The trouble may lie with the uplink at either end.
+                // The fault may lie with the uplink at either end, so prefer a path that shares neither.
                 let (own, peer) = all[index].duty.slots;
                 let is_related = |other: &Space| other.duty.slots.0 == own || other.duty.slots.1 == peer;
                 let others = all.iter_mut().filter(|other| other.may_copy(now, &original));

@@ -56,7 +56,7 @@ fn sum_of_address(ip: IpAddr) -> u32 {
 
 fn is_media(payload: &[u8], is_ipsec: bool) -> bool {
     match payload {
-        // QUIC may clear its fixed bit (RFC 9287), and IPsec begins with a random number.
+        // QUIC with its fixed bit cleared (RFC 9287) and IPsec's random first bytes can resemble RTP, so both are excluded.
         [_, 0, 0, 0, 1, ..] => false,
         // RTCP has its own packet types, and RTP rarely names more than three sources.
         [first @ 0x80..=0xbf, second, ..] => ((200..=207).contains(second) || first & 0x0f <= 3) && !is_ipsec,

@@ -29,7 +29,7 @@ pub(super) fn key(flow: u64, avoids_metered: bool) -> FlowKey {
     ((flow.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - QUEUE_BITS)) as u16, avoids_metered)
 }
 
-/// Tells light traffic from heavy.
+/// A token bucket that tells light traffic, which stays within `LIGHT_RATE`, from heavy traffic.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Allowance(TokenBucket);
 
@@ -49,7 +49,7 @@ pub(super) struct Packet {
     pub features: Features,
     pub queued_at: Mono,
     expires: Mono,
-    /// The flow in whose sequence the packet travels, if it does, and the bytes of it that have left.
+    /// The flow whose sequence numbers the packet, if it is delivered in order, and how many of its bytes have been sent.
     pub ordered_in: Option<u64>,
     pub sent_bytes: usize,
 }
@@ -85,7 +85,7 @@ pub(super) struct Flow {
     pub class: TrafficClass,
     /// The bytes that the flow has sent in its current turn.
     pub turn_bytes: usize,
-    /// Until when the flow is a VPN in which a call waits with a download.
+    /// Until when the flow counts as a VPN that carries both a call and a download, so that its queue is kept shorter.
     holds_call_until: Mono,
     /// When CoDel gives its next signal, unless the wait falls below the target before, and how many it has given.
     next_signal: Option<Mono>,
@@ -140,11 +140,11 @@ impl Flow {
             self.forget_congestion();
             return false;
         };
-        // This queue is all that stops a download's slow start, which doubles it in each RTT.
+        // Signal a download sooner, because nothing else stops its slow start, which doubles this queue in each RTT.
         let first = if packet.ordered_in.is_some() && !self.is_live { interval / 3 } else { interval };
         let first = if holds_call { target } else { first };
         if now < *self.next_signal.get_or_insert(now + first) || is_last {
-            // CoDel alone would take minutes to catch up with a sender that ignores its signals.
+            // Between signals, drop late packets too, as CoDel alone would take minutes to catch up with an unresponsive sender.
             return (self.signals > 1 || holds_call) && waited > 2 * target && !is_last;
         }
         self.signals = self.signals.saturating_add(1);
@@ -193,7 +193,7 @@ pub(super) struct Flows {
 }
 
 impl Flows {
-    /// Makes room for a packet at the cost of the longest queue. Returns false if that is the packet's own.
+    /// Makes room for a packet by dropping from the longest queue. Returns false instead if that is the packet's own queue.
     pub fn make_room(&mut self, key: FlowKey) -> bool {
         while self.buffers.used_bytes >= QUEUED_MAX_BYTES {
             let longest = self.all.iter_mut().max_by_key(|(_, flow)| flow.packets.len());
@@ -204,7 +204,7 @@ impl Flows {
         true
     }
 
-    /// Drops the stale packets that no path has come for, and forgets idle flows. It does so once a second.
+    /// Drops the expired packets that no path has sent, and forgets idle flows. It does so at most once a second.
     pub fn sweep(&mut self, now: Mono) {
         if self.all.is_empty() || now - self.swept_at < HEAVY_MEMORY {
             return;

@@ -24,7 +24,7 @@ pub(super) struct Arrival {
 }
 
 impl Arrival {
-    /// Returns the arrival of a datagram that has these two parts.
+    /// Combines the flags of two parts of one datagram: it is repaired or marked if either part is.
     pub fn or(self, other: Self) -> Self {
         Self { is_repaired: self.is_repaired || other.is_repaired, is_marked: self.is_marked || other.is_marked }
     }
@@ -121,7 +121,7 @@ impl Inbox {
             each(packet, Received { header, is_repaired: arrival.is_repaired });
         }
         self.bytes.clear();
-        // A gap that is filled can release many megabytes at once.
+        // Free the excess capacity, because filling a gap in a sequence can deliver many megabytes at once.
         self.bytes.shrink_to(KEPT_BYTES);
         self.entries.shrink_to(KEPT_BYTES / size_of::<Entry>());
     }

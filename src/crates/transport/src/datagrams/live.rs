@@ -1,4 +1,4 @@
-//! Recognizes live media: flows that fit into the path, and so lose packets instead of slowing down if they get less.
+//! Recognizes live media: flows with a steady rate that fits the path, which lose packets instead of slowing down.
 
 use super::flows::{Flow, LIGHT_RATE};
 use arctic_core::model::{Mono, TrafficClass};
@@ -8,15 +8,15 @@ use std::time::Duration;
 const SHARE_MAX: f64 = 0.86;
 /// A rate is the mean of about this many seconds, which spans the key frames of a video.
 const MEMORY: f64 = 2.0;
-/// A flow does not slow down if its queue outlasts this many of CoDel's signals. A flow that has just grown may be
-/// in slow start, so it gets four times as many.
+/// A flow counts as unresponsive, and so can be live, if its queue outlasts this many of CoDel's congestion signals. A flow that
+/// has just grown may be in slow start, so it gets four times as many.
 const IGNORED_SIGNALS: u32 = 6;
 /// A flow that looks like a download, or has not fitted, becomes live after `CALM_FOR` in which no packet has waited
 /// longer than `BACKLOG`, and its rate has grown by no more than the factor `GROWTH_MAX`.
 const BACKLOG: Duration = Duration::from_millis(15);
 const GROWTH_MAX: f64 = 1.25;
 const CALM_FOR: Duration = Duration::from_secs(2);
-/// A sender that obeys a signal has no backlog for a while afterwards, so this time does not count.
+/// `CALM_FOR` begins only this long after a congestion signal, because a sender that obeys one has no backlog for a while.
 const RECOVERY: Duration = Duration::from_secs(30);
 
 /// A moving average of bytes per second.

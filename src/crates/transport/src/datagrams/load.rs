@@ -19,7 +19,7 @@ const CALLS_FULL_SAMPLES: u32 = 15;
 const CALLS_LOSS: f64 = 0.06;
 /// The samples with that loss must outnumber the others by this many. A download's slow start drops as much, but in bursts.
 const CALLS_LOSSY_SAMPLES: u32 = 12;
-/// Beside a call, this wait shows a full path, and datagrams then obey the controller for longer.
+/// While a download runs beside a call, this queueing delay means a full path, and datagrams obey the controller for longer.
 const CALL_QUEUE: Duration = Duration::from_millis(10);
 const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
 /// A path is full if all packets of a sample wait longer than `LONG_QUEUE`. It is also full if they wait longer than
@@ -27,9 +27,9 @@ const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
 const LONG_QUEUE: Duration = Duration::from_millis(60);
 const SHORT_QUEUE: Duration = Duration::from_millis(5);
 const OVERFLOW_LOSS: f64 = 0.02;
-/// A policer has no queue, so this loss is enough by itself.
+/// Above this share of loss, a path is full even without queueing delay, because a policer has no queue.
 const POLICED_LOSS: f64 = 0.25;
-/// A download does not see the loss that retransmission hides, so this much on average is enough while one runs.
+/// Above this mean loss, datagrams obey the controller during a download, because retransmission hides loss from its sender.
 const HIDDEN_LOSS: f64 = 0.04;
 /// How long datagrams obey the controller after the last sign of an overload.
 const LIMITED_FOR: Duration = Duration::from_secs(2);
@@ -89,7 +89,7 @@ impl Load {
         // Jitter delays packets unevenly, whereas a full queue delays them all alike.
         let overflows = queue > SHORT_QUEUE.max(3 * (most - least)) && lost > OVERFLOW_LOSS * packets as f64;
         let is_lossy = overflows || lost - lost.sqrt() > POLICED_LOSS * packets as f64;
-        // The controller's window cannot hold such a queue, and yielding would only leave more of it to the others.
+        // If so large a queue remains while the controller limits datagrams, other senders cause it, so lift the limit.
         let was_held = self.held_since.is_some_and(|since| since + min_rtt + delay < self.start.at);
         if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
             self.shared_until = totals.at + SHARED_FOR;
@@ -104,7 +104,7 @@ impl Load {
             self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
-        // After an overflow, a download's sender stalls until the retransmission, so its queue never stands for long.
+        // Treat a single overflow as overload: it stalls a download until the retransmission, so its queue never lasts.
         let has_overflowed = lost > 0.0 && most > SHORT_QUEUE.max(min_rtt / 4);
         if std::mem::take(&mut self.has_ordered)
             && (has_overflowed || self.usual_loss > HIDDEN_LOSS || self.held_since.is_some())
@@ -116,7 +116,7 @@ impl Load {
         self.lossy_samples = self.lossy_samples.saturating_add_signed(step).min(self.full_samples);
         let keeps_losing = self.usual_loss > CALLS_LOSS && self.lossy_samples >= CALLS_LOSSY_SAMPLES;
         let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && keeps_losing;
-        // A flow that overloads the path from its start is not spared when it turns out to be steady.
+        // Make calls obey the controller too if a flood overloads the path, because a steady flood is later taken for a call.
         let is_flooded = self.full_samples >= FULL_SAMPLES && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
         if is_flooded || (has_lasted && self.call_majority > 0) {
             self.calls_limited_until = totals.at + LIMITED_FOR;
@@ -145,7 +145,7 @@ impl Load {
         self.limited_until = self.limited_until.max(now + LIMITED_FOR);
     }
 
-    /// Keeps up the limits, because datagrams have a backlog.
+    /// Extends the time for which datagrams, and calls that are already limited, obey the controller. Called on a backlog.
     pub fn prolong(&mut self, now: Mono) {
         self.limit(now);
         if now < self.calls_limited_until {
@@ -153,9 +153,9 @@ impl Load {
         }
     }
 
-    /// Returns whether a flow leaves at once, and the other traffic makes room for it.
+    /// Returns whether a flow's packets are sent without waiting for the controller, so that other traffic must make room.
     pub fn spares(&self, now: Mono, flow: &Flow) -> bool {
-        // Beside a call, the controller yields to any queue, which a flow with a fixed rate cannot do.
+        // Beside a call, the controller slows down at any queue. A flow with a fixed rate cannot, so it is exempt too.
         let is_inelastic =
             flow.kind == Kind::Call || (flow.kind == Kind::Other && self.is_beside_call && !flow.is_ordered());
         is_inelastic && now >= self.calls_limited_until.min(self.limited_until)

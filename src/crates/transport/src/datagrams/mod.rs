@@ -57,7 +57,7 @@ const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
 const OVERHEAD_BYTES: u16 = 32;
 /// The most pieces that a call inside WireGuard may overtake. Older kernels have a replay window of 2,048 packets.
 const OVERTAKEN_MAX: usize = 1500;
-/// A session may hold this much in pieces even if the host is short of memory, because skipping a gap loses packets.
+/// A session may buffer this many bytes of pieces even if memory is short, because not waiting for a gap loses packets.
 const PIECES_MIN_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -157,7 +157,8 @@ impl Datagrams {
 }
 
 impl Multiplexer {
-    /// Lets downloads travel in order, and optionally shows the DSCP of datagrams. The peer must know PIECE and LATEST frames.
+    /// Turns on ordered delivery and retransmission for downloads. If `shows_dscp`, the outer header carries each datagram's
+    /// DSCP. The peer must understand PIECE and LATEST frames.
     pub fn use_extensions(&mut self, shows_dscp: bool) {
         self.datagrams.has_extensions = true;
         self.datagrams.shows_dscp = shows_dscp;
@@ -180,7 +181,7 @@ impl Multiplexer {
         let features = Features::of(packet, header);
         let (flow, class, seen) = self.datagrams.classify(now, packet, header, features, flow, class);
         let Datagrams { sequences, inbox, has_extensions, .. } = &self.datagrams;
-        // A marked packet of IPsec would push the download that it overtakes out of their common replay window.
+        // Keep a packet with a DSCP in its flow's order. In IPsec, overtaking would push a download out of the replay window.
         let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(flow));
         let may_order = *has_extensions && !is_urgent && !inbox.resequencer.is_short;
         let ordered_in = (may_order && seen.wants_order && sequences.admits(flow)).then_some(flow);
@@ -212,7 +213,7 @@ impl Multiplexer {
             if !spaces.spread(now, key, flow) {
                 spaces.review(now, key, flow);
             }
-            // A flow that has moved to an overflow path leaves no backlog behind, but still needs that path.
+            // Keep the overflow paths active while a flow uses one, since the backlog that activated them is then gone.
             if flow.path.map(|path| spaces[path].duty.rank)
                 > spaces.first_choice(avoids_metered).map(|best| best.duty.rank)
             {
@@ -223,14 +224,14 @@ impl Multiplexer {
             let space = &mut spaces[path];
             let capacity = space.congestion.saved_rate().map(|saved| saved.bytes_per_second);
             flow.review_rate(now, packet.len(), capacity, &mut space.datagram_queue.live_rate);
-            // The slow start of a download would overflow the queue that it shares with live media or a call.
+            // Limit a download from its start if it shares a queue with live media or a call, as slow start would overflow it.
             let shares_queue = space.datagram_queue.live_rate.is_heavy() || space.congestion.cross_traffic().has_call;
             if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && shares_queue {
                 space.datagram_queue.load.limit(now);
             }
             space.datagram_queue.list(path, key, flow);
             space.presence.has_call |= seen.is_tunnelled && class != TrafficClass::Background;
-            // A marked packet now and then, as from NTP, is no reason to slow transfers down.
+            // A real-time DSCP counts as a call only in a busy flow, so that occasional packets like NTP's do not slow transfers.
             space.presence.has_call |= seen.kind != Kind::Other
                 && ((flow.kind == Kind::Call && seen.is_interactive) || class == TrafficClass::Realtime);
         }
@@ -259,7 +260,7 @@ impl Multiplexer {
         DatagramMtu { inner: INNER_MTU.min(udp_payload - OVERHEAD_BYTES), udp_payload, is_settled }
     }
 
-    /// Finds the exact MTU of the paths in use again. It is not settled until then.
+    /// Starts a new search for the exact MTU of the paths in use. The MTU counts as unsettled until the search ends.
     pub fn recheck_mtu(&mut self, now: Mono) {
         self.spaces.all.iter_mut().filter(|space| space.takes_data()).for_each(|space| space.mtu.recheck(now));
     }

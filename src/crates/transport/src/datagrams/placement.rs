@@ -1,4 +1,4 @@
-//! Chooses the path of each datagram flow. Only a flow whose order the receiver restores takes several at a time.
+//! Chooses the path of each datagram flow. A flow uses several paths at once only if the receiver restores its order.
 
 use super::Datagrams;
 use super::flows::{Flow, FlowKey};
@@ -13,11 +13,11 @@ const MOVE_PAUSE: Duration = Duration::from_millis(500);
 const GAIN_FACTOR: f64 = 1.25;
 const GAIN_TIME: Duration = Duration::from_millis(5);
 
-/// An ordered flow spreads to the paths whose RTT exceeds that of its own by at most this, since it waits for the slowest.
+/// An ordered flow also uses paths whose RTT exceeds its own path's by at most this, because the slowest path delays it all.
 const SPREAD_RTT: Duration = Duration::from_millis(120);
 
 impl Spaces {
-    /// Lets other paths take from the queue of an ordered flow that its own path holds back. Returns whether any could.
+    /// Lets other paths send the packets of a heavy ordered flow that wait on its own path. Returns whether any path is eligible.
     pub(super) fn spread(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) -> bool {
         let Some(own) = flow.path.filter(|_| flow.is_ordered() && !flow.allowance.is_left(now)) else { return false };
         let longest = self[own].congestion.rtt.min() + SPREAD_RTT;
@@ -25,7 +25,7 @@ impl Spaces {
             .for_datagrams(key.1)
             .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
         let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
-        // Otherwise the queue would form in the network, from where no other path can take it.
+        // Apply congestion control, so that the backlog forms here, where other paths can take it, and not in the network.
         if !others.is_empty() && !flow.is_live {
             self[own].datagram_queue.load.limit(now);
         }
@@ -37,7 +37,7 @@ impl Spaces {
         !others.is_empty()
     }
 
-    /// Returns the paths that a flow may take. A path for streams serves if the flow has no other.
+    /// Returns the paths that a flow may take: those chosen for datagrams or, if there are none, those chosen for streams.
     fn for_datagrams(&self, avoids_metered: bool) -> impl Iterator<Item = &Space> {
         let usable = self.all.iter().filter(move |s| s.takes_data() && !(avoids_metered && s.duty.is_metered));
         let has_proper = usable.clone().any(|space| space.duty.takes_datagrams);
@@ -86,7 +86,7 @@ impl Spaces {
 }
 
 impl Space {
-    /// Returns the path's rate in bytes per second. A path that has never been full may have any.
+    /// Returns the path's rate in bytes per second, or infinity if the path has never been full.
     fn capacity(&self, now: Mono) -> f64 {
         let saved =
             self.congestion.saved_rate().filter(|saved| now < saved.expires).map(|saved| saved.bytes_per_second);

@@ -23,10 +23,10 @@ const SMALL_MAX_BYTES: usize = 512;
 /// The loss rate is that of about this many packets. A path that has lost fewer than `CLEAN_BELOW` of them is clean.
 const LOSS_MEMORY: f64 = 2048.0;
 const CLEAN_BELOW: f64 = 2.0;
-/// The older packets are forgotten if this many of the latest are lost, at more than three times the known rate.
+/// The loss estimate restarts from the latest packets if this many of them are lost, at over three times the known rate.
 const SUDDEN_LOST: f64 = 4.0;
 const LATEST_PACKETS: f64 = 128.0;
-/// The bounds of a pause. It grows fourfold whenever the path is full again within the longest pause.
+/// The bounds of the pause in heavy flows' parity on a full path. It grows fourfold if the path refills within `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(32);
 
@@ -42,13 +42,13 @@ pub(super) enum Content {
         has_message: bool,
     },
     Heavy,
-    /// Parity never pauses for a download, because the wait for retransmissions would double the RTT that its sender sees.
-    /// Only the loss counts that the congestion controller has found to be random.
+    /// Pieces of a download. Their parity never pauses, because waiting for retransmissions would double the RTT that the sender
+    /// sees. It is sized only for the loss that the congestion controller has found to be random.
     Ordered {
         random_loss: Option<f64>,
         is_held: bool,
     },
-    /// A call inside a VPN waits for each retransmission of the download beside it.
+    /// Pieces of a VPN that carries a call beside a download. They get extra parity, because each retransmission stalls the call.
     OrderedWithCall,
 }
 
@@ -56,7 +56,7 @@ pub(super) enum Content {
 struct SizeClass {
     dscp: u8,
     window: Window,
-    /// The bytes of parity that the packets so far have earned.
+    /// The bytes of parity that are owed for the packets sent so far. A parity packet is due at once when they add up to one.
     owed: f64,
     due: Option<Mono>,
     is_light: bool,
@@ -139,7 +139,7 @@ impl Protector {
         let class = &mut self.classes[usize::from(frames.len() > SMALL_MAX_BYTES)];
         class.window.push(now, self.next_number, frames);
         class.owed += ratio * datagram_bytes(frames.len()) as f64;
-        // On a slow path that is full, early parity would displace much of a download.
+        // Wait longer while a download is held back by a full path, because early parity would displace much of its data.
         let delay =
             if matches!(content, Content::Ordered { is_held: true, .. }) { 4 * PARITY_DELAY } else { PARITY_DELAY };
         class.due = if class.owed >= class.parity_bytes() { Some(now) } else { class.due.or(Some(now + delay)) };

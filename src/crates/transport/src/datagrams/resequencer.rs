@@ -12,8 +12,8 @@ use std::{collections::BTreeMap, time::Duration};
 const IDLE_MAX: Duration = PERSISTENCE_MAX.saturating_mul(4);
 const SEQUENCES_MAX: usize = 16_384;
 const DATAGRAM_MAX_BYTES: usize = u16::MAX as usize;
-/// What has waited behind a gap leaves in up to this many steps, each of at least this many pieces. In one burst, it would
-/// overflow the receiver's socket.
+/// The pieces that have waited behind a gap are delivered in up to this many steps, each of at least this many pieces. A single
+/// burst would overflow the receiver's socket.
 const STEPS_MAX: usize = 64;
 const STEP_MIN_PIECES: usize = 3;
 const STEP: Duration = Duration::from_millis(1);
@@ -37,7 +37,7 @@ struct Sequence {
     next: u64,
     held: BTreeMap<u64, Held>,
     held_bytes: usize,
-    /// The pieces of each step, those that may still leave in the present one, and when it ends.
+    /// The number of pieces to deliver per step, how many more the current step may deliver, and when it ends.
     step_pieces: usize,
     credit: usize,
     step_ends: Mono,
@@ -70,7 +70,7 @@ impl Sequence {
         }
     }
 
-    /// Passes on the held pieces that are next or have waited long enough, and returns when the next one will have.
+    /// Delivers the held pieces that are next in order or have timed out, or all if `is_forced`. Returns when to call it again.
     fn release(&mut self, now: Mono, is_forced: bool, deliver: &mut impl FnMut(&[u8], Arrival)) -> Option<Mono> {
         self.step_pieces = if self.held.is_empty() { 0 } else { self.step_pieces.max(self.held.len() / STEPS_MAX) };
         if now >= self.step_ends {
@@ -124,7 +124,7 @@ impl Resequencer {
         if piece.number == sequence.next {
             sequence.join(piece, arrival, &mut deliver);
         } else {
-            // A piece that fills a part of a gap does not prolong the wait of those behind it.
+            // Take over the deadline of the next held piece, so that filling part of a gap does not extend the wait.
             let until =
                 sequence.held.range(piece.number..).next().map_or(now + self.gap_timeout, |(_, later)| later.until);
             let held =

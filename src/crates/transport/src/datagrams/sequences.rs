@@ -10,14 +10,14 @@ use std::{
     time::Duration,
 };
 
-/// Further flows, and the packets beyond this memory, travel like any other datagrams.
+/// The limits on sequences and on their memory. Beyond them, packets are sent like other datagrams, without retransmission.
 const SEQUENCES_MAX: usize = 256;
 pub(super) const MEMORY_MAX_BYTES: usize = 32 << 20;
 /// A packet is not cut to fill less room than this.
 const PIECE_MIN_BYTES: usize = 64;
 pub(super) const PERSISTENCE_MAX: Duration = Duration::from_secs(4);
 
-/// Returns for how long a lost piece is sent again and waited for (RFC 3366 §2).
+/// Returns how long the sender keeps retransmitting a lost piece, and the receiver waits for it (RFC 3366 §2).
 pub(super) fn persistence(round_trip: Duration) -> Duration {
     (8 * round_trip).clamp(Duration::from_millis(500), PERSISTENCE_MAX)
 }

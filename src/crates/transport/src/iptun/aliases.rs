@@ -16,7 +16,7 @@ use std::{
 pub(super) const MAX_ALIASES: u16 = 32_766;
 /// The number of aliases that are reserved for the peers in equal shares.
 const RESERVED: usize = MAX_ALIASES as usize / 2;
-/// A peer with a smaller share may have this many aliases, as long as that leaves all reserved ones free.
+/// A peer may exceed its reserved share up to this many aliases, but only while more than `RESERVED` aliases are free.
 pub(super) const BORROWING_LIMIT: usize = 4096;
 /// The bit that a target peer sets in a remote client's alias address if the packet must continue through another
 /// service. It moves the address into `kernel::onward_network`, which the nftables rules capture again.
@@ -70,7 +70,7 @@ impl Aliases {
         }
     }
 
-    /// Assigns a number, and returns whether it was free and its owner had no other.
+    /// Assigns `number` to `owner` and returns true, unless the number is invalid or taken, or the owner already has one.
     pub fn claim(&mut self, number: u16, owner: Option<Owner>, now: Mono) -> bool {
         let is_free = (1..=MAX_ALIASES).contains(&number) && !self.by_number.contains_key(&number);
         if !is_free || owner.is_some_and(|owner| self.by_owner.contains_key(&owner)) {

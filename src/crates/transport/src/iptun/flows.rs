@@ -78,7 +78,7 @@ impl Flows {
         })
     }
 
-    /// Returns whether the flow is known and has not paused for `FLOW_PAUSE`. A flow that has is forgotten.
+    /// Returns whether the flow is known and had a packet within `FLOW_PAUSE`. Otherwise it removes the flow from the table.
     pub fn keep_if_active(&mut self, key: &FlowKey, now: Mono) -> bool {
         let is_active = self.young.get(key).or(self.old.get(key)).is_some_and(|(_, used)| now - *used < FLOW_PAUSE);
         if !is_active {

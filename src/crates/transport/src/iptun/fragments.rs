@@ -23,7 +23,7 @@ pub(super) enum Kind {
     Kept,
 }
 
-/// Both queues have their oldest entry first.
+/// The kinds of recent first fragments, and the later fragments that await their first. Both queues are oldest first.
 #[derive(Default)]
 pub(super) struct Fragments {
     kinds: VecDeque<(Mono, DatagramId, Kind)>,

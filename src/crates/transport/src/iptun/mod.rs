@@ -20,5 +20,5 @@ pub use gate::{Denied, Gate, Passed, Stop, TunnelRefusal};
 
 /// The largest IP packet that crosses the tunnel in one datagram, in bytes (dataplane.md §10).
 pub const INNER_MTU: u16 = 1420;
-/// The MTU of the TUN device. It is Ethernet's, because a VPN whose first full packet is refused leaves slow start.
+/// The MTU of the TUN device. It is Ethernet's, because refusing a carried VPN's first full packet would end its slow start.
 pub const DEVICE_MTU: u16 = 1500;

@@ -254,7 +254,7 @@ impl GroBatch {
     /// Queues a packet for the TUN device, coalescing it with earlier datagrams of its flow if possible. `joins` tells
     /// whether the device accepts frames with several datagrams.
     pub fn push(&mut self, packet: &[u8], joins: bool) {
-        // A congestion mark makes the headers differ, so later datagrams of the flow would otherwise overtake this one.
+        // Do not coalesce a packet with a congestion mark. Its header differs, so later datagrams of its flow could overtake it.
         let joins = joins && Ecn::of(packet) != Ecn::CongestionExperienced;
         let datagram = if joins { Datagram::of(packet) } else { None };
         if let Some(datagram) = &datagram {

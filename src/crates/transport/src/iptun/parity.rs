@@ -92,7 +92,7 @@ fn factor(row: u8, number: u64) -> GfElement {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parity {
     row: u8,
-    /// The WireGuard counter of the newest packet that a parity message covers.
+    /// The number (message counter) of the newest packet that a parity message covers.
     newest: u64,
     /// A bitmap of the packets that a parity message covers. Bit n stands for the packet with counter `newest - n`.
     covered: u32,

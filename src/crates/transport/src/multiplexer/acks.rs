@@ -12,8 +12,8 @@ use std::time::Duration;
 /// How many ranges of received packet numbers are remembered, and how many more while ACK frames still list them.
 const RANGES_KEPT: usize = 256;
 const RANGES_MAX: usize = 4096;
-/// If the ranges do not fit into one ACK frame, it lists this many of the highest, and otherwise the lowest. The former
-/// measure the RTT, and the latter acknowledge the packets that a reordering path delivers last.
+/// If not all ranges fit into one ACK frame, it lists at least this many of the highest, and fills up with the lowest. The
+/// highest measure the RTT, and the lowest acknowledge the packets that a reordering path delivers last.
 const HIGHEST_RANGES: usize = 8;
 /// The number of ACK frames that list each packet, so that the sender learns of it even if most of them are lost.
 const REPEATS: usize = 16;
@@ -21,7 +21,7 @@ const REPEATS: usize = 16;
 const ACK_EVERY: u32 = 8;
 /// The shortest interval between ACKs of packets that arrive in order, unless a sixteenth of the RTT is shorter.
 const ACK_PAUSE: Duration = Duration::from_millis(1);
-/// The longest delay of an ACK in a slow run of packets. Senders allow for at most twice `ACK_DELAY`.
+/// The longest delay of an ACK while packets arrive steadily but slowly. Senders allow for at most twice `ACK_DELAY`.
 const RUN_DELAY: Duration = Duration::from_millis(8);
 /// The number of recent gaps in the packet numbers that reordered packets may still fill.
 const GAPS_UNSETTLED: usize = 8;
@@ -98,8 +98,8 @@ impl Acks {
         settled.next().zip(settled.next()).map(|((end, _), (_, start))| end - start)
     }
 
-    /// Returns an ACK frame if a packet awaits one, and the number for a LATEST frame.
-    /// `recovered` counts the packets rebuilt from parity so far.
+    /// Returns an ACK frame if any packet is unacknowledged, and resets the ACK timer. The second value is the packet number for
+    /// a LATEST frame, if one is needed. `recovered` counts the packets rebuilt from parity so far.
     pub fn poll(
         &mut self,
         now: Mono,

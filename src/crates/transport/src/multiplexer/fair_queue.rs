@@ -51,16 +51,16 @@ impl<T> FairQueue<T> {
 
     pub fn push_back(&mut self, flow: T, class: TrafficClass) {
         self.flows[class as usize].push_back(flow);
-        // An idle class saves up no turns.
+        // Move an idle class up to the current virtual time, so that it cannot claim the turns that it did not use.
         self.due[class as usize] = self.due[class as usize].max(self.now);
         self.sort();
     }
 
-    /// Gives a turn to the flow at this position of [`Self::iter`].
+    /// Removes and returns the flow at this position of [`Self::iter`], and charges its class for one turn.
     pub fn remove(&mut self, mut at: usize) -> Option<T> {
         for class in self.order {
             if let Some(flow) = self.flows[class as usize].remove(at) {
-                // A class that had to wait for another path saves up no turns either.
+                // Charge from the current virtual time, so that a class that waited for another path cannot claim missed turns.
                 self.now = self.now.max(self.due[class as usize]);
                 self.due[class as usize] = self.now + cost(class);
                 self.sort();

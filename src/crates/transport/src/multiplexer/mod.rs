@@ -208,8 +208,8 @@ impl Multiplexer {
 
     // ---- receiving
 
-    /// Handles the payload of an authenticated packet that is not a replay. A protocol violation changes nothing. A path
-    /// that is not open acknowledges the packet once it is.
+    /// Handles the payload of an authenticated packet that is not a replay. A protocol violation changes nothing. If the path is
+    /// not open yet, the packet is acknowledged when it opens.
     pub fn receive(&mut self, now: Mono, path: PathId, number: u64, payload: &[u8]) -> Result<(), Violation> {
         let frames = frame::decode(payload)?;
         self.check(path, &frames)?;
@@ -263,8 +263,8 @@ impl Multiplexer {
 
     fn accept(&mut self, now: Mono, path: PathId, number: u64, frames: &[Frame<'_>], is_rebuilt: bool) {
         let is_ack_eliciting = frames.iter().any(Frame::is_ack_eliciting);
-        // A peer that only downloads sends too little to measure its own loss bursts, and both directions of a path
-        // usually behave alike.
+        // Count the loss bursts of received packets too. A peer that only downloads sends too little to measure its own, and both
+        // directions of a path usually behave alike.
         let rtt = self.spaces[path].round_trip();
         if let Some(burst) = self.spaces[path].acks.on_packet(now, number, is_ack_eliciting, rtt) {
             self.spaces[path].loss.record_burst(burst);

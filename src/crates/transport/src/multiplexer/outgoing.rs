@@ -21,14 +21,13 @@ const FIRST_MIN_BYTES: u64 = 1 << 20;
 const SLOW_RATE: f64 = 250_000.0;
 /// The number of bytes in flight above which a stream counts as a bulk transfer.
 const LONG_BYTES: u64 = 64 << 10;
-/// The lowest RTT at which retransmissions get parity, because losing data twice would stall the stream for another
-/// RTT.
+/// The lowest RTT at which retransmissions get parity, because losing data twice would stall the stream for another RTT.
 const LONG_ROUND_TRIP: Duration = Duration::from_millis(300);
 /// On a high-RTT path, lost data waits for the RTT divided by this number, so that retransmissions are batched and need
 /// less parity.
 pub(super) const RETRANSMIT_DELAY_DIVISOR: u32 = 8;
 
-/// Payloads above this size show that a larger MTU would be used.
+/// Sending a payload above this size shows that a larger MTU would be useful, so MTU probing continues.
 const LARGE_BYTES: usize = 1000;
 
 /// The most times that kcp repeats the parity of a short message if packets are being lost in bursts.
@@ -67,7 +66,7 @@ pub(crate) enum Urgency {
 }
 
 impl Space {
-    /// Returns whether the path carries the frames that are not stream data, which are short and urgent.
+    /// Returns whether the path carries control frames. They are urgent, so it does only if no other path is quicker.
     fn takes_control(&self) -> bool {
         self.duty.takes_streams && self.lead == 0
     }
@@ -146,7 +145,7 @@ impl Multiplexer {
             self.close_group(now, path);
         }
         let space = &self.spaces[path];
-        // Datagrams that ignore the window must not shut out the short messages beside them.
+        // While datagrams bypass the congestion window, other packets do too, or the datagrams would keep them from being sent.
         let is_free = self.has_free_datagrams(now, space);
         let may_send = is_free || space.probes > 0 || space.congestion.may_send(now);
         let space = &mut self.spaces[path];
@@ -173,7 +172,7 @@ impl Multiplexer {
             return Some(number);
         }
         let is_ack_due = self.spaces[path].acks.due().is_some_and(|due| due <= now);
-        // On a slow path, data leaves a little early if that saves a datagram with only an ACK.
+        // On a slow path, send data slightly before the pacer allows it, so that a due ACK needs no packet of its own.
         let joins_ack = is_ack_due && self.is_slow_and_full(path) && self.spaces[path].congestion.may_send_early(now);
         let work = (may_send || joins_ack) && self.has_work(&self.spaces[path]);
         if !work && !is_ack_due {
@@ -290,7 +289,7 @@ impl Multiplexer {
                 continue;
             }
             let (is_long, sent) = (stream.sending.in_flight() > LONG_BYTES, stream.sending.sent());
-            // The receiver is waiting for lost data, so a slow path leaves it to the quicker ones.
+            // The receiver is waiting for lost data, so a slow path defers it and leaves it to the quicker paths.
             let held_from = if stream.sending.has_lost(self.spaces[path].lead_for(stream)) { held_from } else { 0 };
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
@@ -307,7 +306,7 @@ impl Multiplexer {
                     urgency = Urgency::Retransmission { more: stream.sending.has_lost_data() };
                 }
                 if is_last && is_long && !is_crowded {
-                    // The writer may only be late rather than finished.
+                    // Note the pause. If the stream has not resumed when the group closes, this is its tail and gets parity.
                     self.spaces[path].paused.push((id, stream.sending.sent()));
                 }
             }

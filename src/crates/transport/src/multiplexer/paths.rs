@@ -38,17 +38,17 @@ pub struct Duty {
     pub takes_copies: bool,
     /// The uplinks of this end and of the peer.
     pub slots: (u8, u8),
-    /// If a suspect path takes no streams, its stream data in flight is copied to the paths that do.
+    /// Whether an ACK is overdue. If such a path takes no streams, its stream data in flight is copied to the paths that do.
     pub is_suspect: bool,
 }
 
-/// What the packets on one path have shown.
+/// The measurements of one path, such as its RTT, loss and MTU.
 #[derive(Debug, Clone, Copy)]
 pub struct Figures {
     pub round_trip: Duration,
     pub min_round_trip: Duration,
     pub probe_timeout: Duration,
-    /// When the first packet was sent that is in flight and later than all acknowledged ones. MTU probes do not count.
+    /// The send time of the oldest packet in flight that is newer than all acknowledged ones. MTU probes do not count.
     pub first_unanswered_at: Option<Mono>,
     pub is_ping_due: bool,
     /// When a packet was last acknowledged, or else when the path was opened.
@@ -67,7 +67,7 @@ pub struct Figures {
 }
 
 impl Multiplexer {
-    /// Gives a path a space unless it has one.
+    /// Creates the packet number space of a path, unless it already has one.
     pub(super) fn add_space(&mut self, now: Mono, path: PathId) {
         if self.spaces.get(path).is_none() {
             let mut space = Space::new(now, path, INITIAL_RTT, !self.streams.ids.is_two_way());
@@ -103,7 +103,7 @@ impl Multiplexer {
         self.datagrams.place_flows(&mut self.spaces);
     }
 
-    /// Stops sending on a path, and leaves its stream data in flight to the others. The path keeps its duty.
+    /// Stops sending on a path, and queues its data in flight for retransmission on the others. The path keeps its duty.
     pub fn close_path(&mut self, _now: Mono, path: PathId) {
         let Some(space) = self.spaces.get_mut(path) else { return };
         space.is_open = false;

@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// How long data must have waited for the primary paths before the overflow paths join, and how long these then stay.
 const OVERFLOW_AFTER: Duration = Duration::from_secs(1);
-/// The least backlog that a path takes while one of a better rank is active.
+/// While a path of a better rank is active, a path takes a stream's data only if the backlog is at least this large.
 const OVERFLOW_MIN_BYTES: u64 = 16 << 10;
 /// The bytes that a path is assumed to deliver in an RTT before its rate is known.
 const UNMEASURED_BYTES: u64 = 8 << 10;
@@ -146,7 +146,7 @@ impl Multiplexer {
         })
     }
 
-    /// Returns the frames of the next packet that a copy would overtake, if no stream has anything else to send.
+    /// If no stream has data to send, returns the frames of the next packet whose copy on the quickest path would arrive first.
     fn next_to_overtake(&mut self, now: Mono) -> Option<SentFrames> {
         let quickest = self.spaces.quickest()?;
         if self.streams.has_sendable() || quickest.duty.is_metered {

@@ -19,15 +19,15 @@ const SAMPLES: u32 = 32;
 const SHARED_BELOW: f64 = 0.7;
 /// Paths that share a bottleneck count as separate again above this multiple.
 const SEPARATE_ABOVE: f64 = 1.2;
-/// A full queue hardly varies. The verdict therefore also stands while both paths wait at least this many seconds, and their
-/// waits differ by less than this share. A path with its own bottleneck would have drained its queue by holding back.
+/// A full queue hardly varies. Two paths therefore still count as shared while both have a queueing delay of at least this many
+/// seconds, and the delays differ by less than this share. A path with its own bottleneck would have drained its queue.
 const LONG_WAIT: f64 = 0.05;
 const LEVEL_WITHIN: f64 = 0.25;
 /// The least mean deviation of an RTT, in seconds, that says anything about a queue.
 const DEVIATION_MIN: f64 = 0.001;
 /// The queueing delay from which a path yields, beyond the time that its own few packets take.
 const QUEUE_MIN: Duration = Duration::from_millis(5);
-/// For how many RTTs the queue must have stood. The session's own probing builds a queue too, but drains it sooner.
+/// A path yields only once the queue has lasted for this many RTTs. The session's own probing builds a queue too, but briefly.
 const STANDING_RTTS: u32 = 4;
 /// How long the queue must have been empty before the path sends freely again. It outlasts the other path's measurement of
 /// its minimum RTT, which would otherwise find a queue.
@@ -118,7 +118,7 @@ impl Sharing {
 }
 
 impl Space {
-    /// Returns whether the path leaves its share of a bottleneck to another path of the session.
+    /// Returns whether the path must not send now, because it leaves a shared bottleneck to another path of the session.
     pub(crate) fn holds_back(&self) -> bool {
         self.yields && self.congestion.in_flight() >= TRICKLE_BYTES
     }

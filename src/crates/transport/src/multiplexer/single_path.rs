@@ -12,8 +12,8 @@ use crate::{
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
-/// The number of challenges whose acknowledgement is awaited. The new path may be much longer than the old one, whose
-/// probe timeout spaces them.
+/// The most unacknowledged challenges that are remembered. They are sent once per probe timeout of the old path, so many can be
+/// in flight if the new path has a much longer RTT.
 const CHALLENGES_MAX: usize = 64;
 
 /// The packets that were sent only to a new address. An acknowledgement of one proves that the peer receives there, and
@@ -43,10 +43,10 @@ pub(super) struct UplinkFrames {
 }
 
 impl Multiplexer {
-    /// Returns when the path has to be tested, unless a packet is already doing that.
+    /// Returns when the next keepalive is due, or `None` while a packet already awaits an acknowledgement.
     ///
-    /// An end that only receives cannot tell a failed path from a peer that has finished sending. The interval is
-    /// therefore short just after stream data, and grows while the streams stay idle.
+    /// An end that only receives cannot tell a failed path from a peer that has finished sending. The interval is therefore short
+    /// just after stream data, and grows while the streams stay idle.
     pub fn keepalive_due(&self) -> Option<Mono> {
         let space = &self.spaces[PathId::BASE];
         let idle = if self.streams.all.is_empty() { KEEPALIVE } else { space.last_acked - self.last_data? };
@@ -71,7 +71,7 @@ impl Multiplexer {
     /// Does [`Self::send_challenge`] on any path.
     pub fn send_path_challenge(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> u64 {
         self.add_space(now, path);
-        // Parity on the old path must not be able to rebuild the challenge.
+        // Close the parity group, or the peer could rebuild the challenge from parity on the old path and acknowledge it.
         if self.spaces[path].encoder.is_open() {
             self.close_group(now, path);
         }
@@ -101,7 +101,7 @@ impl Multiplexer {
         self.uplinks.is_due = true;
     }
 
-    /// Returns the content of the UPLINKS frame that has arrived last.
+    /// Takes the content of the latest UPLINKS frame, if one has arrived since the last call.
     pub fn take_uplinks(&mut self) -> Option<Vec<u8>> {
         self.uplinks.received.take()
     }

@@ -18,14 +18,14 @@ const PTO_BACKOFF_DIVISOR: u32 = 32;
 /// sends PINGs between them, and so resumes as soon as the path works again.
 const STALLED_BYTES: usize = 64 << 10;
 const STALLED_TIMEOUTS: u32 = 2;
-/// After a longer silence, one more RTT hardly matters.
+/// A stalled transfer stops its PINGs after this long without an ACK, because resuming one RTT sooner then hardly matters.
 const STALL_MAX: Duration = Duration::from_secs(10);
-/// The PINGs of one RTT have about as many bytes as its two probes. They are at least this far apart.
+/// A stalled transfer sends this many PINGs per RTT (about the bytes of two probes), at least `STALL_PING_INTERVAL` apart.
 const STALL_PINGS_PER_RTT: u32 = 32;
 const STALL_PING_INTERVAL: Duration = Duration::from_millis(2);
 
 impl Space {
-    /// Returns whether a stalled transfer sends a PING now.
+    /// Returns whether a stalled transfer must send a PING now, and if so schedules the next one.
     pub(super) fn poll_stall_ping(&mut self, now: Mono) -> bool {
         let is_due = self.stall_ping_at.is_some_and(|at| at <= now);
         if is_due {
@@ -93,7 +93,7 @@ impl Multiplexer {
         }
     }
 
-    /// Returns whether a transfer waits for this path, and has no other.
+    /// Returns whether a transfer has stalled on this path, and the session has no other active path.
     fn has_stalled(&self, now: Mono, path: PathId) -> bool {
         let space = &self.spaces[path];
         let is_update = |frame: &SentFrame| matches!(frame, SentFrame::MaxStreamData(_));

@@ -15,7 +15,7 @@ use std::{
 pub(super) const PERIOD: Duration = Duration::from_millis(500);
 /// A call counts for this many periods after its last packet, which bridges the pauses of a speaker.
 const CALL_PERIODS: u64 = 10;
-/// An uplink stays crowded for this many periods after it last had several transfers.
+/// An uplink counts as crowded (overloaded by several peers) until this many periods after it last had several transfers.
 const CROWDED_PERIODS: u64 = 4;
 /// A peer has a transfer only if its streams carry at least this much in a period.
 const TRANSFER_MIN_BYTES: u64 = 4000;
@@ -84,7 +84,7 @@ impl UplinkLoad {
     }
 }
 
-/// Returns a sum without its period, or zero if it belongs to another one.
+/// Returns the peer and kilobyte counts of a packed sum, or zero if the sum belongs to a period other than `period`.
 fn counts(sum: u64, period: u64) -> u64 {
     Some(sum ^ (period << PERIOD_SHIFT)).filter(|counts| counts >> PERIOD_SHIFT == 0).unwrap_or(0)
 }
@@ -160,14 +160,14 @@ impl Spaces {
 }
 
 impl Multiplexer {
-    /// Names the uplink of a path that has been opened. All sessions that share it must use the same clock.
+    /// Sets the uplink whose load an opened path adds to and reads. All sessions that share it must use the same clock.
     pub fn set_uplink(&mut self, path: PathId, uplink: Arc<UplinkLoad>) {
         if let Some(space) = self.spaces.get_mut(path) {
             space.presence.uplink = uplink;
         }
     }
 
-    /// Returns whether a call or a crowd of senders shares an uplink with the session's streams, at either end.
+    /// Returns whether queues must be kept short, because an uplink at either end has a call or is overloaded by several peers.
     pub fn keeps_queue_short(&self) -> bool {
         let mut directions =
             self.spaces.active().flat_map(|space| [space.presence.outbound, space.congestion.cross_traffic()]);

@@ -20,7 +20,7 @@ pub(crate) struct Class {
     /// The value of `largest_acked` before the current ACK frame.
     pub largest_before: u64,
     pub last_sent: u64,
-    /// The times in flight of the packets that the controller did not measure.
+    /// The RTT of this class's packets that were sent while another class led, which the congestion controller ignores.
     pub rtt: Option<RttEstimator>,
 }
 
@@ -41,7 +41,7 @@ impl Classes {
         &mut self.all[at]
     }
 
-    /// Counts a packet that is being sent, and returns whether its class leads.
+    /// Counts a packet that is being sent, which may make its class the leader, and returns whether its class leads.
     pub fn leads(&mut self, dscp: u8, bytes: u64) -> bool {
         let votes = if dscp == 0 { UNMARKED_WEIGHT * bytes } else { bytes };
         (self.leader, self.majority) = match self.majority.checked_sub(votes) {

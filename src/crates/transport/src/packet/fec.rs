@@ -194,8 +194,7 @@ impl ParityEncoder {
     }
 }
 
-/// Appends a packet's payload as a Reed-Solomon shard, padded to `size` bytes. Returns `None` if the payload does not
-/// fit.
+/// Appends a packet's payload as a Reed-Solomon shard, padded to `size` bytes. Returns `None` if the payload does not fit.
 fn put_shard(payload: &[u8], size: usize, out: &mut Vec<u8>) -> Option<()> {
     let zeros = size.checked_sub(2 + payload.len())?;
     out.extend((payload.len() as u16).to_be_bytes());
@@ -245,8 +244,8 @@ pub(crate) struct ParityDecoder {
     newest_parity: u64,
     /// The number of packets that were lost and rebuilt from parity, which ACK frames report.
     pub rebuilt: u64,
-    /// The number of rebuilt packets whose originals arrived after all. `rebuilt` must never decrease, so the next `late`
-    /// rebuilt packets are not added to it instead.
+    /// The number of rebuilt packets whose originals arrived after all. `rebuilt` must never decrease, so it is corrected by not
+    /// counting the next `late` rebuilt packets.
     late: u64,
 }
 
@@ -312,7 +311,7 @@ impl ParityDecoder {
         let skipped = self.late.min(restored.len() as u64);
         self.rebuilt = self.rebuilt + restored.len() as u64 - skipped;
         self.late -= skipped;
-        // With the group complete, any further parity for it finds nothing to recover.
+        // Store the rebuilt packets, so that further parity for this group does not rebuild them again.
         restored.iter().for_each(|(number, payload)| self.payloads.insert(*number, payload));
         restored
     }

@@ -120,9 +120,9 @@ pub(crate) enum Frame<'a> {
     },
     /// Only a peer that has announced the extensions gets this frame and the next.
     Piece(Piece<'a>),
-    /// The times of the packet's ACK frame refer to this packet number, and not to its highest.
+    /// The ACK delay and the arrival time in this packet's ACK frame refer to this packet number instead of the highest one.
     Latest(u64),
-    /// The sender finds its queue overloaded while the receiver has other senders.
+    /// Tells the receiver that the sender sees an overloaded queue on an uplink that several peers are using.
     Crowded,
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
     Received {

@@ -29,7 +29,7 @@ pub(crate) enum SentFrame {
     Piece(u64),
 }
 
-/// How long the peer has held an ACK frame back since the arrival of the packet `latest`, or else of the highest.
+/// The ACK delay that the peer reports. It counts from the arrival of packet `latest`, or else of the highest packet.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Timing {
     pub latest: Option<u64>,
@@ -77,7 +77,7 @@ pub(crate) struct SentPackets {
     /// them.
     acked: RangeSet,
     pub classes: Classes,
-    /// The lowest cursor of those classes.
+    /// The lowest `cursor` in `classes`. Every earlier packet has been acknowledged or declared lost.
     cursor: u64,
     largest_acked: Option<u64>,
     reordering: Reordering,
@@ -292,15 +292,14 @@ impl SentPackets {
         self.first_from(0).map(|(.., frames)| frames.as_slice())
     }
 
-    /// Returns when the first packet was sent that is in flight and later than all acknowledged ones. MTU probes do
-    /// not count.
+    /// Returns the send time of the oldest packet in flight that is newer than all acknowledged ones. MTU probes do not count.
     pub fn first_unanswered_at(&self) -> Option<Mono> {
         self.in_flight_from(self.largest_acked.map_or(0, |largest| largest + 1))
             .find(|(_, packet)| !packet.sent.is_mtu_probe)
             .map(|(_, packet)| packet.sent.at)
     }
 
-    /// Returns the number, the send time and the frames of the first packet in flight from `number` on.
+    /// Returns the number, send time and frames of the first packet in flight from `number` on that has retransmittable frames.
     pub fn first_from(&self, number: u64) -> Option<(u64, Mono, &SentFrames)> {
         let (number, packet) = self.in_flight_from(number).find(|(_, packet)| !packet.frames.is_empty())?;
         Some((number, packet.sent.at, &packet.frames))

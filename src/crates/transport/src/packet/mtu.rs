@@ -68,7 +68,7 @@ pub(crate) struct MtuDiscovery {
     /// The smallest size above the confirmed one that the current search has seen fail.
     too_large: Option<u64>,
     search: Option<Search>,
-    /// Whether somebody needs the exact size, and whether a search has shown that it is the confirmed one.
+    /// Whether the exact MTU is needed, as it is for IP packets, and whether a search has shown that `confirmed` is exact.
     wants_exact: bool,
     is_exact: bool,
     /// Whether large packets have been sent since the last round. An idle path gets no further probes.
@@ -199,7 +199,7 @@ impl MtuDiscovery {
         Some(self.payload_of(bytes))
     }
 
-    /// Judges the last round, and returns the sizes of the next. There are none if that ends a search.
+    /// Evaluates the last round of probes, and returns the probe sizes for the next. The list is empty if the search has ended.
     fn next_round(&mut self) -> SmallVec<[u64; 4]> {
         let confirmed = self.confirmed;
         let common = COMMON.into_iter().filter(|bytes| *bytes > confirmed);
@@ -209,7 +209,7 @@ impl MtuDiscovery {
             return common.chain(self.wants_exact.then_some(confirmed + 1)).collect();
         };
         search.rounds += 1;
-        // A full queue drops the confirmed size too, so a round counts only if that has arrived.
+        // A full queue also drops probes that fit, so a failed round counts only if a packet of the confirmed size arrived.
         search.final_rounds += u32::from(self.too_large == Some(confirmed + 1) && self.arrived >= confirmed);
         self.too_large = self.round.iter().copied().chain(self.too_large).filter(|bytes| *bytes > confirmed).min();
         self.is_exact = search.final_rounds >= FINAL_ROUNDS;

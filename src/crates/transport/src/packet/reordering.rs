@@ -3,7 +3,7 @@
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The largest distance that is allowed for. The receiver's replay window rejects packets that are later still.
+/// The most packets of reordering that loss detection waits for. The receiver's replay window rejects later packets anyway.
 const PACKETS_MAX: u64 = 8192;
 /// An observation counts for at least this long and at most twice as long, so that one event does not delay the
 /// recovery from every later loss.

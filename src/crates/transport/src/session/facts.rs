@@ -1,4 +1,4 @@
-//! What the host has said about itself and about one peer. All sessions with that peer read it.
+//! The inputs that the rest of the agent provides about this host and one peer. All sessions with that peer read them.
 
 use super::{Event, Identity, Reject, message::UNNAMED};
 use crate::{congestion::SavedRate, noise::StaticKey};
@@ -30,7 +30,7 @@ pub(super) struct Facts {
     pub is_wanted: bool,
     /// Until when a recent use keeps the session open.
     pub kept_until: Mono,
-    /// Until when somebody waits for the peer.
+    /// Until when a caller is waiting for the peer, so that the paths are searched for and tested more often.
     pub watched_until: Mono,
     pub is_leaving: bool,
     pub rng: Rng,
@@ -38,7 +38,7 @@ pub(super) struct Facts {
 }
 
 impl Facts {
-    /// Breaks ties between the two ends, of which exactly one leads.
+    /// Returns whether this end leads, which breaks ties between the two ends. The end with the lower public key leads.
     pub fn leads(&self) -> bool {
         self.identity.public < self.key
     }
@@ -47,7 +47,7 @@ impl Facts {
         self.is_wanted || now < self.kept_until
     }
 
-    /// Returns where a path's address stands among the peer's, best first. One that is not listed comes last.
+    /// Returns the index of a path's remote IP in the peer's addresses, which are sorted best first. An unlisted one comes last.
     pub fn place(&self, path: Path) -> usize {
         let ip = path.remote().map(|remote| remote.ip());
         self.addresses.iter().take_while(|listed| Some(listed.ip()) != ip).count()

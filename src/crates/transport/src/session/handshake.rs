@@ -47,7 +47,7 @@ pub struct Identity {
     pub(super) uplinks: [Arc<UplinkLoad>; UPLINKS_MAX + 1],
 }
 
-/// Names one end of a session. Both ends choose theirs beforehand, so handshakes that cross yield a single session.
+/// Identifies one end of a session. Each end picks its tag before the handshake, so simultaneous handshakes yield one session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Tag {
     pub instance: Instance,
@@ -148,7 +148,7 @@ impl Identity {
     }
 }
 
-/// Decrypts the initiations of all peers, because only that shows from which peer one comes.
+/// Decrypts the handshake initiations of all peers in one place, because the sender is known only after decryption.
 pub struct Responder {
     identity: Arc<Identity>,
     rng: Rng,
@@ -175,7 +175,7 @@ impl Responder {
         self.limits.set_announced(addresses);
     }
 
-    /// Adds an address at which a peer has responded to those with a reserved share.
+    /// Records an address at which a peer has responded, so that its handshakes may use the share reserved for peers.
     pub fn add_proven(&mut self, address: IpAddr) {
         self.limits.add_proven(address);
     }

@@ -53,7 +53,7 @@ impl Header {
         Self { number: lowest + self.number.wrapping_sub(lowest) % NUMBERS, ..self }
     }
 
-    /// No sender gets near 2^56 packets, so two kinds never share a nonce.
+    /// Returns the nonce, with the kind in its top byte. No sender gets near 2^56 packets, so two kinds never share a nonce.
     pub fn nonce(self) -> u64 {
         self.number ^ (u64::from(self.kind) << 56)
     }

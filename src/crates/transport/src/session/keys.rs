@@ -39,7 +39,7 @@ pub(super) struct Attempt {
 pub(super) struct KeyRing {
     /// The keys that the peer is known to have, newest first.
     confirmed: VecDeque<Phase>,
-    /// The keys of this end's responses. Only a packet proves that the initiation was not a replay.
+    /// The keys of handshakes that this end has responded to. They stay unconfirmed until a packet rules out a replay.
     offered: VecDeque<Phase>,
     attempts: VecDeque<Attempt>,
 }
@@ -88,7 +88,7 @@ impl KeyRing {
         self.confirmed.truncate(PHASES_MAX);
     }
 
-    /// Decrypts a packet into `out`. If it is the first with offered keys, this returns them to be confirmed.
+    /// Decrypts a packet into `out`. If it is the first with offered keys, removes and returns them for the caller to confirm.
     pub fn open(
         &mut self,
         now: Mono,

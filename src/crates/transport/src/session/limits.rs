@@ -68,7 +68,7 @@ impl HandshakeLimits {
         let address = source_prefix(from);
         let is_peer = self.announced.contains(&address) || self.proven.contains(&address);
         let is_modest = self.by_address.get(&address).is_none_or(|bucket| bucket.debt(now) < BURST);
-        // Many peers can share one address behind a NAT, so a peer's address is never held to its own rate.
+        // Many peers can share one address behind a NAT, so a peer's address may use all of the shared rate even above its own.
         let shared_max = if is_modest || is_peer { BURST } else { BURST / 2 };
         if is_peer && is_modest && self.reserve.debt(now) < BURST {
             self.reserve.take(now, TOTAL_INTERVAL);

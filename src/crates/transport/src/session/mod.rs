@@ -80,11 +80,11 @@ pub enum Event {
 /// What one [`Peer`] tells another on the same host.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Note {
-    /// The receiver is needed as a relay.
+    /// The receiving `Peer` must keep its session open, because its remote peer is needed as a relay.
     Keep,
-    /// This host is the relay, and the receiver must pass the datagram on.
+    /// This host is the relay, and the receiving `Peer` must send the datagram on to its remote peer.
     Forward(Vec<u8>),
-    /// The receiver must ask its peer at which address that sees a spare port.
+    /// The receiving `Peer` must ask its remote peer from which public address this spare port's packets arrive.
     Observe {
         slot: u8,
         spare: u64,

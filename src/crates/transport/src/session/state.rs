@@ -183,7 +183,7 @@ impl Session {
         self.with_paths(now, facts, Paths::handle_timeout);
         self.multiplexer.handle_timeout(now);
         if self.peer.is_some() && self.keys.current(now).is_none() {
-            // A session outlives its keys only for the sake of its streams.
+            // Once its keys have expired, a session ends unless it has streams, which wait up to `OUTAGE_MAX` for new keys.
             self.is_over |= self.multiplexer.streams.count() == 0 || now - self.last_heard >= OUTAGE_MAX;
             self.rekey_at = None;
             self.with_paths(now, facts, |paths, cx| paths.close_where(cx, "the session's keys have expired", |_| true));

@@ -108,7 +108,7 @@ impl Streams {
         Progress::Moved(taken)
     }
 
-    /// Sizes the stream's receive window for `rtt` as it reads.
+    /// Reads at most `max` bytes into `out`. It also grows the receive window to suit the read rate and `rtt`.
     pub(crate) fn read(
         &mut self,
         now: Mono,
@@ -330,7 +330,7 @@ impl Streams {
         if !stream.receiving.permits(offset, data.len(), end) {
             return;
         }
-        // The acknowledgements of a path that has failed are lost, so the peer repeats data that has long arrived.
+        // The peer repeats old data if the ACKs were lost on a failed path, so tell it how much has arrived.
         if is_multipath && offset + (data.len() as u64) < stream.receiving.received() {
             self.received_due.insert(id);
         }
@@ -360,7 +360,7 @@ impl Streams {
         }
     }
 
-    /// Returns whether the stream still existed.
+    /// Records that a range of a stream was acknowledged, and returns whether the stream still existed.
     pub(crate) fn on_acked(&mut self, range: StreamRange) -> bool {
         let Some(stream) = self.all.get_mut(&range.stream) else { return false };
         stream.sending.on_acked(range, &mut self.spare);

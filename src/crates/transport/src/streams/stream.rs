@@ -158,7 +158,7 @@ impl Sending {
         ready + if goes_on { self.next - self.burst_start } else { 0 } >= bytes || self.has_lost(bytes)
     }
 
-    /// Returns whether the stream has sent more since the byte at `offset` than it has flow control credit left.
+    /// Returns whether the unacknowledged byte at `offset` may soon block the stream: more was sent since than credit remains.
     pub fn is_held_up_by(&self, offset: u64) -> bool {
         self.next - offset > self.max_data - self.next
     }
@@ -391,8 +391,8 @@ impl Receiving {
         self.end.filter(|(at, _)| *at == self.read).map(|(_, end)| end)
     }
 
-    /// Returns, once per RTT, the receive window that the reader's speed calls for: four times the bytes read per RTT.
-    /// The factor allows for a retransmission, which takes an extra RTT, and for the path's rate to double.
+    /// Measures the read rate, at most once per RTT, and returns the receive window that it calls for: four times the bytes read
+    /// per RTT. The factor allows for a retransmission, which takes an extra RTT, and for the path's rate to double.
     pub fn needed_window(&mut self, now: Mono, rtt: Duration) -> Option<u64> {
         let (at, read) = self.was;
         let span = rtt.max(WINDOW_SPAN_MIN);

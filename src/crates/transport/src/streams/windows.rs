@@ -12,7 +12,7 @@ use crate::{
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// A stream buffers this much time's worth of unsent data, which a reply in a busy connection has to wait for.
+/// A stream buffers as much unsent data as the paths deliver in this time. More would delay replies in a busy connection.
 const UNSENT_TIME: Duration = Duration::from_millis(50);
 
 impl Spaces {

@@ -1,9 +1,9 @@
-//! Notices the loss that a policer or a very short queue causes, beside random loss of any rate.
+//! Detects the loss that a policer or a very short queue causes, even on a path that also loses packets at random.
 //!
-//! Losses beyond the *background* add up until they are significant (a CUSUM test). The background is learned only from
-//! packets that cannot have met a full bottleneck. Otherwise senders would take each other's overload for random loss.
+//! The random loss is called the *background*. Losses beyond it add up until they are significant (a CUSUM test). It is learned
+//! only from packets that cannot have met a full bottleneck, or senders would take each other's overload for random loss.
 
-/// The background loss counts as at most this share of the delivered packets.
+/// The upper limit on the estimate of the background loss, as a share of the delivered packets.
 const BACKGROUND_MAX: f64 = 0.2;
 /// The estimate of the background begins as if `ASSUMED_PACKETS` packets had shown this share of loss.
 const ASSUMED_LOSS: f64 = 0.01;
@@ -11,7 +11,7 @@ const ASSUMED_PACKETS: f64 = 30.0;
 const REMEMBERED_PACKETS: f64 = 2000.0;
 /// The factor by which the estimate of the background loss is lowered when that loss may have come from the bottleneck.
 const FORGETTING: f64 = 0.85;
-/// A background of up to this share is too low to let a sender displace its peers.
+/// `doubt_background` leaves a background of up to this share alone, because it is too low to let a sender displace others.
 const HARMLESS_LOSS: f64 = 0.05;
 /// Loss is excess as far as it exceeds `SLACK_FACTOR` times the background plus the share `SLACK`.
 const SLACK_FACTOR: f64 = 1.3;
@@ -43,9 +43,9 @@ impl Counts {
 #[derive(Default)]
 pub(in crate::congestion) struct LossSignal {
     lost_in_frame: u64,
-    /// The packets since the last reading.
+    /// The packets since the last call of `test` or `skip`.
     latest: Counts,
-    /// The packets that met no queue, but may have met a policer.
+    /// The packets that met no queue. A policer may have dropped some, so their loss is not yet known to be background.
     unproven: Counts,
     background: Counts,
     excess: f64,
@@ -70,7 +70,7 @@ impl LossSignal {
         self.latest.events += lost.min(1 + delivered / BURST_GAP) as f64;
     }
 
-    /// Leaves the packets of a reading out of the test. Those of an idle sender without a queue show the background.
+    /// Skips the loss test for the latest packets and resets the excess. If `is_background`, their loss counts as background.
     pub fn skip(&mut self, is_background: bool) {
         let latest = std::mem::take(&mut self.latest);
         self.excess = 0.0;
@@ -118,14 +118,14 @@ impl LossSignal {
         self.background.add(std::mem::take(&mut self.unproven));
     }
 
-    /// Lowers a high background, because it may have come from the bottleneck.
+    /// Lowers the estimate of the background loss if it is high, because the bottleneck may have caused that loss.
     pub(super) fn doubt_background(&mut self) {
         if self.share_of(self.background.events) > HARMLESS_LOSS {
             self.on_overload();
         }
     }
 
-    /// Records that the loss of the unproven packets may have come from the bottleneck.
+    /// Discards the `unproven` packets and lowers the background estimate, because the bottleneck may have caused their loss.
     pub(super) fn on_overload(&mut self) {
         self.unproven = Counts::default();
         self.background.lost *= FORGETTING;

@@ -38,9 +38,9 @@ const CATCH_UP: f64 = 0.003;
 /// The queueing delay that is tolerated includes the time to send one packet, but at most this much of it.
 const PACKET_TIME_MAX: f64 = 0.004;
 
-/// A cut lowers the rate to this share of the rate that has arrived.
+/// A rate cut lowers the sending rate to this share of the rate at which data has reached the peer.
 const BETA: f64 = 0.89;
-/// In a cut, the rate that has arrived counts as at least this share of the old rate.
+/// In a rate cut, the rate at which data has reached the peer counts as at least this share of the old sending rate.
 const CUT_MIN: f64 = 0.4;
 /// If packets take this many times longer to arrive than to leave (`Reading::stretch`), the queue grows so quickly that the
 /// window may have held the sender below its pacing rate.
@@ -51,16 +51,16 @@ const DRAINED: f64 = 0.75;
 const DRAIN_GAIN: f64 = 0.4;
 const DRAIN_MAX: f64 = 0.3;
 
-/// The *lag* between a change of the rate and its reading is the RTT and this time.
+/// A change of the rate shows in the measured queue only after the RTT plus this time. That sum is called the *lag*.
 const READING_LAG: f64 = 0.04;
 /// The rate grows by the share `SLOPE` in a second, or by `SLOPE_PER_LAG` in one lag if that is less.
 const SLOPE: f64 = 0.12;
 const SLOPE_PER_LAG: f64 = 0.025;
-/// Once the rate has grown by the share `CYCLE` without a cut, the link has become faster. Each further unit of growth
-/// then adds `ACCELERATION` times the usual slope.
+/// If the rate has grown by the share `CYCLE` without a cut, the link has probably become faster. The slope then rises by
+/// `ACCELERATION` times its usual value for each further 100 % of growth.
 const CYCLE: f64 = 0.18;
 const ACCELERATION: f64 = 23.0;
-/// The most growth in one lag, and the queue that it may build beside a call.
+/// In one lag, the rate grows by at most the share `GROWTH_MAX`. Beside a call, it may add at most `OVERSHOOT` seconds of queue.
 const GROWTH_MAX: f64 = 0.25;
 const OVERSHOOT: f64 = 0.03;
 /// Beside a call, the rate waits this long after loss has shown the bottleneck, because each probe costs the call
@@ -73,17 +73,18 @@ const SAME_RATE: f64 = 1.2;
 const STEADY: f64 = 0.08;
 const VARIATION_CUTS: f64 = 6.0;
 const VARIATION_SLOPE: f64 = 20.0;
-/// The peers' best recent rate fades within this time.
+/// The time constant with which `total_peak`, the highest recent total rate of all peers, decays.
 const PEAK_MEMORY: f64 = 30.0;
 /// The *bias* is the mean rate of all peers divided by this sender's, up to this factor. Cuts and growth are multiplied by
 /// these powers of it, which evens out the shares within a few cycles.
 const BIAS_MAX: f64 = 4.0;
 const CUT_BIAS: f64 = 0.15;
 const GROWTH_BIAS: f64 = 1.2;
-/// Below this bias, the sender may be ahead because it tolerates a longer queue than its peers.
+/// Below this bias, the sender may be faster than other peers because it tolerates more queue, so it lowers its noise estimate.
 const AHEAD_BELOW: f64 = 0.85;
 
-/// If `FUTILE_CUTS` rate cuts in a row leave the share `QUEUE_STAYS` of the delay, it is a longer path and not a queue.
+/// If the share `QUEUE_STAYS` of the delay remains after `FUTILE_CUTS` rate cuts in a row, the path has become longer. The sender
+/// then takes the delay as its new base, and restores its rate.
 const FUTILE_CUTS: f64 = 3.0;
 const QUEUE_STAYS: f64 = 0.6;
 /// Loss is random if it causes this many cuts in a row. A cut counts only if the rate that arrives has fallen to at
@@ -91,7 +92,7 @@ const QUEUE_STAYS: f64 = 0.6;
 const FUTILE_LOSS_CUTS: f64 = 4.0;
 const FALLING: f64 = 0.97;
 const RANDOM_PASSES: f64 = 0.75;
-/// Beside a call, this much growth between two such cuts shows that the loss had ended, and so has a bottleneck as its cause.
+/// Beside a call, this much growth between two cuts for loss shows that the first cut stopped the loss, so it is not random.
 const LOSSLESS_GROWTH: f64 = 0.04;
 /// If the tolerated queueing delay is higher than this, a short queue that other peers keep overflowing can go unnoticed.
 const CLEAR_TOLERANCE: f64 = 0.01;
@@ -99,8 +100,8 @@ const CLEAR_TOLERANCE: f64 = 0.01;
 const SACRIFICE_MAX: f64 = 0.5;
 /// When rate cuts turn out not to have helped, the earlier rate is restored, up to this multiple of the current one.
 const RESTORED: f64 = 3.0;
-/// Other traffic contests the link once this many cuts have lowered the rate to `CONTESTED_FALL` times its earlier
-/// value. Each unit of growth takes `GROWTH_FORGIVES` cuts off the count.
+/// The link counts as contested by other traffic once this many cuts have lowered the rate to `CONTESTED_FALL` times its earlier
+/// value. Growth lowers the count, by `GROWTH_FORGIVES` cuts for each 100 %.
 const CONTESTED_CUTS: f64 = 8.0;
 const CONTESTED_FALL: f64 = 0.5;
 const GROWTH_FORGIVES: f64 = 15.0;
@@ -108,9 +109,9 @@ const GROWTH_FORGIVES: f64 = 15.0;
 #[derive(Default)]
 pub(super) struct LowDelay {
     rate: f64,
-    /// The number of peers for which the first rate was chosen, until the first cut.
+    /// The number of peers among which the initial rate was divided. It is `None` after the first cut.
     starting_among: Option<f64>,
-    /// The rate that arrived before the last cut, and how much it varies from cut to cut.
+    /// The delivery rate just before the last cut, and how much it varies from cut to cut.
     capacity: f64,
     variation: f64,
     /// The rate of all peers when a queue last appeared, and its recent peak.
@@ -118,7 +119,7 @@ pub(super) struct LowDelay {
     total_peak: f64,
     peers: u16,
     is_draining: bool,
-    /// Packets that were sent before this time say nothing about the present rate.
+    /// When the latest change of the rate is complete. Measurements of packets that were sent earlier are ignored.
     settled_at: Mono,
     grows_from: Mono,
     plateau: f64,
@@ -175,7 +176,7 @@ impl LowDelay {
         now >= self.settled_at && std::mem::take(&mut self.is_draining)
     }
 
-    /// Returns whether traffic that does not yield takes whatever this sender gives up.
+    /// Returns whether other traffic, which does not slow down, takes whatever bandwidth this sender gives up.
     pub fn is_contested(&self, cross_traffic: CrossTraffic, was_contested: bool) -> bool {
         let has_fallen = self.rate <= (CONTESTED_FALL * self.contest.rate).max(RATE_MIN);
         let cuts = if was_contested { CONTESTED_CUTS / 2.0 } else { CONTESTED_CUTS };
@@ -203,8 +204,7 @@ impl LowDelay {
         if self.bias(cross_traffic) < AHEAD_BELOW {
             one_way.fade_idle_noise();
         }
-        // A sender that is much faster than the other peers may have mistaken the overflow of the shared queue for random
-        // loss.
+        // A sender that is much faster than the other peers may have mistaken the overflow of the shared queue for random loss.
         if cross_traffic.is_crowded && self.bias(cross_traffic) <= 1.0 / BIAS_MAX {
             loss.doubt_background();
         }
@@ -307,7 +307,7 @@ impl LowDelay {
         }
     }
 
-    /// Returns the rate that has arrived, if the bottleneck has dropped all but the share `passed`.
+    /// Estimates the rate at which data has reached the peer, given that the bottleneck let the share `passed` through.
     fn arrived(&self, reading: &Reading, passed: f64) -> f64 {
         let is_held = !reading.is_app_limited
             && (reading.stretch > STEEP || reading.queue > reading.tolerance + 2.0 * WINDOW_QUEUE);

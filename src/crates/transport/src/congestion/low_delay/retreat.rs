@@ -1,8 +1,8 @@
-//! Finds out that lowering the rate does not help, because something else causes the delay or the loss.
+//! Tracks a series of rate cuts, so that the control loop can tell when they fail to reduce the delay or the loss.
 
 use crate::packet::frame::CrossTraffic;
 
-/// The rate of all peers has fallen once it is below this share of its peak.
+/// The peers count as having left room on the link once their total rate is below this share of its peak.
 const TOTAL_FALL: f64 = 0.8;
 
 /// A series of cuts of the rate.
@@ -23,7 +23,8 @@ impl Retreat {
         *self = if cuts < self.cuts { Self { cuts: self.cuts - cuts, ..*self } } else { Self::default() };
     }
 
-    /// Returns whether the host's peers together have left room on the link. One of them cannot tell that by its own rate.
+    /// Returns whether the total rate of all peers has fallen during these cuts, or there are no other peers. The sender's own
+    /// rate cannot show that the link has room, because other peers may have taken what it gave up.
     pub fn has_left_room(&self, cross_traffic: CrossTraffic) -> bool {
         cross_traffic.peers == 0 || cross_traffic.total() < TOTAL_FALL * self.total
     }
@@ -35,7 +36,7 @@ impl CrossTraffic {
         1e3 * f64::from(self.kbytes)
     }
 
-    /// Returns their mean rate, or zero if it is not known or there is only one peer.
+    /// Returns the mean rate per peer, or zero if it is not known or there is only one peer.
     pub(super) fn share(self) -> f64 {
         self.total() / f64::from(self.peers.max(1))
     }

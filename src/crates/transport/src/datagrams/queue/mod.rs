@@ -43,11 +43,11 @@ pub(crate) struct DatagramQueue {
     pub(super) lost: VecDeque<u64>,
     /// The encoded fragments of the datagram that is being sent, each with its DSCP and ECN bits.
     fragments: VecDeque<(Vec<u8>, u8)>,
-    /// What the light flows may send together regardless of the controller.
+    /// The budget within which all light flows together may send without waiting for the congestion controller.
     allowance: Allowance,
     /// How many more bytes datagrams have sent than streams while both were waiting.
     advance: isize,
-    /// Whether the next packet may be exempt from the controller. It is false once that packet has had to wait.
+    /// Whether datagrams may be sendable without waiting for the controller. It is false once the next packet has had to wait.
     is_ready: bool,
     /// Whether the last packet belonged to a call, whose parity and fragments must not wait either.
     was_spared: bool,
@@ -113,7 +113,7 @@ impl DatagramQueue {
         self.load.is_overloaded(now)
     }
 
-    /// Forgets what belongs to the time before an outage. `is_new` says that the path leads between other addresses.
+    /// Drops unsent fragments and pending parity after an outage. If the path has new addresses (`is_new`), resets `load` too.
     pub fn restart(&mut self, is_new: bool) {
         self.fragments.clear();
         self.protector.clear();
@@ -205,7 +205,7 @@ impl Multiplexer {
                 queue.advance += if has_rival && !is_spared { (out.len() as u64 * own / rival) as isize } else { 0 };
             }
             if !out.is_empty() {
-                // BBR's rate includes a one-way stream, so the transfers beside it get only the rest.
+                // Without a call, a one-way stream still counts against the pacer, because BBR's rate includes that stream.
                 let congestion = &mut self.spaces[path].congestion;
                 if is_spared && (is_light || congestion.cross_traffic().has_call || !may_overdraw) {
                     congestion.spare_next();

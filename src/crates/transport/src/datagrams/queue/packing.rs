@@ -41,7 +41,7 @@ struct Packing<'a> {
 }
 
 impl Packing<'_> {
-    /// An ACK frame never gets a DSCP, because it would overtake the others.
+    /// Returns whether a datagram with this TOS may join the packet. An ACK must get no DSCP, or it would overtake other ACKs.
     fn accepts(&self, tos: u8) -> bool {
         self.out.is_empty() || tos == self.tos || (self.out.len() == self.start && tos >> 2 == 0)
     }
@@ -51,7 +51,7 @@ impl DatagramQueue {
     /// Appends lost pieces, and returns whether none is left.
     fn put_lost(&mut self, sequences: &mut Sequences, packing: &mut Packing<'_>) -> bool {
         while let Some(&index) = self.lost.front() {
-            // A piece cannot be cut again. If it exceeds the known MTU, it travels as a probe would.
+            // A piece cannot be split again, so one that no longer fits the MTU is sent alone, like an MTU probe.
             if let Some(piece) = sequences.get(index) {
                 let fits = packing.out.is_empty() || packing.out.len() + piece.frame.len() <= packing.piece_room;
                 if !fits || !packing.accepts(piece.origin.tos) {
@@ -68,7 +68,7 @@ impl DatagramQueue {
         true
     }
 
-    /// Appends the frames of as many datagrams from one list as fit. `codel` is `None` while nothing holds them back.
+    /// Appends as many datagrams as fit from the first list that has any. `codel` is `None` while they bypass the controller.
     fn put_frames(
         &mut self,
         now: Mono,
@@ -85,7 +85,7 @@ impl DatagramQueue {
             let Some((key, flow)) = self.lists[rank].front().and_then(|key| Some((*key, all.get_mut(key)?))) else {
                 return;
             };
-            // The queue behind a video's key frame drains by itself.
+            // Live flows get CoDel's highest target, because the queue behind a video's key frame drains by itself.
             let relaxed = |usual| if rank == LIVE { CodelParams { target: TARGET_MAX, ..usual } } else { usual };
             flow.prune(now, codel.map(relaxed), buffers);
             let holds_call = flow.holds_call(now);
@@ -163,7 +163,7 @@ fn split(id: u32, packet: &[u8], room: usize) -> impl Iterator<Item = Vec<u8>> {
 }
 
 impl Multiplexer {
-    /// Returns the frames that are sent again if the packet is lost, or `None` if it holds at most an acknowledgement.
+    /// Fills `out` with datagrams. Returns the frames to retransmit if the packet is lost, or `None` if no datagram was added.
     pub(super) fn put_datagrams(
         &mut self,
         now: Mono,

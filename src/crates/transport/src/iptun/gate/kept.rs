@@ -24,7 +24,7 @@ pub(super) struct KeptFlows {
 }
 
 impl Gate {
-    /// Returns whether `key` is an active flow that has kept its address, and that `peer` may continue.
+    /// Returns whether `key` is an active flow that has kept its address and that `peer` may continue. A paused one is removed.
     pub(super) fn is_kept(&mut self, peer: PeerId, key: FlowKey, now: Mono) -> bool {
         let Some(flow) = self.kept.flows.peek(&key) else { return false };
         let is_checked = (flow.peer, flow.snapshot) == (peer, self.snapshots);
@@ -52,7 +52,7 @@ impl Gate {
         } else if known.is_none() || header.part != Part::Whole {
             return Err(Stop::Refused { reason: TunnelRefusal::NoFlow, service: Some((service, peer)) });
         } else if !self.forwarding.keeps_address(peer, header.source, header.dest) {
-            // The error comes from a router whose address the peer does not offer.
+            // The peer does not offer the address of the router that sent this error, so use the client's address instead.
             header.translate(packet, End::Source, key.client);
         }
         Ok(Passed { peer, service, flow: None, to_target: true, len: header.len, was_for: header.dest })

@@ -243,7 +243,7 @@ impl Gate {
     /// already restored the client's alias address as the destination.
     fn server_reply(&mut self, packet: &mut [u8], header: &mut Header, now: Mono) -> Result<Passed, Stop> {
         let alias = header.dest;
-        // Even a reply that is refused keeps its conntrack entry alive.
+        // Mark the alias as used before any check, because even a refused reply keeps its conntrack entry alive.
         self.aliases.touch(alias, now);
         let Owner { peer, client } = self.aliases.owner(alias).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
@@ -339,7 +339,7 @@ impl Gate {
             Some(key) if self.forwarding.keeps_address(peer, key.client, key.server) => Kind::Kept,
             _ => return Kind::Translated,
         };
-        // The ends of a protocol without ports, such as GRE, know each other only by their real addresses.
+        // Only flows with ports stay translated, because the ends of a protocol such as GRE need each other's real addresses.
         let translated = key.filter(|key| key.numbers.is_some_and(|ports| ports != (0, 0))).and_then(|key| {
             let alias = self.aliases.existing(peer, key.client)?;
             Some(FlowKey { client: with_onward(alias, self.forwarding.passes_on(peer, key.server)), ..key })
@@ -492,7 +492,7 @@ fn select(forwarding: &Forwarding, source: IpAddr, to: Destination) -> Option<&C
 fn leads_to(forwarding: &Forwarding, flow: FlowKey, peer: PeerId) -> bool {
     let service =
         select(forwarding, flow.client, server_of(flow)).and_then(|route| forwarding.services.get(&route.service));
-    // A later fragment has no port to choose a route by, and is useless without the first.
+    // A later fragment has no port to choose a route by. It may pass, because it is useless without the first fragment.
     flow.numbers.is_none() || service.is_some_and(|service| service.targets().any(|target| target == peer))
 }
 

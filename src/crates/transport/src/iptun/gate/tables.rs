@@ -62,8 +62,8 @@ impl Tables<'_> {
         self.0.aliases.has_idle(ALIAS_IDLE, now)
     }
 
-    /// Takes the numbers of the aliases for which conntrack has entries. `asked_at` is a time before the listing began,
-    /// so an alias that has got an entry since then is not idle.
+    /// Reserves the alias numbers that conntrack has entries for (`tracked`), and frees the other idle aliases. `asked_at` is a
+    /// time before conntrack was listed, so an alias that has been used since then does not count as idle.
     pub fn handle_conntrack(&mut self, tracked: &BTreeSet<u16>, asked_at: Mono) {
         self.0.upkeep.knows_conntrack = true;
         tracked.iter().for_each(|number| _ = self.0.aliases.claim(*number, None, asked_at));

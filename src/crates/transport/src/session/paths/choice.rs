@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// How long a new session waits for a primary path, so that a backup does not carry data just because it opened first.
 const OPENING_TIME: Duration = Duration::from_secs(1);
-/// A path replaces an equal one as the preferred path if its minimum RTT is lower by half, and by this much.
+/// Among paths of equal rank, the preferred one is replaced only if its minimum RTT exceeds twice another's plus this time.
 const RTT_GAIN_MIN: Duration = Duration::from_millis(20);
 
 /// How far a path can be relied on, best first.
@@ -35,7 +35,7 @@ struct Rank {
     is_relayed: bool,
 }
 
-/// Datagrams cannot be sent again, so they also avoid a path that has only just returned.
+/// The rank of a path for datagrams. Most are not retransmitted, so they also avoid a path that has only just recovered.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct DatagramRank {
     grade: Grade,
@@ -100,7 +100,7 @@ impl Paths {
             overflows
                 && rank == Rank { grade: Grade::Sound, is_far: true, role: UplinkRole::Overflow, is_relayed: false }
         };
-        // A degraded path goes on carrying what it can, unless it costs more than the path that relieves it.
+        // A degraded path stays in use beside the best path, unless it ranks lower even apart from its degradation.
         let is_wanted = |rank: Rank| {
             let helps = |best: Rank| rank.grade == Grade::Degraded && Rank { grade: best.grade, ..rank } <= best;
             joins(rank) || for_streams.is_some_and(|best| rank == best || helps(best))

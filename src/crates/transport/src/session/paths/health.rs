@@ -19,7 +19,7 @@ const SILENT_AFTER: Duration = Duration::from_millis(300);
 const DOWN_AFTER: Duration = Duration::from_secs(2);
 /// The interval between the pings that test a path. One lost ping must not cause a takeover.
 const PING_INTERVAL: Duration = Duration::from_millis(100);
-/// The same for a path that no other could replace.
+/// The interval between those pings if the session has only one open path and no acknowledgement is overdue.
 const SOLE_PING_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause before the first keepalive after traffic. An end that only receives cannot tell a failed path from a peer
 /// that has finished sending.
@@ -45,10 +45,10 @@ pub(super) struct Validated {
     pub arrives_by_alternative: bool,
     pub figures: Figures,
     pub quality: Quality,
-    /// The verdict of either end.
+    /// Why the path is degraded according to this end or, failing that, according to the peer.
     pub degradation: Option<Degradation>,
     pub duty: Duty,
-    /// The state in the last event.
+    /// The health that was last reported in an `Event::Path`.
     pub reported: Option<PathHealth>,
 }
 
@@ -199,7 +199,7 @@ impl Paths {
         }
     }
 
-    /// Tests the paths on which no acknowledgement is overdue, and returns whether any path is not silent yet.
+    /// Pings the paths on which no acknowledgement is overdue, and returns whether any path still counts as working.
     pub fn ping_working(&mut self, cx: &mut Context<'_>) -> bool {
         self.all.iter_mut().filter(|known| known.silence.is_none()).for_each(|known| known.ping(cx));
         self.working(cx.now).next().is_some()
@@ -247,7 +247,7 @@ impl Paths {
                 known.close(cx, reason);
             }
             cx.multiplexer.set_duty(known.id, Duty::default());
-            // If this was the last path, the peer has been silent only since it failed.
+            // Keep the time at which the path fell silent. If no other path remains, the peer's silence is counted from then.
             if known.id != TCP {
                 self.began = self.began.max(known.silence.map(|silence| silence.since));
             }

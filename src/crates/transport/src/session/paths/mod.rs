@@ -53,7 +53,7 @@ pub(super) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// A draining process needs its session only for its streams.
+    /// Returns whether this end needs the session. A process that drains after a reload needs it only while it has streams.
     fn needs_session(&self) -> bool {
         let is_used = || self.multiplexer.last_data().is_some_and(|at| self.now - at < KEPT_FOR);
         self.multiplexer.streams.count() > 0
@@ -61,7 +61,7 @@ impl Context<'_> {
     }
 }
 
-/// Collects the earliest of the times that have not come yet.
+/// Checks deadlines against `now`, and remembers the earliest one that is still in the future as the next wakeup.
 struct Alarm {
     now: Mono,
     next: Mono,
@@ -187,7 +187,7 @@ impl Paths {
         self.is_busy
     }
 
-    /// Returns when the latest traffic ended, unless it was too brief to be worth further packets, as a heartbeat is.
+    /// Returns when the latest run of traffic ended, or `None` if it was too brief to justify extra pings, as a heartbeat is.
     fn loaded_at(&self) -> Option<Mono> {
         self.traffic.filter(|(first, last)| *last - *first >= BRIEF).map(|(_, last)| last)
     }

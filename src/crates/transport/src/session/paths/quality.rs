@@ -27,7 +27,7 @@ const HOLD_DOWN: Duration = Duration::from_secs(3);
 const HOLD_DOWN_MAX: Duration = Duration::from_secs(120);
 /// Failures are forgotten once a path has been trusted for this long.
 const FORGIVEN_AFTER: Duration = Duration::from_secs(20);
-/// How long another path must have worked to show that a failure lies with the path, and not with the peer.
+/// A path's failure counts against it only if another path has worked for this long, which shows that the peer itself is up.
 const WITNESS_AGE: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
@@ -76,7 +76,7 @@ impl Quality {
     fn judge_loss(&mut self, now: Mono, before: &Figures, after: &Figures) {
         let settled = after.counts.settled.saturating_sub(before.counts.settled) as f64;
         let mut lost = after.counts.lost.saturating_sub(before.counts.lost) as f64;
-        // What a sender loses by filling the queue is no fault of the path.
+        // On a full path, count only random loss, because the loss from overflowing the queue is the sender's doing.
         if before.is_full || after.is_full {
             lost = lost.min(settled * after.random_loss.unwrap_or(0.0));
         }

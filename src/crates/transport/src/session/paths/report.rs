@@ -12,7 +12,7 @@ use std::time::Duration;
 const UNTESTED_FOR: Duration = Duration::from_secs(2);
 
 impl Validated {
-    /// One late acknowledgement is not worth a report, so the path is suspect here only once it is silent.
+    /// Returns the health to report. One late ACK is not worth a report, so a path is reported as suspect only once it is silent.
     fn health(&self, now: Mono) -> PathHealth {
         match (self.works(now), self.degradation) {
             (true, None) => PathHealth::Up,
@@ -54,7 +54,7 @@ impl Paths {
         }
     }
 
-    /// Returns since when none of some paths has worked.
+    /// Returns since when all paths that `counts` selects have been silent, or `None` if one of them works.
     fn silent_since(&self, now: Mono, counts: fn(&&Validated) -> bool) -> Option<Mono> {
         let latest = self.all.iter().filter(counts).filter_map(|known| Some(known.silence?.since)).max();
         latest.max(self.began).filter(|_| !self.working(now).any(|known| counts(&known)))
@@ -64,7 +64,7 @@ impl Paths {
         self.silent_since(now, |_| true).map(|since| now - since)
     }
 
-    /// Goes on counting the silence of a session that has ended.
+    /// Takes over the start of the silence from a session that has ended, so that the reported outage does not restart at zero.
     pub fn inherit_silence(&mut self, ended: &Self) {
         self.began = ended.all.iter().filter_map(|known| Some(known.silence?.since)).max().max(ended.began);
     }
@@ -102,7 +102,7 @@ impl Paths {
         let working = || all().filter(|known| known.works(now));
         let has_failed =
             all().next().is_some() || self.search.since(slot).is_some_and(|since| now - since >= UNTESTED_FOR);
-        // Between two NATs, a path may be missing although the uplink works. The session with the relay tests that.
+        // Do not blame the uplink while a needed relay works, because two NATs can block a direct path over a working uplink.
         let is_excused = self.needs(now, RELAYED) && self.working(now).any(|known| known.id == RELAYED);
         UplinkPaths {
             working: working().count() as u32,
@@ -122,7 +122,7 @@ impl Paths {
         })
     }
 
-    /// Returns the packets that were delivered and lost since the last call. TCP hides the loss of the path inside it.
+    /// Returns the packets delivered and lost since the last call. The path inside TCP is left out, because TCP hides its loss.
     pub fn take_losses(&mut self, multiplexer: &Multiplexer) -> Usage {
         let (all, hidden) =
             (multiplexer.packet_counts(), multiplexer.figures(TCP).map(|f| f.counts).unwrap_or_default());

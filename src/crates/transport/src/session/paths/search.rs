@@ -32,7 +32,7 @@ const HOPELESS_AFTER: Duration = Duration::from_secs(300);
 const HOPELESS_PAUSE: Duration = Duration::from_secs(120);
 /// How long a silent peer is searched for while nothing waits for it, unless its session is always wanted.
 const ABANDONED_AFTER: Duration = Duration::from_secs(10);
-/// How long better candidates are tried alone, before TCP and before a spare port.
+/// How long a search runs before it also tries a TCP connection, and before it also sends from a spare port.
 const TCP_AFTER: Duration = Duration::from_secs(1);
 const SPARE_AFTER: Duration = Duration::from_secs(2);
 /// How long a TCP connection may take to show a response before another is dialled.
@@ -73,7 +73,8 @@ impl Search {
     }
 }
 
-/// Starts a round if one is due. `longest` limits the pause, and is `None` if nothing is missing.
+/// Starts a round of challenges and returns its schedule if one is due. `delay` precedes the first round, and `longest` limits
+/// the pause between rounds. If `longest` is `None`, no path is missing and the schedule is cleared.
 fn start_round(
     schedule: &mut Option<Schedule>,
     alarm: &mut Alarm,
@@ -105,7 +106,7 @@ impl Paths {
         self.all.iter().filter(move |known| known.works(now))
     }
 
-    /// Returns whether a path should be kept open. A path through two NATs is fragile, so its relay stands by.
+    /// Returns whether a path should be kept open. A direct path through two NATs is fragile, so the relayed path stays open too.
     pub(super) fn needs(&self, now: Mono, id: PathId) -> bool {
         let mut steady = self.working(now).filter(|known| known.degradation != Some(Degradation::Flapping));
         let has_pairs = self.own.slots().count() * self.peer.slots().count() > 1;
@@ -193,7 +194,7 @@ impl Paths {
         self.try_to_resume(cx, alarm);
     }
 
-    /// A mobile link often returns after a few seconds, and would then stay unused until the next round.
+    /// Challenges recently failed paths between rounds while a transfer waits, because a mobile link often returns in seconds.
     fn try_to_resume(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) {
         if self.working(cx.now).next().is_some() || !cx.multiplexer.streams.has_waiting_transfer() {
             return;
@@ -252,7 +253,7 @@ impl Paths {
 
         let age = now - round.since;
         let spare = self.traversal.spare(cx, slot, in_use.is_empty().then_some(age));
-        // A NAT or a firewall may hold a bad entry for the main port, which each further packet would keep alive.
+        // Also try a spare port, because a NAT or firewall may hold a bad entry for the main port that each packet keeps alive.
         if in_use.is_empty() && age >= SPARE_AFTER {
             remotes.retain(|remote| cx.facts.addresses.contains(remote) || self.peer.port == remote.port());
             candidates.extend(remotes.iter().filter_map(|remote| cx.facts.path(slot, spare, *remote)));
@@ -261,7 +262,7 @@ impl Paths {
         distinct(candidates)
     }
 
-    /// Returns the paths that would replace a working one: those to an earlier endpoint, and those that need no uplink.
+    /// Returns candidates that beat a working path: addresses earlier in the peer's list, and those reached without an uplink.
     fn better_candidates(&mut self, cx: &Context<'_>, alarm: &mut Alarm) -> Vec<Path> {
         let (addresses, mut better) = (&cx.facts.addresses, vec![]);
         let direct = || self.working(cx.now).filter_map(|known| Some((known, known.slots?)));
@@ -284,7 +285,7 @@ impl Paths {
         let validated = by_main.filter_map(|known| known.path.remote());
         let remembered = cx.facts.remembered.iter().map(|known| known.remote).filter(|_| self.needs(cx.now, RELAYED));
         let mut remotes: Vec<_> = validated.chain(cx.facts.addresses.iter().copied()).chain(remembered).collect();
-        // A private address of a peer that is reached at a public one would lead to some other host.
+        // Try the peer's private addresses only if its best address is private too. Otherwise they would lead to other hosts.
         let is_near = remotes.first().is_some_and(|first| is_private_or_link_local(first.ip()));
         let announced = self.peer.uplinks.iter().flat_map(|uplink| &uplink.addresses);
         let announced = announced.filter(|ip| is_other_host(**ip) && (is_near || !is_private_or_link_local(**ip)));
@@ -295,16 +296,16 @@ impl Paths {
     fn relay_candidates(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm) -> Vec<Path> {
         let mut relays = if self.needs(cx.now, RELAYED) { self.relays(cx) } else { vec![] };
         let current = self.get(RELAYED).filter(|known| known.works(cx.now)).map(|known| known.path);
-        // A relay can take over only if both ends already have a session with it.
+        // Keep the sessions with all relays open, because a relay can take over only if both ends have a session with it.
         if current.is_some() && !relays.is_empty() && alarm.is_due(self.search.keep_relays_at) {
             self.search.keep_relays_at = cx.now + KEEPALIVE;
             cx.facts.events.extend(relays.iter().map(|relay| Event::Note { to: *relay, note: Note::Keep }));
         }
         relays.retain(|relay| current.is_none_or(|path| has_restricted_relay(path) && !relay.is_restricted()));
         let since = self.search.relays.map(|schedule| schedule.since);
-        // The sessions with the relays must not close between two rounds.
+        // Limit the pause to `KEEPALIVE`, so that the sessions with the relays do not close between two rounds.
         let longest = (!relays.is_empty()).then(|| self.longest_pause(cx, since, true).min(KEEPALIVE));
-        // A session that opens on demand has a packet waiting.
+        // Try relays at once for a session that opens on demand, because a packet is waiting. Otherwise direct paths go first.
         let delay = if self.established.is_none() && !cx.facts.is_wanted { Duration::ZERO } else { RETRY };
         let round = start_round(&mut self.search.relays, alarm, delay, longest);
         relays.into_iter().filter(|_| round.is_some()).map(|relay| Path::Relayed { relay }).collect()
@@ -331,7 +332,7 @@ fn distinct<T: PartialEq>(items: Vec<T>) -> Vec<T> {
     })
 }
 
-/// A peer must not be able to direct challenges at this host itself, or at many hosts at once.
+/// Returns whether an address from a peer may be challenged. Loopback, unspecified and multicast addresses may not.
 pub(super) fn is_other_host(ip: IpAddr) -> bool {
     !ip.is_loopback() && !ip.is_unspecified() && !ip.is_multicast()
 }

@@ -34,7 +34,7 @@ enum Step {
     #[default]
     Done,
     Open,
-    /// The peer has yet to learn this end's addresses, and with that to open its own NAT.
+    /// Waits until the peer has received this end's public addresses, which makes it open its own NAT.
     Wait,
     Challenge {
         at: Mono,
@@ -59,7 +59,8 @@ impl Traversal {
         self.spares.iter().flatten().flat_map(|spare| spare.observed).flatten()
     }
 
-    /// Returns the spare port of a slot. `failing_for` is the age of the search, if no path through the slot works.
+    /// Returns the spare port of a slot, and creates one if there is none or the old one has failed for too long. `failing_for`
+    /// is the age of the search, if no path through the slot works.
     pub fn spare(&mut self, cx: &mut Context<'_>, slot: u8, failing_for: Option<Duration>) -> LocalPort {
         // While a relay works, ports are replaced ever more rarely, because each new port starts another attempt at NAT
         // traversal.

@@ -1,5 +1,5 @@
-//! Challenges and their responses (RFC 9000 §8.2). Anybody who sees a packet can deliver a copy from another address, so
-//! a packet only causes a challenge. A response names the peer's uplink, and with that the path's ID.
+//! Challenges and their responses (RFC 9000 §8.2). Anybody can replay a packet from another address, so a packet from a new
+//! address triggers a challenge but opens no path. The response names the peer's uplink, which determines the path's ID.
 
 use super::{Context, Paths, RELAYED, RETRY, SLOTS, TCP, health::Validated, quality::Quality};
 use crate::{
@@ -14,9 +14,9 @@ use std::{net::SocketAddr, time::Duration};
 
 const RESPONSE_WITHIN: Duration = Duration::from_secs(10);
 const CHALLENGES_MAX: usize = 512;
-/// The most addresses that received packets can have challenged within `RETRY`, so that a flood displaces no search.
+/// The most challenges that received packets can trigger within `RETRY`, so that a flood cannot evict those of a search.
 const REPLIES_MAX: usize = 16;
-/// If the ends have opened a path between different addresses, one follows the other within this time.
+/// If the two ends have opened a path with different addresses, one end switches to the other's within this time.
 const AGREE_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -51,7 +51,7 @@ pub(super) fn is_same(first: Path, second: Path) -> bool {
     }
 }
 
-/// Returns whether two paths have the same bottleneck. A new port alone usually comes from a NAT.
+/// Returns whether two paths lead to the same IP address, and so share a bottleneck. A new port alone usually comes from a NAT.
 fn has_same_hosts(first: Path, second: Path) -> bool {
     match first.remote().zip(second.remote()) {
         Some((first, second)) => first.ip() == second.ip(),
@@ -67,7 +67,7 @@ fn id_of(cx: &Context<'_>, path: Path, (own, peer): (u8, u8)) -> PathId {
     }
 }
 
-/// A restricted member could answer every challenge and still drop the traffic, so any other relay replaces it.
+/// Returns whether a restricted member relays the path. It could answer challenges but drop traffic, so other relays replace it.
 pub(super) fn has_restricted_relay(path: Path) -> bool {
     matches!(path, Path::Relayed { relay } if relay.is_restricted())
 }
@@ -154,7 +154,7 @@ impl Paths {
         let (probe, observed) = (self.probe(token, slot), arrival.remote());
         let bare = Message::Response { probe: Probe { announcement: None, ..probe }, observed };
         let full = Message::Response { probe, observed };
-        // An announcement that is too large for an unproven address follows once a path is open.
+        // Leave out the announcement if it would amplify traffic to an unvalidated address. It is sent once a path is open.
         let is_proven = observed.is_none() || self.open_paths().any(|path| is_same(path, arrival));
         let response = if is_proven || !full.amplifies(bytes) { full } else { bare };
         self.messages.push_back((arrival.into(), response));
@@ -164,13 +164,13 @@ impl Paths {
             .find(|known| known.id == id && known.silence.is_none() && is_same(known.path, arrival))
         {
             _ if !is_search => {}
-            // The peer misses a path that seems to work here, so it may work in only one direction.
+            // The peer is searching for a path that seems to work here. Ping it, because it may work in only one direction.
             Some(known) => known.ping(cx),
             None => self.reply(cx, id, arrival),
         }
     }
 
-    /// Handles the newest packet of a path.
+    /// Handles the packet with the highest number so far on a path. If it came from a new address, that address is challenged.
     pub fn on_packet(&mut self, cx: &mut Context<'_>, id: PathId, arrival: Path) {
         let Some(known) = self.all.iter_mut().find(|known| known.id == id && known.is_open) else {
             return self.reply(cx, id, arrival);
@@ -223,11 +223,11 @@ impl Paths {
     fn on_validated(&mut self, cx: &mut Context<'_>, path: Path, peer_slot: u8, round_trip: Duration) {
         let Some(slot) = cx.facts.slot_of(path) else { return };
         let id = id_of(cx, path, (slot, peer_slot));
-        // The same addresses lead to another slot once the peer has named its uplinks.
+        // Once the peer names its uplinks, the same addresses get another path ID, so close the path with the old ID.
         if self.all.iter().any(|known| known.id != id && known.is_open && is_same(known.path, path)) {
             self.close_where(cx, "the peer's uplinks have changed", |other| is_same(other, path));
         }
-        // A peer that has just become reachable is probably reachable in other ways too.
+        // A peer that has just become reachable is probably reachable by other paths too, so repeat the search at once.
         if !self.all.is_empty() && !self.all.iter().any(|known| known.works(cx.now)) {
             self.search.repeat_now();
         }
@@ -237,7 +237,7 @@ impl Paths {
             let is_earlier = peer_slot == UNNAMED && cx.facts.place(path) < cx.facts.place(known.path);
             let is_better = is_earlier || (has_restricted_relay(known.path) && !has_restricted_relay(path));
             self.moves = self.moves.wrapping_add(is_earlier.into());
-            // The responses to one round arrive together, and the first of them wins.
+            // The responses to one round of challenges arrive together, so do not replace a path that was opened within an RTT.
             if !known.is_open || is_better || (has_failed && known.opened_at + round_trip < cx.now) {
                 known.reopen(cx, path, round_trip);
             } else if is_other {

@@ -43,8 +43,8 @@ impl Peer {
         Ok(())
     }
 
-    /// Returns whether another process at an unknown address asks for a session while the present one works. It is
-    /// either a restart or a clone. The paths are therefore tested, so that a restart succeeds once they are silent.
+    /// Returns whether an initiation may come from a clone: another process at an unknown address, while the current session
+    /// works. It may also be a restart, so this pings the paths. Once they are found silent, a later initiation is accepted.
     fn may_be_clone(&mut self, now: Mono, path: Path, theirs: Hello) -> bool {
         let Some(session) = self.sessions.last_mut() else { return false };
         let is_known = |ip| {

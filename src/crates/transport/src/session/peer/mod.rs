@@ -185,7 +185,7 @@ impl Peer {
         Some(self.sessions.iter().find(|session| session.handle == handle)?.peer_tag()?.instance)
     }
 
-    /// Parses and queues a datagram. It waits for the next session if there is none, or if the peer's process only drains.
+    /// Parses and queues a datagram. It waits for the next session if there is none, or if the peer's process is draining.
     pub fn send_datagram(
         &mut self,
         now: Mono,
@@ -276,7 +276,7 @@ impl Peer {
         self.end_where(Mono::default(), |_| true);
     }
 
-    /// Resets the streams of some sessions, and tells the peer unless it knows.
+    /// Ends the sessions that `ends` selects and resets their streams. The peer gets a close message unless `is_over` is set.
     fn end_where(&mut self, now: Mono, ends: impl Fn(&Session) -> bool) {
         while let Some(at) = self.sessions.iter().position(&ends) {
             self.facts.remembered = self.remembered();
@@ -329,7 +329,7 @@ impl Peer {
         if let Some(Event::Note { to, note: Note::Forward(_) }) = self.facts.events.back() {
             self.senders.entry(*to).and_modify(|consent| consent.renew(now));
         }
-        // A relayed datagram counts for the member that has sent it.
+        // Leave out a relayed datagram, because it is counted in the usage of the member that sent it.
         if !matches!(self.facts.events.get(events), Some(Event::Relayed { .. })) {
             self.usage.bytes_received += wire_bytes(arrival, datagram.len());
         }
@@ -419,7 +419,7 @@ impl Peer {
         let events = &mut self.facts.events;
         for session in &mut self.sessions {
             while let Some(event) = session.multiplexer.poll_event() {
-                // Every packet of a batch raises the same event.
+                // Skip repeated events, because every packet of a batch raises the same one.
                 let event = Event::Stream(session.handle, event);
                 if events.back() != Some(&event) {
                     events.push_back(event);
@@ -430,7 +430,7 @@ impl Peer {
     }
 }
 
-/// Returns the size of a datagram with its headers. The kernel counts the bytes of TCP connections.
+/// Returns the size of a datagram with its headers, or zero on a TCP path, whose bytes the kernel counts.
 fn wire_bytes(path: Path, bytes: usize) -> u64 {
     let mut usage = Usage::default();
     match path {
