@@ -33,7 +33,7 @@ impl Host {
         let (Ok(source), Ok(dest)) = (server.local_addr(), server.peer_addr()) else { return false };
         match translated_destination(source, dest) {
             Ok(real) => real != dest && self.forbids(real),
-            // Refusing would cut off every server that uses the same port number as the agent.
+            // Allow the connection, because refusing would block every server that uses the same port number as the agent.
             Err(e) => {
                 tracing::warn!(
                     "cannot tell whether NAT leads {dest} to this agent, so the connection is allowed ({e}); check that \

@@ -30,8 +30,7 @@ pub(crate) enum Phase {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Duty {
     Serving,
-    /// The reload stage in which the engine has released its ports to the new process. Open flows and connections
-    /// continue.
+    /// The reload stage in which the engine has released its ports to the new process. Open flows and connections continue.
     Retired,
     /// The reload stage in which the new agent process is serving, so peers open their new streams with that process.
     Draining,
@@ -75,8 +74,7 @@ impl Phase {
     }
 }
 
-/// A handle through which a part of the engine watches the engine's phase and spawns tasks that the engine can wait
-/// for.
+/// A handle through which a part of the engine watches the engine's phase and spawns tasks that the engine can wait for.
 #[derive(Clone)]
 pub(crate) struct Lifecycle {
     phase: watch::Receiver<Phase>,

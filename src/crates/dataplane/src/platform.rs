@@ -35,7 +35,7 @@ pub trait Simulator: Send + Sync {
     fn look_up(&self, name: &str) -> io::Result<Vec<IpAddr>>;
     /// Binds a UDP port, or any free one for port 0. The newest socket on a port receives its datagrams.
     fn bind(&self, port: u16) -> Box<dyn SimulatedSocket>;
-    /// Opens a connection to a peer's engine. It stands for the TLS connection that carries a session without UDP.
+    /// Opens a connection to a peer's engine. It simulates the TLS connection that carries a session where UDP is blocked.
     fn connect(&self, peer: PeerId, path: PeerPath) -> BoxFuture<'_, io::Result<BoxStream>>;
     fn accept(&self) -> BoxFuture<'_, (PeerId, BoxStream)>;
     fn device_readable(&self) -> BoxFuture<'_, ()>;
@@ -56,14 +56,15 @@ pub(crate) enum Platform {
     Simulated(Arc<dyn Simulator>),
 }
 
-/// A UDP socket that nobody reads yet.
+/// A UDP socket that is bound, but that no task reads yet.
 pub(crate) enum Bound {
     Linux(UdpSocket),
     Simulated(Box<dyn SimulatedSocket>),
 }
 
 impl Platform {
-    /// The TCP proxy and the `tcp` transport work only with the kernel's sockets.
+    /// Returns whether the TCP proxy and the `tcp` transport are available. They need the kernel's sockets, so a simulation lacks
+    /// them.
     pub fn has_tcp_proxy(&self) -> bool {
         matches!(self, Self::Linux)
     }
@@ -133,7 +134,6 @@ impl Platform {
     }
 }
 
-/// The TUN device.
 pub(crate) enum Device {
     Linux(Tun),
     Simulated(Arc<dyn Simulator>),

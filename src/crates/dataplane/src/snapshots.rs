@@ -6,8 +6,7 @@ use tokio::sync::watch;
 
 pub(crate) type Snapshots = watch::Receiver<Arc<Forwarding>>;
 
-/// Waits until a snapshot, which may be the current one, meets the condition. Waits forever if the publisher has been
-/// dropped.
+/// Waits until a snapshot, which may be the current one, meets the condition. Waits forever if the publisher has been dropped.
 pub(crate) async fn until(snapshots: &Snapshots, condition: impl Fn(&Forwarding) -> bool) {
     let mut snapshots = snapshots.clone();
     if snapshots.wait_for(|snapshot| condition(snapshot)).await.is_err() {

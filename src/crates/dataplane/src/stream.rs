@@ -64,7 +64,7 @@ pub(crate) trait Carrier: Send + 'static {
         None
     }
     fn set_window(&mut self, _bytes: usize) {}
-    /// Returns the memory of the receive buffer that holds data beyond a gap.
+    /// Returns the bytes of receive buffer memory that hold out-of-order data, which waits for a lost segment.
     fn out_of_order_memory(&self) -> usize {
         0
     }

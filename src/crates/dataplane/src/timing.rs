@@ -9,8 +9,7 @@ pub(crate) struct Timing {
     pub header: Duration,
     /// The timeout for connecting to one address of a peer.
     pub peer_connect: Duration,
-    /// How long the target peer waits for a stream's service or route to arrive by gossip, which may lag behind the
-    /// first flow.
+    /// How long the target peer waits for a stream's service or route to arrive by gossip, which may lag behind the first flow.
     pub gossip_lag: Duration,
     /// The timeout for the target peer's connection to the destination.
     pub exit_connect: Duration,

@@ -1,5 +1,4 @@
-//! Reads and deletes entries of the connection tracking table. The constants come from
-//! `linux/netfilter/nfnetlink_conntrack.h`.
+//! Reads and deletes entries of the connection tracking table. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
 
 use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
@@ -7,7 +6,7 @@ use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
-/// Changes an entry, or creates it.
+/// The conntrack message type that changes or creates an entry (`IPCTNL_MSG_CT_NEW`).
 const CHANGE: u16 = 1 << 8;
 const GET: u16 = (1 << 8) | 1;
 const DELETE: u16 = (1 << 8) | 2;
@@ -33,7 +32,7 @@ const STATUS_NAT: u32 = 0x30;
 const STATUS_OFFLOADED: u32 = 1 << 14;
 /// The lifetime of an entry that replaces an offloaded one, until its next packet renews it.
 const REPLACED_FOR_SECONDS: u32 = 300;
-/// How often an entry is replaced if a packet recreates it between its deletion and its replacement.
+/// The most attempts to replace an entry. An attempt fails if a packet recreates the entry right after its deletion.
 const REPLACEMENTS_MAX: usize = 3;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
@@ -95,7 +94,7 @@ fn delete_where(netlink: &Netlink, is_selected: impl Fn(&Message) -> bool) -> Re
     for (header, attributes) in selected.iter().filter_map(|entry| entry.payload.split_at_checked(HEADER_BYTES)) {
         let deleted = netlink.change(DELETE, 0, "deleting a tracked connection".to_owned(), |w| {
             w.raw(header);
-            // The filter has parsed the tuple. A request without one would flush the whole table.
+            // The tuple is present, because the filter has parsed it. A request without one would flush the whole table.
             for kind in [TUPLE_ORIGINAL, ZONE, ID] {
                 attribute(attributes, kind).into_iter().for_each(|value| w.bytes(kind, value));
             }

@@ -26,13 +26,13 @@ use tokio::{
 /// The maximum size of one datagram or one GSO/GRO batch of datagrams, in bytes.
 const GSO_MAX_BYTES: usize = 65_535;
 
-/// A bound UDP socket.
 pub struct Datagrams {
     socket: Arc<UdpSocket>,
     /// The UDP socket's registration with the async runtime, or `None` while arriving datagrams wake no task. It covers
     /// only readability, because writability events would wake a thread after every sent datagram.
     watched: Option<AsyncFd<Arc<UdpSocket>>>,
-    /// The UDP library only receives. If it sent too, one interface without GSO would turn off GSO and ECN for all.
+    /// The state of the UDP library, used only to receive. If it sent too, one interface without GSO would disable GSO and ECN
+    /// for all.
     state: UdpSocketState,
     egress: EgressWatch,
     bound: SocketAddr,
@@ -134,7 +134,7 @@ impl Datagrams {
         self.send_with_ecn(way, 0, datagrams, size).await
     }
 
-    /// Does [`Self::send`] with the two bits `ecn` in the ECN field of the IP header.
+    /// Sends like [`Self::send`], with the two bits `ecn` in the ECN field of the IP header.
     pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
         let uplink = egress::choose(&self.egress.borrow(), way.remote.ip(), way.local)?;
         let mut unsent = datagrams;
@@ -148,8 +148,8 @@ impl Datagrams {
         }
     }
 
-    /// Does [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without
-    /// an interface, the routing table decides.
+    /// Sends like [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without an
+    /// interface, the routing table decides.
     pub fn try_send_marked(
         &self,
         uplink: Option<InterfaceId>,
@@ -161,15 +161,15 @@ impl Datagrams {
         self.send_some(uplink, way, ecn & 0b11, &mut datagrams, size)
     }
 
-    /// Does [`Self::try_send_marked`] without ECN.
+    /// Sends like [`Self::try_send_marked`], without ECN.
     pub fn try_send_by(&self, uplink: Option<InterfaceId>, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
         self.try_send_marked(uplink, way, 0, datagrams, size)
     }
 
     fn source_for(&self, uplink: Option<InterfaceId>, way: Way) -> Option<IpAddr> {
         let (Some(index), IpAddr::V6(remote)) = (uplink, way.remote.ip().to_canonical()) else { return way.local };
-        // Given an IPv6 source address, Linux heeds the interface only among the routes with the lowest metric. Without one, it
-        // overlooks the routes that have a source prefix.
+        // Name an IPv6 source address only if the uplink has the best IPv6 route. Given a source, Linux heeds the interface only
+        // among the routes with the lowest metric. Without one, it overlooks the routes that have a source prefix.
         let egress = self.egress.borrow();
         let link = egress.links.iter().flatten().find(|link| link.index == index && link.has_best_ipv6_route)?;
         way.local.or_else(|| link.addresses.iter().copied().find(|ip| ip.is_ipv6() && !remote.is_unique_local()))
@@ -210,7 +210,8 @@ impl Datagrams {
         let unsegmented = control.len();
         egress::put_control(&mut control, libc::SOL_UDP, libc::UDP_SEGMENT, &[&(size as u16).to_ne_bytes()]);
         match send(unsent, &control) {
-            // This interface does not support GSO, or not with this segment size. Another one may.
+            // This interface does not support GSO, or not at this size, so send the datagrams one by one. GSO stays on for
+            // others.
             Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE)) => {
                 unsent.chunks(size).try_for_each(|datagram| {
                     send(datagram, &control[..unsegmented]).map(|()| *unsent = &unsent[datagram.len()..])
@@ -224,7 +225,7 @@ impl Datagrams {
     pub fn try_trains_again(&self) {}
 }
 
-/// Does [`Datagrams::try_send_marked`] with a DSCP above the ECN bits.
+/// Sends like [`Datagrams::try_send_marked`], but `tos` is the whole TOS byte, with the DSCP and the ECN bits.
 pub fn try_send_with_tos(
     socket: &Datagrams,
     uplink: Option<InterfaceId>,
@@ -262,7 +263,7 @@ pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
     path_mtu_by(remote, mark, &no_uplinks())
 }
 
-/// Does [`path_mtu`] for the preferred uplink.
+/// Like [`path_mtu`], for the path through the preferred uplink.
 pub fn path_mtu_by(remote: SocketAddr, mark: u32, egress: &EgressWatch) -> io::Result<u32> {
     let socket = egress::udp_socket_to(remote, mark, egress::choose(&egress.borrow(), remote.ip(), None)?)?;
     let (level, option) =

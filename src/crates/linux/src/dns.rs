@@ -43,7 +43,7 @@ struct ResolverConfig {
 impl ResolverConfig {
     fn read(files: &[&str]) -> Self {
         let mut config = Self::default();
-        // Every user can create the files below /tmp on a host that does not have them.
+        // Trust a file below /tmp only if root owns it and its directories, because any user could have created it.
         let is_of_root = |path: &Path| path.symlink_metadata().is_ok_and(|found| found.uid() == 0);
         for file in
             files.iter().map(Path::new).filter(|file| !file.starts_with("/tmp") || file.ancestors().all(is_of_root))
@@ -84,15 +84,15 @@ impl ResolverConfig {
     }
 }
 
-/// Returns the name servers that may answer only the provider's customers. A private address in the host's own configuration
-/// is more likely to be at another site.
+/// Returns the name servers that may answer only queries from the Internet provider's own line. Private addresses in the host's
+/// own configuration are left out, because such a server is more likely to be at another site.
 pub fn provider_servers() -> Vec<IpAddr> {
     let public = ResolverConfig::read(&RESOLVER_FILES).servers.into_iter().filter(|ip| !is_private(*ip));
     public.chain(ResolverConfig::read(&PROVIDER_FILES).servers).take(2 * MAX_SERVERS).collect()
 }
 
-/// Returns whether a name server knows through this uplink that a new name does not exist. A modem whose line is dead also
-/// responds, but only from its cache or with a failure.
+/// Tests an uplink by querying a unique name that does not exist, and returns whether a name server confirms that. A modem whose
+/// line is dead cannot do so, because it responds only from its cache or with a failure.
 pub async fn responds(mark: u32, uplink: InterfaceId) -> bool {
     let name = format!("arctic-{}.example.com", super::since_boot().as_micros());
     let servers =
@@ -141,7 +141,7 @@ pub async fn resolve(host: &str, mark: u32, uplink: Option<InterfaceId>) -> Opti
     None
 }
 
-/// Returns whether the server knew the answer, and the addresses in it.
+/// Sends one DNS query. Returns whether the response is conclusive (NOERROR or NXDOMAIN), and the addresses in it.
 async fn query(
     server: IpAddr,
     name: &str,

@@ -113,7 +113,7 @@ pub fn source_towards(remote: SocketAddr, mark: u32, uplink: Option<InterfaceId>
     Some(udp_socket_to(remote, mark, uplink).ok()?.local_addr().ok()?.as_socket()?.ip())
 }
 
-/// Returns the control messages for a datagram to `remote`. The UDP library cannot name an interface.
+/// Builds the control messages that set a datagram's interface, source address and TOS. The UDP library cannot name an interface.
 pub(crate) fn control_messages(
     remote: IpAddr,
     uplink: Option<InterfaceId>,

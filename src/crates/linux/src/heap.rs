@@ -4,7 +4,7 @@ use std::time::Duration;
 
 const TRIM_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Runs until it is dropped. The allocator of glibc by itself returns only the end of each heap.
+/// Periodically returns free heap pages to the system, until it is dropped. By itself, glibc returns only the end of each heap.
 pub async fn keep_trimmed() {
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;

@@ -33,7 +33,7 @@ impl LeakControl for LinuxKernel {
 
     fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>> {
         self.run("checking how the firewall can judge deliveries", |s| {
-            // A missing module may have been installed since the last check.
+            // Check again if logging was unsupported, because the missing module may have been installed since.
             let known = s.delivery_support.filter(|known| known.can_log);
             Ok(*s.delivery_support.insert(known.map_or_else(|| nft::delivery_support(&s.netfilter), Ok)?))
         })

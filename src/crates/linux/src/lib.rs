@@ -81,7 +81,8 @@ use tokio::sync::watch;
 pub struct LinuxKernel {
     sockets: Arc<Mutex<Sockets>>,
     sysctls: Arc<Mutex<sysctl::Sysctls>>,
-    /// A large routing table takes seconds to read, and must not hold up the requests on `sockets`.
+    /// A separate socket for the host's routes. A large table takes seconds to read, and must not hold up the requests on
+    /// `sockets`.
     host_routes: Arc<Mutex<Rtnl>>,
     main_table: Arc<Mutex<MainTableReader>>,
     host_routing: Arc<Mutex<host_routing::Reader>>,
@@ -187,7 +188,7 @@ impl Kernel for LinuxKernel {
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async {
-            // The lock goes first, because without the tables it would stop exempt traffic too.
+            // Remove the routing lock first, because without the tables it would stop exempt traffic too.
             let unlocked = self.set_routing_lock(&RoutingLock::default()).await;
             let removed = self.run("removing the nftables tables", |s| {
                 tun::remove_parked(&s.route);
@@ -400,7 +401,6 @@ pub fn raise_open_files() {
     }
 }
 
-/// Returns how many files this process may have open.
 pub fn open_files_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }

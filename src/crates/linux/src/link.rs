@@ -10,7 +10,6 @@ use rtnetlink::packet_route::{
 };
 use std::{collections::BTreeSet, path::Path};
 
-/// Returns every link of the host with its addresses.
 pub fn read(rtnl: &Rtnl) -> Result<HostFacts, KernelError> {
     let mut facts = HostFacts::default();
     let links = rtnl.list("reading links", |handle| handle.link().get().execute())?;

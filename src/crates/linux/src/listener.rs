@@ -71,7 +71,8 @@ impl UplinkListener {
         }
     }
 
-    /// Shares the port only for this moment, so that a second agent still finds it in use.
+    /// Opens a listener on one uplink. The main socket allows port reuse only meanwhile, so a second agent still finds the port
+    /// in use.
     fn listen_on(&self, uplink: InterfaceId) -> io::Result<TcpListener> {
         let (addr, unbound) = (self.unbound.local_addr()?, SockRef::from(&self.unbound));
         let socket = (self.open)(addr)?;

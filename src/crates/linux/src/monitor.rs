@@ -163,7 +163,8 @@ fn note_table(message: &Message, hints: &mut Hints) -> bool {
     noted
 }
 
-/// The kernel deletes IPv4 routes without a notification when their link or address goes.
+/// Returns whether a notification may mean that the host's routes have changed. Changes of links and addresses count, because the
+/// kernel deletes their IPv4 routes without a notification.
 fn changes_host_routes(message: &NetlinkMessage<RouteNetlinkMessage>) -> bool {
     use RouteNetlinkMessage::{DelAddress, DelLink, DelRoute, NewLink, NewRoute};
     match &message.payload {

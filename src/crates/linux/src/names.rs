@@ -28,7 +28,7 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 const DIRECT_QUERY_DELAY: Duration = Duration::from_secs(1);
 /// How long the other uplinks may take to add their answers to the first one.
 const COMPARISON_TIMEOUT: Duration = Duration::from_secs(1);
-/// How often an unchanged answer is compared again while one of the uplinks gives none.
+/// How often all uplinks are asked again about a name whose addresses have not changed, while one of them has not answered.
 const COMPARISON_INTERVAL: Duration = Duration::from_secs(60);
 /// The limit on host names in the DNS cache. Other peers choose the host names in their endpoints, so without a limit
 /// they could make the cache grow indefinitely.
@@ -68,7 +68,7 @@ pub async fn look_up(host: &str) -> io::Result<Vec<IpAddr>> {
     look_up_by(host, &no_uplinks()).await
 }
 
-/// Does [`look_up`] through whichever of this host's uplinks work.
+/// Like [`look_up`], but direct queries also go through each of this host's uplinks.
 pub async fn look_up_by(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
     if let Ok(ip) = host.parse::<IpAddr>() {
         return Ok(vec![ip.to_canonical()]);
@@ -184,8 +184,9 @@ async fn ask_directly(host: &str, mark: u32, egress: &EgressWatch) -> Option<Vec
     race::first(uplinks, Duration::ZERO, ask).await?.ok()
 }
 
-/// Adds what each uplink answers, because a captive portal gives its own address for every name. An unchanged answer
-/// is not compared again, so that a backup stays idle. Returns the new value of [`Known::compared`].
+/// Adds the addresses that DNS returns through each uplink, because a captive portal on one gives its own address for every name.
+/// It skips the queries while the addresses are unchanged, so that a backup uplink stays idle. Returns the new
+/// [`Known::compared`].
 async fn add_other_answers(
     host: &str,
     addresses: &mut Vec<IpAddr>,

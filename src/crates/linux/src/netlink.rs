@@ -23,7 +23,6 @@ const NLMSG_DONE: u16 = 3;
 const NLA_TYPE_MASK: u16 = 0x3fff;
 const HEADER_BYTES: usize = 16;
 
-/// A received netlink message.
 #[derive(Debug, Clone)]
 pub struct Message {
     pub kind: u16,

@@ -58,8 +58,8 @@ pub async fn connect<T>(
     let recent = lock(&RECENT).add(START.elapsed().as_secs() / TIME_WAIT_S);
     let settings = Settings::now();
     let range = &settings.range;
-    // The kernel never assigns a port that another socket has bound explicitly, so only the top quarter of the range is
-    // bound first.
+    // The kernel never assigns a port that another socket has bound explicitly. So at a high connection rate the agent binds
+    // ports only in the top quarter of the range, and leaves the rest to the kernel.
     let own = range.end() - (range.end() - range.start()) / 4..=*range.end();
     if recent > own.len() {
         match connect_from(settings.ports_of(own).take(TRIES_FIRST), &open, dest, &begun).await {
@@ -130,7 +130,7 @@ async fn connect_from<T>(
 ) -> io::Result<(TcpStream, T)> {
     let any: IpAddr = if dest.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     for (tried, port) in ports.take(TRIES_MAX).enumerate() {
-        // The same error also means that the host has no address of this family, which no other port would fix.
+        // After the first failure, check that the host has an address of this family. If not, every port would fail the same way.
         if tried == 1
             && std::net::UdpSocket::bind((any, 0)).and_then(|any| any.connect(dest)).is_err_and(|e| are_exhausted(&e))
         {

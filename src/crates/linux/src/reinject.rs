@@ -29,8 +29,9 @@ impl Reinjector {
         self.sender.send_packet(packet, dest)
     }
 
-    /// Lets the connection of a discarded SYN-ACK open with another sequence number. Conntrack accepts a new one only right
-    /// after a SYN, and does not see the reinjected SYNs. The proxy's socket still checks every segment.
+    /// Turns off conntrack's sequence checks for the connection of a discarded SYN-ACK, so that a later SYN-ACK with another
+    /// sequence number passes. Conntrack allows that only after a SYN, and does not see reinjected SYNs. The socket still checks
+    /// each segment.
     pub fn allow_another(&self, answer: &SynAck) -> Result<(), KernelError> {
         conntrack::skip_window_checks(&self.conntrack, answer.dest, answer.client)
     }

@@ -160,7 +160,8 @@ impl SynAckQueue {
         self.to_clients.send(answer.dest, answer.client, closed)
     }
 
-    /// Like [`Self::deny`], but the client gets the ICMP error for an unreachable host. A reset would show a live one.
+    /// Like [`Self::deny`], but the client gets the ICMP error for an unreachable host. A reset would suggest that the host is
+    /// up.
     #[doc(hidden)]
     pub fn deny_as_unreachable(&self, answer: &SynAck) -> io::Result<()> {
         self.discard(answer)?;

@@ -167,9 +167,9 @@ pub struct Sysctls {
     turned_on: BTreeSet<String>,
     /// How many times this process has turned on a forwarding setting, for `IpForwarding::changes`.
     forwarding_changes: u64,
-    /// The needed settings that have had their value before, so that writing one again is a repair.
+    /// The needed settings that have been applied once. If one has to be written again, that counts as a repair.
     applied: BTreeSet<HostSetting>,
-    /// The repairs that `hold` has not reported yet. `set` makes some of them in passing.
+    /// The repaired settings that `hold` has not reported yet, including those that `set` has repaired.
     repaired: BTreeSet<String>,
 }
 
@@ -275,7 +275,7 @@ impl Sysctls {
                 }
                 // The interface no longer exists.
                 Err(e) if e.is_missing() => {}
-                // If these settings are read-only, so is the IPv6 forwarding setting that needs them.
+                // Do not report these settings. If they are read-only, so is the IPv6 forwarding setting that needs them.
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::RouterAdvertisements { .. }) => {}
                 // Services work without this setting, so a container is not asked to provide it.
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::FewerSacks | HostSetting::PromptSacks) => {
@@ -396,8 +396,8 @@ impl Sysctls {
     }
 }
 
-/// Returns whether the settings include those for the `tcp` transport. The limit on send buffers goes with them, because
-/// the released type `HostSetting` cannot get another variant.
+/// Returns whether the settings include those for the `tcp` transport, which also means that send buffers may be enlarged. That
+/// has no variant of its own, because adding one to the public type `HostSetting` would break compatibility.
 fn is_for_tcp(wanted: &BTreeSet<HostSetting>) -> bool {
     wanted.contains(&HostSetting::FewerSacks)
 }

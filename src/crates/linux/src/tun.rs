@@ -148,7 +148,7 @@ fn remove_if_parked(rtnl: &Rtnl, name: &str) {
     }
 }
 
-/// A TUN device has a carrier while a process has it open.
+/// Returns whether a process has the TUN device open, which the device shows by its carrier.
 fn is_attached(link: &LinkHeader) -> bool {
     link.flags.contains(LinkFlags::LowerUp)
 }

@@ -37,7 +37,7 @@ pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelEr
         }
     }
     found.values_mut().for_each(|facts| facts.networks = table.networks_of(facts.index));
-    // The higher of the two values applies.
+    // The kernel applies the higher of an interface's `rp_filter` value and that of `all`.
     let of_all = filter_of("all");
     for facts in found.values_mut().filter(|facts| facts.default_routes.contains(&Family::V4)) {
         facts.has_strict_filter = filter_of(&facts.link.name).max(of_all) == STRICT_FILTER;

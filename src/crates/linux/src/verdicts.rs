@@ -27,7 +27,7 @@ impl Verdicts {
         }
     }
 
-    /// Runs `send` while conntrack knows an established TCP connection from `source` to `dest`.
+    /// Creates a conntrack entry for an established TCP connection from `source` to `dest`, runs `send`, and deletes the entry.
     pub fn while_established<T>(
         &self,
         source: SocketAddr,

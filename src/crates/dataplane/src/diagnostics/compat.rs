@@ -16,8 +16,7 @@ pub(super) fn probe_service(forwarding: &Forwarding, local: PeerId, peer: PeerId
     shared.map_or(ServiceId::from_bytes([0; 16]), |(id, _)| *id)
 }
 
-/// Fails with `TooOld` if the reply to a probe shows that the peer treated it as an ordinary stream, as old releases
-/// do.
+/// Fails with `TooOld` if the reply to a probe shows that the peer treated it as an ordinary stream, as old releases do.
 pub(super) fn check_probe_reply(reply: StreamReply) -> Result<(), EchoError> {
     if reply == Err(StreamRefusal::UnknownService) { Err(EchoError::TooOld) } else { Ok(()) }
 }

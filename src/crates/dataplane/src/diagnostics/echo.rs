@@ -36,14 +36,13 @@ pub(crate) struct Prober {
     pub tunnel: watch::Receiver<TunnelState>,
     /// How long a probe or an API request waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
-    /// When the last kcp probe of each peer ended, and the session's counts at that time. A loss is often detected only
-    /// after its probe has ended, so the next probe of the series reports it.
+    /// When the last kcp probe of each peer ended, and the session's counts of sent and lost packets at that time. A loss is
+    /// often detected only after its probe has ended, so the next probe of the series reports it.
     pub counted: Mutex<BTreeMap<PeerId, (Instant, PacketCounts)>>,
 }
 
 impl Prober {
-    /// Measures the RTT to a peer over a transport, or over the IP tunnel if no transport is given. `auto` is probed
-    /// over `kcp`.
+    /// Measures the RTT to a peer over a transport, or over the IP tunnel if no transport is given. `auto` is probed over `kcp`.
     pub async fn echo(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;

@@ -15,14 +15,15 @@ pub(crate) fn prepare(stream: BoxStream, bbr: bool) -> io::Result<MeasuredStream
         Ok(called) => (called.socket(), called),
         Err(other) => {
             let tcp = tcp_of_any(other)?;
-            // Each block carries the sender's counters, which would be stale behind a long send queue.
+            // Keep the send queue short: each block of test data carries the sender's counters, which would be stale behind a
+            // long queue.
             if bbr {
                 // A connection between agents already has BBR and the large buffers of the `tcp` transport.
                 sockets::set_unsent_max(&tcp, BLOCK_BYTES)?;
             } else {
                 sockets::send_plainly(&tcp, false, BLOCK_BYTES as u32)?;
             }
-            // Unsent data is useless once the measurement has ended.
+            // Reset the connection when it is dropped, because unsent data is useless once the measurement has ended.
             sockets::set_reset_on_drop(&tcp, true)?;
             (Some(tcp.as_fd().try_clone_to_owned()?), Box::new(tcp))
         }

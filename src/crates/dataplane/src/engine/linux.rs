@@ -40,8 +40,7 @@ pub fn examine_buffers() -> Option<Finding> {
 
 /// Starts data plane engines on a real Linux host.
 pub struct LinuxEngines {
-    /// The `tcp` transport connections that peers made to this agent's API port. Whichever engine is running accepts
-    /// them.
+    /// The `tcp` transport connections that peers made to this agent's API port. Whichever engine is running accepts them.
     streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
     shows_dscp: bool,
 }
@@ -51,7 +50,7 @@ impl LinuxEngines {
         Self { streams: Arc::new(streams.into()), shows_dscp: true }
     }
 
-    /// Applies the setting `OUTER_DSCP`.
+    /// Sets whether the DSCP of a tunnelled IP packet appears in its outer header (the setting `OUTER_DSCP`).
     #[doc(hidden)]
     pub fn showing_dscp(self, shows_dscp: bool) -> Self {
         Self { shows_dscp, ..self }
@@ -70,7 +69,8 @@ impl Engines for LinuxEngines {
     fn reserve(&self, ports: DataPorts, own_mark: u32) -> io::Result<Box<dyn Send>> {
         match sockets::wan_datagrams(ports.iptun, own_mark) {
             Ok(socket) => Ok(Box::new(socket)),
-            // A draining process keeps the port open, and must go on receiving until the engine can pass datagrams to it.
+            // A draining process may still hold the port and must go on receiving. So only test a shared bind, and close that
+            // socket again.
             Err(_) => sockets::wan_datagrams_after(ports.iptun, own_mark).map(|_| Box::new(()) as _),
         }
     }

@@ -44,8 +44,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 
-/// The time that peers have during a reload to switch to the new process, before the old process closes their kcp
-/// sessions.
+/// The time that peers have during a reload to switch to the new process, before the old process closes their kcp sessions.
 const LEAVE_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Debug, thiserror::Error)]
@@ -89,7 +88,7 @@ impl Engine {
         Self::start_showing(config, forwarding, true).await
     }
 
-    /// Does [`Self::start`]. `shows_dscp` says whether the DSCP of an IP packet appears in its outer header.
+    /// Starts the engine like [`Self::start`]. `shows_dscp` says whether the DSCP of an IP packet appears in its outer header.
     async fn start_showing(
         config: EngineSetup,
         forwarding: Snapshots,
@@ -111,8 +110,7 @@ impl Engine {
         let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors, shows_dscp)?;
         #[cfg(feature = "compat")]
         engine.source.protocols.start_released(released, &config, seed()?);
-        // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic
-        // together.
+        // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic together.
         let _ = engine.tunnel.clone().changed().await;
         Ok(engine)
     }
@@ -146,7 +144,7 @@ impl Engine {
         let (port, socket) = match bind(port, config.own_mark) {
             Ok(socket) => (socket.local_addr().map_err(listen)?.port(), Some(Bound::Linux(socket))),
             Err(e) if uses_kcp_port => return Err(listen(e)),
-            // The IP tunnel tries again and reports the error, while TCP is already carried.
+            // Start without the socket, so that TCP is carried anyway. The IP tunnel retries the bind and reports the error.
             Err(_) => (port, None),
         };
         let resources = Resources {
@@ -220,7 +218,7 @@ impl Engine {
             .transpose()
             .map_err(|source| EngineError::ListenKcp { port, source })?;
         let tracking = Tracking::new(config, sessions.clone());
-        // An unprivileged engine has no TUN device either.
+        // An unprivileged engine has no TProxy ports and cannot create a TUN device, so it runs no IP tunnel.
         let packets = ports.map(|_| {
             let for_proxy = ForProxy { syns: gate.syns.clone(), firewall: exit.firewall.clone() };
             Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), for_proxy, tracking, state)
@@ -285,8 +283,7 @@ impl Engine {
         self.source.pools.existing(target).is_some_and(|target| target.missing() == 0)
     }
 
-    /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows
-    /// continue.
+    /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows continue.
     pub async fn retire(&self) {
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
@@ -309,7 +306,8 @@ impl Engine {
                 () = self.emptied(holding) => {}
             }
         } else if reached {
-            // A successor of an earlier release waits for the kcp port, and then tries only once to bind the main one.
+            // A new process of an earlier release waits for the kcp port and then tries only once to bind the main UDP port, so
+            // free the main port first.
             protocols.sessions.vacate().await;
         }
         control.hand_over(Duty::DrainingTcp);
@@ -318,8 +316,8 @@ impl Engine {
         control.flows_ended().await;
     }
 
-    /// Waits during a reload until no flows are left, and peers have moved to the new engine or have had time to do so.
-    /// `holding` runs for as long as the flows do.
+    /// Waits during a reload until no flows are left, and peers have moved to the new engine or have had time to do so. Until the
+    /// flows have ended, it also polls `holding`, which keeps the sessions with their peers open.
     async fn emptied(&self, holding: impl Future<Output = ()>) {
         tokio::select! {
             biased;
@@ -359,14 +357,14 @@ impl Engine {
     }
 }
 
-/// What an engine has got from its host before its parts start.
+/// The sockets, ports and other host resources that an engine acquires before its parts start.
 struct Resources {
     shows_dscp: bool,
     platform: Platform,
     rng: Rng,
     memory_bytes: u64,
     stream_port: u16,
-    /// The main UDP port of the sessions, which has no `socket` while it is taken.
+    /// The main UDP port of the sessions. `socket` is `None` if this port could not be bound.
     port: u16,
     socket: Option<Bound>,
     intercept: Option<InterceptPorts>,

@@ -21,7 +21,7 @@ use tokio::{sync::watch, time::Instant};
 pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,
-    /// The accounts of the last flows are taken after the engine has ended.
+    /// A strong reference to the flow table, because the usage of the last flows is collected after the engine has stopped.
     pub flows: std::sync::Arc<crate::stats::FlowTable>,
 }
 
@@ -103,7 +103,8 @@ impl Questions for Queries {
     }
 
     fn charge_memory(&self, bytes: usize, is_optional: bool) -> Option<Box<dyn Send>> {
-        // The old process of a reload goes on relaying after its engine has stopped.
+        // The old process of a reload goes on relaying after its engine and memory budget are gone, so grant the memory
+        // uncounted.
         let Some(source) = self.source.upgrade() else { return Some(Box::new(())) };
         let budget = &source.copier.budget;
         (!is_optional || budget.taken_bytes() < budget.total_bytes() / 2).then(|| Box::new(budget.charge(bytes)) as _)
@@ -160,7 +161,8 @@ impl Questions for Queries {
                 by: refuser(refusal),
                 reason: refusal.label(),
                 message: match refusal {
-                    // The target peer has no code of its own for this, because older source peers would not know it.
+                    // The target peer reuses this code for a missing return route, because older source peers would not know a
+                    // new one.
                     Refusal::Exit(StreamRefusal::TransparentUnavailable) => format!(
                         "the server responds to the target peer but not to {}, so it has no return route through that \
                          peer, or a firewall drops this client",

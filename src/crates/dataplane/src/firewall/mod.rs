@@ -33,12 +33,13 @@ const FIRST_PATIENCE: Duration = Duration::from_millis(50);
 const PATIENCE_MAX: Duration = Duration::from_secs(2);
 /// How often a new connection tries again while there is no device to write to.
 const DEVICE_POLL: Duration = Duration::from_millis(20);
-/// How long a verdict holds for an open connection.
+/// How long an open connection may carry data before the firewall is asked about it again.
 const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
 /// How long a connection stalls while the firewall drops its segments, before it is reset.
 const STALL_MAX: Duration = Duration::from_secs(60);
-/// After how many rounds the SYN of an open connection is tried first, and after how many the established segment is again. A
-/// single lost probe must not lead to a stream of SYNs, which a rate limit would take for new connections.
+/// An open connection's SYN probe is sent first once `SYN_ROUNDS_MIN` checks in a row have accepted only that probe. Every
+/// `SYN_ROUNDS_MAX` checks, the established probe goes first again. The minimum keeps one lost probe from causing a series of
+/// SYNs, which a rate limit would count as new connections.
 const SYN_ROUNDS_MIN: u32 = 2;
 const SYN_ROUNDS_MAX: u32 = 60;
 
@@ -74,7 +75,8 @@ impl Firewall {
         self.has_tunnel && forwarding.asks_firewall
     }
 
-    /// Begins to use the tunnel's device, unless that is in use already.
+    /// Begins to send probes through the tunnel's device, unless one is attached already. Reports a finding if no verdicts can be
+    /// read.
     pub fn attach(&self, device: &Arc<Device>, forwarding: &Forwarding) {
         let mut state = lock(&self.state);
         if state.link.is_some() || !self.has_tunnel {
@@ -103,7 +105,7 @@ impl Firewall {
         }
     }
 
-    /// Takes a packet that the kernel has sent to the source of the probes.
+    /// Handles a packet addressed to the probes' source. If it is a reset or an ICMP error, records it as that probe's verdict.
     pub fn take_response(&self, packet: &[u8], header: &Header) {
         if let Some((token, verdict)) = read_rejection(packet, header) {
             lock(&self.state).waiting.entry(token).and_modify(|known| *known = Some(verdict));
@@ -148,8 +150,9 @@ impl Firewall {
         }
     }
 
-    /// Returns false if the firewall rejects both probes, or drops them for `STALL_MAX`. `syn_rounds` counts the rounds in a row
-    /// in which only the SYN was accepted. If that keeps happening, the SYN goes first, so that no round waits for the other probe.
+    /// Probes until the firewall accepts the connection. Returns false if it rejects both probes, or drops them for `STALL_MAX`.
+    /// `syn_rounds` counts the checks in a row that accepted only the SYN. If that goes on, the SYN is sent first, to save the
+    /// wait.
     async fn wait_until_accepted(
         &self,
         mut probes: [Probe; 2],
@@ -170,9 +173,10 @@ impl Firewall {
                     }
                     Ok(Some(_)) => rejections += 1,
                     Ok(None) => {}
-                    // Conntrack may be full, or lack its netlink module. The SYN does not depend on either.
+                    // The established probe needs a conntrack entry, which could not be created. Go on with the SYN, which needs
+                    // none.
                     Err(_) if probe.is_established => {}
-                    // No process has a device, so the last verdict still holds.
+                    // No agent process has a TUN device to probe through, so the connection stays accepted.
                     Err(_) => return true,
                 }
             }
@@ -207,7 +211,8 @@ impl Firewall {
         }
     }
 
-    /// The lock is held during the write. A SYN could otherwise meet the conntrack entry of another probe, and count as established.
+    /// Writes a probe to the device. It holds the lock meanwhile, because a SYN could otherwise match the temporary conntrack
+    /// entry of another probe and count as established.
     fn send(&self, probe: Probe) -> io::Result<Sent<'_>> {
         let State { link, waiting, last_token } = &mut *lock(&self.state);
         let (device, verdicts) = link.as_ref().ok_or(io::ErrorKind::NotConnected)?;

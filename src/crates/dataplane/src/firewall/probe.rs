@@ -31,7 +31,7 @@ const REDIRECT_V4: u8 = 5;
 /// A segment of a remote client that the firewall is to judge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Probe {
-    /// The address that the firewall sees. If there is none, it sees the alias of the probes.
+    /// The client address that the firewall is shown. With `None`, it sees the alias address from which all probes are sent.
     pub client: Option<IpAddr>,
     pub client_port: u16,
     pub dest: SocketAddr,
@@ -43,7 +43,7 @@ pub(crate) struct Probe {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum Verdict {
-    /// `dest` is the destination after any port forward. `mss` is set if a rule has lowered it.
+    /// The firewall accepts the probe. `dest` is the destination after any port forward. `mss` is set if a rule has lowered it.
     Accepted { dest: SocketAddr, mss: Option<u16> },
     /// The firewall has responded like a closed port.
     Refused,

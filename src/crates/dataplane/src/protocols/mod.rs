@@ -55,7 +55,7 @@ pub(crate) struct UdpHealth {
     pub bypasses_relay: bool,
     /// Whether no TCP connection reaches the peer.
     pub lacks_tcp: bool,
-    /// Whether either end has named uplinks, which only the session can bond.
+    /// Whether either peer has named uplinks. Only the session can bond them, so `auto` then chooses `kcp`.
     pub is_bonded: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
@@ -115,13 +115,13 @@ impl Protocols {
         timeout(limit, driver.open()).await.map_err(|_| unreachable)?.ok_or((Refusal::Busy, SESSION_FULL))
     }
 
-    /// Does [`Self::open`] for a peer that may share no service with this host.
+    /// Opens a stream like [`Self::open`], but also to a peer that shares no service with this host.
     pub async fn open_any(&self, peer: PeerId, limit: Duration) -> Result<KcpStream, EchoError> {
         if_released!(self, peer, |released| released.connect(peer).await);
         self.open(peer, limit).await.map_err(|(_, detail)| EchoError::Silent(detail.to_owned()))
     }
 
-    /// Returns `None` unless a session with the peer has found a path.
+    /// Returns the state of UDP to a peer, or `None` if no session with that peer has found a path.
     pub fn health(&self, peer: PeerId) -> Option<UdpHealth> {
         if_released!(self, peer, |released| return released::health(released, peer));
         let driver = self.sessions.driver(peer)?;
@@ -140,7 +140,7 @@ impl Protocols {
         })
     }
 
-    /// Returns whether this host has a session with the peer, or looks for one, in which either end has named uplinks.
+    /// Returns whether either end has named uplinks, according to the session with the peer, which may still be connecting.
     pub fn is_bonded(&self, peer: PeerId) -> bool {
         self.sessions.report(peer).is_some_and(|report| report.is_bonded)
     }
@@ -154,7 +154,7 @@ impl Protocols {
             == Some(true)
     }
 
-    /// Returns how long the peer has not responded over UDP, which is zero while it does or is not needed.
+    /// Returns how long the peer has been silent over UDP. The result is zero if the peer responds, or if no session is needed.
     pub fn unanswered(&self, peer: PeerId) -> Duration {
         if_released!(self, peer, |released| return released.unanswered(peer));
         self.sessions.report(peer).and_then(|report| report.udp_silent_for).unwrap_or_default()
@@ -180,7 +180,7 @@ impl Protocols {
 
     // ---- IP packets
 
-    /// Returns the size to which senders must keep their packets for a peer, if `bytes` exceeds it.
+    /// Returns the largest IP packet size that fits the path to a peer, or `None` if `bytes` fits or that size is not known yet.
     pub fn exceeded_mtu(&self, peer: PeerId, bytes: usize) -> Option<u16> {
         if_released!(self, peer, |released| return released.exceeded_mtu(peer, bytes));
         let mtu = self.sessions.driver(peer)?.with_session(|session| session.datagram_mtu())?;
@@ -216,7 +216,8 @@ impl Protocols {
             })
     }
 
-    /// Sends the queued packets. Those of several peers are left to their tasks, and so to other cores.
+    /// Sends the queued packets. For one peer this task sends them; for several it wakes their tasks, so that they run in
+    /// parallel.
     pub fn flush(&self, unflushed: &mut Unflushed) {
         match unflushed.0.as_slice() {
             [only] => only.pass(&self.sessions),
@@ -232,7 +233,8 @@ impl Protocols {
         self.sessions.driver(peer)?.with_session(Multiplexer::take_datagram_counts)
     }
 
-    /// Returns the peers that have long been silent over UDP with their first address, and those that respond inside TCP.
+    /// Returns the peers that have been silent over UDP for `REPORTED_AFTER`, each with its first address. The second value lists
+    /// those among them that still respond inside TCP.
     pub fn silent(&self) -> (BTreeMap<PeerId, SocketAddr>, BTreeSet<PeerId>) {
         let (mut silent, mut over_tcp) = (BTreeMap::new(), BTreeSet::new());
         if_released!(self, |released| {
@@ -251,7 +253,7 @@ impl Protocols {
         (silent, over_tcp)
     }
 
-    /// Sends one probe that is never repeated, as an IP packet would not be.
+    /// Measures the IP tunnel's RTT to a peer with one probe. Like an IP packet, the probe is not retransmitted if it is lost.
     pub async fn echo_tunnel(&self, peer: PeerId, limit: Duration) -> Result<Echo, EchoError> {
         if_released!(self, peer, |released| {
             let echo = released.echo_tunnel(peer, limit).await?;
@@ -277,7 +279,8 @@ impl Protocols {
 
     // ---- reloads
 
-    /// Returns the number of flows that would not survive a reload. All flows in sessions do.
+    /// Returns the number of flows that a reload would end. Only flows with released peers count, because those in sessions
+    /// survive.
     pub fn ending(&self) -> usize {
         if_released!(self, |released| return released.ending());
         0

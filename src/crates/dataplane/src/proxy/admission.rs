@@ -1,6 +1,6 @@
 //! Shares the memory budget and the limit on flows among peers and clients (docs/internals/memory.md).
 //!
-//! A holder's limit is a multiple of what is still free, so one client gets most of an idle host but never the rest.
+//! A client or site may hold only a multiple of what is still free, so it can get most of an idle host, but never all of it.
 
 use crate::permits::{Permit, Permits};
 use arctic_core::model::{Finding, Findings, PeerId, lock};
@@ -18,7 +18,7 @@ use tokio::{
 /// A client is admitted while it holds less than this multiple of what is still free, of both the memory budget and the
 /// limit on flows.
 const CLIENT_HELD_PER_FREE_MAX: f64 = 8.0;
-/// The same multiple for all clients of one site together.
+/// Like `CLIENT_HELD_PER_FREE_MAX`, for all clients of one site together: those behind one peer, or this host's local ones.
 const SITE_HELD_PER_FREE_MAX: f64 = 16.0;
 /// The most flows that are counted for one client or site when its share is checked. This keeps at most 256 flows in reserve
 /// for others, however high the limit on flows is.
@@ -66,7 +66,7 @@ impl FlowAdmission {
         Self { permits, flows_max, budget, sites, clients, waiters, shortage: Mutex::default(), findings }
     }
 
-    /// Takes a place for a new flow, or reports and returns why there is none.
+    /// Counts a new flow against the limits. If there is no room, records the shortage, sets a finding and returns its cause.
     pub(super) fn take(&self, client: Client) -> Result<Place, String> {
         self.try_take(client).ok_or_else(|| {
             let cause = self.describe();
@@ -88,12 +88,13 @@ impl FlowAdmission {
         self.take(client)
     }
 
-    /// Returns whether a client lacks room in a shortage that is so young that it may only be a burst.
+    /// Returns whether a client should wait for room, because its shortage began less than `SLOWED_FOR` ago and may only be a
+    /// burst. If the client lacks room, this also records the shortage.
     pub(super) fn should_wait(&self, client: Client) -> bool {
         !self.admits(client) && self.note_shortage() < SLOWED_FOR
     }
 
-    /// Ends the report of each shortage that has passed.
+    /// Clears the finding about a shortage once no flow has lacked room for `SHORTAGE_LASTS`. It never returns.
     pub async fn expire(&self) {
         loop {
             sleep(SHORTAGE_LASTS / 6).await;
@@ -103,8 +104,7 @@ impl FlowAdmission {
         }
     }
 
-    /// Records that a flow found no room, and returns how long the shortage has lasted. After a long gap, a new shortage
-    /// begins.
+    /// Records that a flow found no room, and returns how long the shortage has lasted. After a long gap, a new shortage begins.
     fn note_shortage(&self) -> Duration {
         let (mut shortage, now) = (lock(&self.shortage), Instant::now());
         let began = shortage.filter(|(_, last)| now - *last < 2 * SLOWED_FOR).map_or(now, |(began, _)| began);
@@ -117,7 +117,7 @@ impl FlowAdmission {
         Some(Place(permit, self.sites.take(client.0)?, self.clients.take(client)?))
     }
 
-    /// Returns the number of flows, and the used parts of their limit and of the memory budget.
+    /// Returns the number of flows, and the fractions of the flow limit and of the memory budget that are in use.
     fn usage(&self) -> (usize, f64, f64) {
         let flows = self.flows_max - self.permits.available_permits();
         (

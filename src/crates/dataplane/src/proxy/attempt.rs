@@ -126,7 +126,7 @@ pub(super) struct Attempt<'a> {
     /// The client's connection, or `None` while its SYN-ACK is held back.
     pub client: Option<&'a TcpStream>,
     pub opening: &'a mut Opening,
-    /// Shows [`HedgedAttempt::has_data_left`] to the caller, also while the attempt runs.
+    /// Tells the caller, even while the attempt runs, whether client data may have been sent ([`HedgedAttempt::has_data_left`]).
     pub has_data_left: &'a AtomicBool,
 }
 
@@ -161,7 +161,8 @@ impl Attempt<'_> {
                             let owes_delivery = || self.opening.owes_delivery(self.client);
                             hedged.handle_timeout(Instant::now(), self.status(stream), owes_delivery);
                             if hedged.is_connecting() {
-                                // The leg has stayed silent.
+                                // The connection stayed silent and another is being tried, so record that the target peer's agent
+                                // may have restarted.
                                 self.source.outages.handle_failure(Instant::now(), self.peer);
                             }
                         }
@@ -173,7 +174,7 @@ impl Attempt<'_> {
                 Action::Release(leg) => legs.take(leg).0.release(&self.source.copier),
                 Action::DiscardIdle => self.pool().discard_idle(),
                 Action::Finish(Outcome::Opened(leg)) => {
-                    // From now on, the reader at the other end may pause indefinitely.
+                    // Remove the user timeout, because the reader at the other end may now pause indefinitely.
                     legs.get(leg).0.lift_user_timeout();
                     return Ok(legs.take(leg));
                 }
@@ -222,7 +223,7 @@ impl Attempt<'_> {
                 let round_trip = sockets::shortest_round_trip(carrier.tcp()).ok().flatten();
                 (carrier.supports_tickets(), round_trip.unwrap_or_default())
             }
-            // Only a TLS handshake reveals whether an earlier release supports tickets.
+            // For a peer of an earlier release, only a TLS handshake reveals support for tickets, so ask the TCP pool.
             Stream::Kcp(stream) => {
                 (self.via.pool().is_some_and(|pool| pool.supports_tickets()), stream.smoothed_round_trip())
             }
@@ -234,7 +235,8 @@ impl Attempt<'_> {
     fn is_stale(&self, stream: &Stream) -> bool {
         let instance = stream.instance();
         if let (Stream::Kcp(_), Via::Kcp { instead, .. }) = (stream, self.via) {
-            // A process that is killed resets its TCP connections, but its kcp sessions just fall silent.
+            // A killed process resets its TCP connections, but its kcp sessions just fall silent. So the stream is stale if the
+            // session is silent, or if the TCP pool already leads to another process.
             let by_tcp = instead.as_ref().and_then(|pool| pool.instance());
             let is_silent = self.source.protocols.health(self.peer).is_some_and(|udp| udp.is_silent);
             if is_silent || (by_tcp.is_some() && by_tcp != instance) {

@@ -14,7 +14,7 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
     /// Keeps the stream's data off metered uplinks. Only kcp can do that.
     fn avoid_metered(&self) {}
 
-    /// Sets the class of what this end sends. Only kcp has a scheduler.
+    /// Sets the traffic class of the data that this end sends. It has no effect over TCP, because only kcp has a scheduler.
     fn set_class(&self, _class: TrafficClass) {}
 
     /// Returns whether the other peer has sent its final frame for the stream. See [`TlsStream::is_over`].
@@ -28,8 +28,7 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
         self.as_tcp_mut().map_or(Poll::Ready(()), |stream| stream.poll_done(cx))
     }
 
-    /// Makes dropping the connection close it normally instead of resetting it. See
-    /// [`TlsStream::disable_reset_on_drop`].
+    /// Makes dropping the connection close it normally instead of resetting it. See [`TlsStream::disable_reset_on_drop`].
     fn disable_reset_on_drop(&self) {
         self.as_tcp().into_iter().for_each(TlsStream::disable_reset_on_drop);
     }

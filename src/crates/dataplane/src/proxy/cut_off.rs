@@ -83,8 +83,8 @@ impl Targets {
             Some((Instant::now(), example));
     }
 
-    /// Reports that another target has reached a destination which `peer` could not reach. If this returns true, the
-    /// caller must run [`Self::examine`].
+    /// Marks `peer` as under test, because another target has reached a destination which it could not reach. Returns true if it
+    /// was not under test already, and the caller must then run [`Self::examine`].
     pub(super) fn suspect(&self, service: ServiceId, peer: PeerId) -> bool {
         let mut services = lock(&self.0);
         let target = services.entry(service).or_default().entry(peer).or_default();
@@ -143,7 +143,7 @@ impl Targets {
             sleep(if has_passed { hold_down } else { pause }).await;
             pause = (2 * pause).min(PAUSE_MAX);
             self.change(key, |_| ())?;
-            // An older destination may have gone down by now.
+            // Test with the destination that any target reached last, because an older one may have gone down by now.
             let example = self.last_reached(key.0).unwrap_or(missed);
             let passes = connect(example).await == Outcome::Reached;
             if passes && has_passed {
@@ -160,7 +160,7 @@ impl Targets {
         reached.max_by_key(|(at, _)| *at).map(|(_, example)| example)
     }
 
-    /// Changes a target that is under test.
+    /// Applies `change` to a target's state. Returns `None` if the target has been pruned or is not under test.
     fn change<T>(&self, (service, peer): (ServiceId, PeerId), change: impl FnOnce(&mut Target) -> T) -> Option<T> {
         lock(&self.0).get_mut(&service)?.get_mut(&peer).filter(|target| target.is_under_test).map(change)
     }

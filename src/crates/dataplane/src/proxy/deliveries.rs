@@ -42,8 +42,7 @@ struct Awaited {
     bytes: usize,
 }
 
-/// A guard that makes a shutdown wait for a flow, until the flow reports that it has nothing to deliver or drops the
-/// guard.
+/// A guard that makes a shutdown wait for a flow, until the flow reports that it has nothing to deliver or drops the guard.
 pub(crate) struct Delivery {
     deliveries: Arc<Deliveries>,
     number: u64,

@@ -1,5 +1,4 @@
-//! Remembers which destinations accept connections, so that clients can get their SYN-ACK before the target peer has
-//! connected.
+//! Remembers which destinations accept connections, so that clients can get their SYN-ACK before the target peer has connected.
 
 use super::guesses::Guesses;
 use arctic_core::{model::lock, routing::ForwardedService};

@@ -94,7 +94,7 @@ pub(crate) struct Exit {
     pub detours: Arc<dyn Detours>,
     pub sessions: Arc<Sessions>,
     pub admission: Admission,
-    /// Tells source peers which connections share the tickets in `admission`.
+    /// The id of this process, which tells source peers which connections lead to the same record of seen tickets.
     pub instance: Instance,
     pub connections: Arc<Connections>,
     pub return_routes: Arc<ReturnRoutes>,
@@ -177,8 +177,7 @@ impl Exit {
         }
     }
 
-    /// Accepts the `tcp` transport connections that peers make to the API port, until a reload or shutdown closes the
-    /// listeners.
+    /// Accepts the `tcp` transport connections that peers make to the API port, until a reload or shutdown closes the listeners.
     pub async fn serve_api_port(self: Arc<Self>, streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>) {
         let taken = async {
             while let Some((tcp, from)) = streams.lock().await.recv().await {
@@ -222,7 +221,8 @@ impl Exit {
     }
 
     async fn handshake(&self, mut tcp: TcpStream) -> io::Result<(TlsStream, PeerId, PublicKey)> {
-        // A new process listens before it knows its peers. Refusing one would reset the flow whose data it has already sent.
+        // Wait for the first snapshot, because a new process listens before it knows its peers. Refusing a peer would reset a
+        // flow whose data that peer has already sent.
         snapshots::until(&self.forwarding, |f| f.revision > 0 || !f.peers.is_empty()).await;
         let secured = tls::accept(self.tls.clone(), &mut tcp).await?;
         let unknown =
@@ -267,7 +267,7 @@ impl Exit {
         let drained = async {
             self.lifecycle.reached(Phase::is_draining).await;
             if is_kcp {
-                // A kcp stream is never idle, so its first packet is about to be retransmitted.
+                // A kcp stream is opened only for a flow, so wait for its header, which is about to be retransmitted.
                 sleep(self.timing.header).await;
             }
         };
@@ -353,7 +353,8 @@ impl Exit {
                 drop(delivery);
                 flow_span(header.source, header.dest)
                     .in_scope(|| self.report(peer, &header, carrier.transport(), refusal));
-                // Earlier releases would take the unknown code for a broken connection, and try again.
+                // Earlier releases do not know `Policy` and would retry as if the connection had broken, so they get
+                // `OutsideRoutes`.
                 let is_unknown =
                     refusal == StreamRefusal::Policy && self.forwarding.borrow().earlier_peers.contains(&peer);
                 return self.refuse(carrier, if is_unknown { StreamRefusal::OutsideRoutes } else { refusal }).await;
@@ -462,9 +463,9 @@ impl Exit {
             return Err(StreamRefusal::ForbiddenDestination);
         }
         let is_onward = if is_translated { forwarding.passes_on(peer, dest.ip()) } else { syn.is_onward };
-        // Without the agent's mark, the connection is captured like any other that starts on this host.
+        // A connection that continues through one of this host's own services gets no fwmark, so that it is captured again.
         let mark = match is_onward {
-            // The engine would reply to the client's address, which is not on this host.
+            // A transparent flow cannot be chained: the engine would reply to the client's address, which is not on this host.
             true if transparent => return Err(StreamRefusal::Unreachable),
             true => 0,
             false => self.host.own_mark,
@@ -486,8 +487,8 @@ impl Exit {
         Ok((server, (dialled, permit), [Probe { dest, is_onward, is_established: true, ..syn }, syn]))
     }
 
-    /// Returns the destination after any port forward and the clamped MSS, if the host's firewall accepts a new connection.
-    /// Otherwise the client learns what plain routing would have told it.
+    /// Asks the host's firewall about a new connection. If it accepts, returns the destination after any port forward and the
+    /// clamped MSS. Otherwise returns the refusal that matches what the client would have seen with plain routing.
     async fn ask_firewall(&self, syn: Probe, deadline: Instant) -> Result<(SocketAddr, Option<u16>), StreamRefusal> {
         let is_test = syn.client_port == 0;
         let deadline = if is_test { Instant::now() + TEST_VERDICT_WITHIN } else { deadline };
@@ -496,7 +497,8 @@ impl Exit {
             Ok(Verdict::Unreachable) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
                 Err(StreamRefusal::Unreachable)
             }
-            // `test` must not blame the server. There is no code for this, because older source peers would not know it.
+            // A test connection must blame the firewall, not the server. It reuses this code, as older peers would not know a new
+            // one.
             _ if is_test => Err(StreamRefusal::ForbiddenSource),
             Ok(_) => Err(StreamRefusal::ConnectionRefused),
             Err(_) => Err(StreamRefusal::ConnectionTimedOut),
@@ -555,7 +557,7 @@ impl Exit {
 /// Receives the first bytes of a stream. A TCP connection that has to wait long for them fails after `IDLE_SILENCE_MAX`
 /// without a response to its keepalive probes.
 async fn receive_when_idle<S: ProxyCarrier>(carrier: &mut S, arrived: &mut Vec<u8>) -> io::Result<Received> {
-    // A connection in constant use is spared the system calls.
+    // Wait without a user timeout first, so that a connection in constant use needs no system calls to set and clear it.
     if let Ok(received) = timeout(sockets::KEEPALIVE, receive(carrier, arrived)).await {
         return received;
     }

@@ -15,7 +15,8 @@ use tokio::time::Instant;
 const NETWORK_PREFIX_LEN: u8 = 24;
 /// A debt that has not changed for this long is forgiven.
 const DEBT_LIFETIME: Duration = Duration::from_secs(600);
-/// For how long further connections share an open guess. After that, the destination is probably silent.
+/// For how long further connections get an early SYN-ACK under a guess that has no result yet. The destination then counts as
+/// silent.
 const SHARED_FOR: Duration = Duration::from_secs(1);
 const ENTRIES_MAX: usize = 8192;
 
@@ -47,7 +48,8 @@ pub(super) struct Guesses {
 }
 
 impl Guesses {
-    /// Returns whether to guess, and records the guess.
+    /// Returns whether to send the SYN-ACK on a guess. A new guess is recorded, and adds to the debts of the client and the
+    /// network.
     pub fn try_guess(&mut self, mark: u32, client: IpAddr, dest: SocketAddr, now: Instant) -> bool {
         let debtors = Debtor::both(mark, client, dest);
         if debtors.iter().any(|debtor| self.debt(*debtor, now) >= debtor.limit()) {
@@ -79,8 +81,7 @@ impl Guesses {
         if self.debts.len() >= ENTRIES_MAX {
             self.debts.clear();
         }
-        // A debt may grow to twice the limit, so that the few open ports that a scan finds do not bring it back below the
-        // limit.
+        // A debt may grow to twice the limit, so that the few open ports that a scan finds do not bring it back below the limit.
         self.debts.extend(debts.map(|(debtor, debt)| (debtor, (debt.min(2 * debtor.limit()), now))));
     }
 }

@@ -18,7 +18,7 @@ use tokio::{
     time::{Instant, sleep, timeout_at},
 };
 
-/// How long clients may complete their handshakes at a reload. A retransmitted SYN must already find the new process.
+/// How long the old listener lets clients finish their handshakes at a reload. It must end before a dropped SYN is retransmitted.
 const LAST_HANDSHAKES: Duration = Duration::from_millis(200);
 
 /// The error for a TProxy listener that cannot be opened at this address.
@@ -98,7 +98,7 @@ async fn accept(
         }
     }
     if !lifecycle.phase().is_stopping() {
-        // The new process has its own port, so the reload need not wait for this.
+        // Accept the last clients in the background. The new process listens on another port, so the reload need not wait.
         lifecycle.spawn_flow(async move { accept_last(tcp, admit).await.unwrap_or_else(report) });
     }
 }

@@ -22,7 +22,7 @@ use tokio::net::TcpStream;
 /// The most client bytes that the source peer sends before the target peer replies. These bytes are buffered, so that
 /// they can be sent again if the connection is dead. The limit exceeds what a new connection can send in one RTT.
 const HELD_MAX_BYTES: usize = 256 << 10;
-/// The same limit while memory is scarce. Each of these bytes is stored twice, because the carrier has its own copy.
+/// Replaces `HELD_MAX_BYTES` while memory is scarce. Each byte is stored twice, because the carrier has its own copy.
 const HELD_MIN_BYTES: usize = 16 << 10;
 /// Memory counts as scarce once this share of the budget is in use.
 const BUDGET_USED_MAX: f64 = 0.5;
@@ -30,8 +30,7 @@ const BUDGET_USED_MAX: f64 = 0.5;
 /// The progress, on one connection, of a stream that is waiting for the target peer's reply.
 #[derive(Default)]
 pub(super) struct Progress {
-    /// The number of bytes of the stream header and client data that have been written to this connection to the target
-    /// peer.
+    /// The number of bytes of the stream header and client data that have been written to this connection to the target peer.
     pub sent: usize,
     /// Whether the client's bytes have been passed to this connection. Even a write that fails may have sent some.
     pub has_data: bool,
@@ -112,7 +111,8 @@ impl Opening {
         }
         let sendable = if progress.withholds_data { self.header_bytes } else { self.held.len() };
         if sendable > self.header_bytes && !progress.has_data {
-            // Data that is written to a connection which has already failed would count as sent.
+            // Check for a failure or a reply first, because data written to a failed connection would count as possibly
+            // delivered.
             if let Poll::Ready(reply) = progress.poll_reply(cx, carrier) {
                 return Poll::Ready(reply);
             }

@@ -95,8 +95,7 @@ impl Reachability {
         timeout(limit, probe.wait_for(Option::is_some)).await.is_ok_and(|answered| answered.is_ok())
     }
 
-    /// Returns the reachability probe of a target peer that is running or has just succeeded, or else starts a new
-    /// probe.
+    /// Returns the reachability probe of a target peer that is running or has just succeeded, or else starts a new probe.
     fn probe(self: &Arc<Self>, service: &ForwardedService) -> watch::Receiver<Option<Instant>> {
         let (path, transport) = (path_of(service), self.chooser.transport_of(service));
         let mut probes = lock(&self.probes);

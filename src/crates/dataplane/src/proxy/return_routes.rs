@@ -23,7 +23,8 @@ use tokio::{
 
 /// How long a connection waits for its SYN-ACK before the server is probed. It covers the first retransmit of the SYN.
 const PROBE_AFTER: Duration = Duration::from_millis(1500);
-/// How long it waits after the probe's response. This covers another retransmit, in case the server has only just woken.
+/// How long the connection still waits after the server has answered the probe. It covers one more SYN, for a server just waking
+/// up.
 const CONFIRM_AFTER: Duration = Duration::from_secs(2);
 /// The most probes for clients at once, so that a scan of a network is not doubled.
 const PROBES_MAX: usize = 16;
@@ -32,7 +33,7 @@ const REPORTED_MAX: usize = 10;
 const REPORTED_FOR: Duration = Duration::from_secs(600);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The first failed stream and the time of the last one, by source peer and server.
+/// For each source peer and server, the header of the first stream that got no reply and the time of the latest failure.
 type Missing = BTreeMap<(PeerId, IpAddr), (StreamHeader, Instant)>;
 
 pub(crate) struct ReturnRoutes {
@@ -46,8 +47,9 @@ impl ReturnRoutes {
         Arc::new(Self { findings, probes: Semaphore::new(PROBES_MAX), missing: Mutex::default() })
     }
 
-    /// Runs while a connection from a client's address waits for its SYN-ACK, and reports the server if it responds to
-    /// this host. Only a test connection, which has no client port, is then refused. A client's goes on waiting.
+    /// Probes a server from this host's address while a connection from a client's address waits for its SYN-ACK, and sets a
+    /// finding if only the probe gets a response. It then refuses a test connection (client port 0), but leaves a real client
+    /// waiting. It refuses both if the server's host is unreachable.
     pub async fn examine(&self, peer: PeerId, header: &StreamHeader, mark: u32) -> StreamRefusal {
         sleep(PROBE_AFTER).await;
         let (is_test, permit) = (header.source.port() == 0, self.probes.try_acquire());
@@ -74,7 +76,7 @@ impl ReturnRoutes {
         pending().await
     }
 
-    /// Notes that `server` has responded to the address of a client of `peer`.
+    /// Withdraws the finding about `server`, because it has responded to the address of a client of `peer`.
     pub fn confirm(&self, peer: PeerId, server: IpAddr) {
         let mut missing = lock(&self.missing);
         if missing.remove(&(peer, server)).is_some() {

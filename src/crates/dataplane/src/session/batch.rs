@@ -49,7 +49,8 @@ impl<T: Copy + PartialEq> Batch<T> {
         std::iter::from_fn(move || {
             let &(label, size) = parts.first()?;
             let count = parts.iter().take_while(|part| **part == (label, size)).count();
-            // The last datagram may be shorter. A single one may be an MTU probe, whose failure must affect no other.
+            // A run may end with one shorter datagram, but not after a single one, which may be an MTU probe that must fail
+            // alone.
             let last = parts.get(count).filter(|(other, shorter)| *other == label && *shorter < size && count > 1);
             parts = &parts[count + usize::from(last.is_some())..];
             Some((label, bytes.split_off(..count * size + last.map_or(0, |(_, shorter)| *shorter))?, size))

@@ -11,14 +11,14 @@ use std::{
     time::Duration,
 };
 
-/// The changes of all paths together get one line of the log in each interval, after a burst of this many.
+/// Path changes are logged at level `info` at most once per interval, after a burst of `LOG_BURST`. The rest go to `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 const LOG_BURST: u32 = 120;
 
 impl Sessions {
     /// Handles what one read of a UDP socket has returned, and returns the number of datagrams that belong to sessions.
     ///
-    /// The datagrams of a single peer are decrypted right here. Those of several go to their tasks, and so to other cores.
+    /// If all are from one peer, this task decrypts them. Otherwise each goes to its peer's task, so that they run in parallel.
     pub(super) fn receive_batch(self: &Arc<Self>, port: LocalPort, buffers: &mut Buffers) -> u32 {
         let path = |Way { remote, local }, uplink| Path::Udp { uplink, local, port, remote };
         let (mut count, mut first, mut is_mixed, mut has_foreign) = (0, None, false, false);
@@ -52,7 +52,8 @@ impl Sessions {
         count
     }
 
-    /// Hands a datagram to its peer's task. `sender` is the member from which it must come, if its path names one.
+    /// Hands a datagram to its peer's task. `sender` is set for a relayed or TCP path, and the datagram must then be from that
+    /// peer.
     pub(super) fn receive(&self, arrival: Path, ecn: u8, sender: Option<PeerId>, datagram: &[u8]) {
         let is_sender = |peer| sender.is_none_or(|sender| sender == peer);
         let handle = || match addressee(datagram).ok_or(Reject::Malformed)? {
@@ -77,7 +78,7 @@ impl Sessions {
             return;
         }
         let refusal = match reject {
-            // A new member's first handshake often arrives before this host has learned of that member.
+            // Do not warn, because a new member's first handshake often arrives before this host has learned of that member.
             Reject::Handshake => {
                 return self.counters.refuse_quietly(Refusal::Handshake, format_args!("over {arrival}"));
             }

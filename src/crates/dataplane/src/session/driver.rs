@@ -43,7 +43,7 @@ use tokio::{
 const BATCH_MAX: usize = 44;
 /// The most batches that one pass sends before other tasks get their turn.
 const BATCHES_PER_PASS: usize = 4;
-/// How often a task that waits for a peer calls [`Peer::watch`] again. It is shorter than the effect of one call lasts.
+/// How often a task that waits for a peer calls [`Peer::watch`] again. One call makes the session test its paths for a second.
 const WATCH_INTERVAL: Duration = Duration::from_millis(500);
 
 thread_local! {
@@ -127,7 +127,7 @@ impl Driver {
         self.wake.notify_one();
     }
 
-    /// Changes the peer, and wakes its task only if something is now due before the timer expires.
+    /// Runs `work` on the peer's state machine, and wakes the peer's task only if something is now due before its timer expires.
     pub(super) fn adjust(&self, work: impl FnOnce(&mut Peer, Mono)) {
         let mut state = lock(&self.state);
         work(&mut state.peer, self.now());
@@ -144,7 +144,7 @@ impl Driver {
     pub(super) fn with_streams<T>(&self, session: Handle, work: impl FnOnce(&mut State) -> T) -> T {
         let (result, is_due) = self.with_state(|state| {
             let result = work(state);
-            // A session that drains or has ended is dropped after its last stream.
+            // A session that is no longer the current one is dropped after its last stream, so wake the peer's task to do that.
             let is_old = state.peer.current() != Some(session);
             let Some(multiplexer) = state.peer.multiplexer(session) else { return (result, false) };
             let (is_over, due) = (is_old && multiplexer.streams.count() == 0, multiplexer.poll_timeout());
@@ -217,7 +217,7 @@ impl Driver {
         sent.await
     }
 
-    /// Keeps up the search for the peer until `check` returns a value.
+    /// Waits until `check` returns a value, and meanwhile keeps the session probing for a path to the peer.
     async fn wait_for<T>(&self, mut check: impl FnMut(&mut State, Mono) -> Option<T>) -> T {
         loop {
             let found = until(&self.changed, || {
@@ -233,7 +233,7 @@ impl Driver {
         }
     }
 
-    /// Leaves a received datagram to the peer's task.
+    /// Queues a received datagram for the peer's task, or drops it if the queue is full.
     pub(super) fn enqueue(&self, arrival: Arrival, datagram: &[u8]) {
         let mut inbox = lock(&self.inbox);
         if inbox.is_empty() {
@@ -286,7 +286,8 @@ impl Driver {
         self.receive_and_pass(sessions, std::iter::empty());
     }
 
-    /// Makes the system calls of a pass, during which the lock is free for the streams.
+    /// Finishes a pass: delivers the received packets, sends the datagrams and hands on the events, without holding the lock
+    /// meanwhile.
     fn finish_pass(
         self: &Arc<Self>,
         sessions: &Arc<Sessions>,
@@ -370,7 +371,8 @@ impl Driver {
 }
 
 impl State {
-    /// Returns whether no pass would be made by the given time. A pass that is under way sets the timer at its end.
+    /// Returns whether the timer is set too late for the deadline `due`. It is false during a pass, which sets the timer at its
+    /// end.
     fn would_miss(&self, due: Option<Mono>) -> bool {
         !self.is_passing && due.is_some_and(|due| self.due.is_none_or(|set| due < set))
     }
@@ -384,7 +386,7 @@ impl State {
         }
     }
 
-    /// Sets the timer on behalf of the peer's task, which need not wake up for that.
+    /// Sets the timer to the peer's next deadline without waking the peer's task. Returns `Ready` if that deadline has passed.
     fn set_timer(&mut self, start: Instant) -> Poll<()> {
         let due = self.peer.poll_timeout();
         let before = replace(&mut self.due, due);
@@ -400,7 +402,8 @@ impl State {
         if self.is_passing || self.due.is_none() { Poll::Pending } else { self.timer.as_mut().poll(cx) }
     }
 
-    /// Returns the tasks that the peer's events wake, and keeps the other events for the pass.
+    /// Drains the peer's events. Returns the wakers of streams that can go on, answers echo probes, and keeps the rest for the
+    /// pass.
     fn sort_events(&mut self) -> SmallVec<[Waker; 4]> {
         let mut woken = SmallVec::new();
         while let Some(event) = self.peer.poll_event() {

@@ -27,7 +27,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Version 0.2.0 and earlier begin with 1 instead, and hang up at once when they read this.
+/// The old process's first bytes. Version 0.2.0 and earlier send 1 as the first byte, and hang up when they read this greeting.
 const GREETING: [u8; 2] = [2, 0];
 const FOR_SESSIONS: u8 = 0;
 const FOR_RELEASED: u8 = 1;
@@ -39,8 +39,8 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 /// How often a draining process checks which sessions its flows by `tcp` depend on.
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A datagram of one byte on this path, which no connection has, names the uplinks on which the new process carries calls.
-/// Version 0.3.0 drops it as malformed.
+/// A reserved path that no real connection has. A one-byte datagram on it tells the old process on which uplinks the new one
+/// carries calls. Version 0.3.0 drops it as malformed.
 const CALLS_PATH: Path = Path::Tcp { connection: u64::MAX };
 const CALLS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -52,7 +52,7 @@ const TCP: u8 = 3;
 /// The connections to the older processes that are still draining.
 #[derive(Default)]
 pub(crate) struct Predecessors {
-    /// Whether there is any, even one that has not responded. It still holds the UDP ports.
+    /// Whether any older process exists, even one that has not responded. Such a process still holds the UDP ports.
     pub exist: bool,
     pub sessions: Vec<(Instance, BoxStream)>,
     /// One connection to each process for the protocols of released peers. It is closed if the process has not responded.
@@ -97,7 +97,7 @@ pub(super) struct Processes {
     predecessors: Vec<(Instance, Arc<Outbox>)>,
     /// The newer processes. The last one owns the ports.
     successors: Vec<Arc<Outbox>>,
-    /// Whether a successor has hung up on the greeting. After such a downgrade, it needs the ports for itself.
+    /// Whether a newer process has hung up on the greeting. It then runs an earlier release, and needs the UDP ports for itself.
     was_turned_down: bool,
 }
 
@@ -106,7 +106,8 @@ impl Processes {
         self.predecessors.iter().map(|(instance, _)| *instance).collect()
     }
 
-    /// Passes on a datagram that belongs to no session here. Returns whether it may belong to another process.
+    /// Passes a datagram that no session here accepts to the older processes. Returns whether any other agent process is
+    /// connected.
     pub fn pass_to_predecessors(&self, arrival: Path, datagram: &[u8]) -> bool {
         // Only the newest process passes datagrams on, because it has a connection to each of the older ones.
         for (_, process) in self.predecessors.iter().filter(|_| self.successors.is_empty()) {
@@ -118,7 +119,7 @@ impl Processes {
         !self.predecessors.is_empty() || !self.successors.is_empty()
     }
 
-    /// Asks the newest process to send datagrams, and returns whether there is one.
+    /// Asks the newest process to send datagrams on this one's behalf. Returns false if no newer process is connected.
     pub fn pass_to_successor<'a>(
         &self,
         to: PeerId,
@@ -236,7 +237,7 @@ impl Sessions {
         }
     }
 
-    /// Ends all sessions and frees the main port, ahead of the engine's other ports.
+    /// Closes all sessions and frees the main UDP port, before the engine releases its other ports.
     pub async fn vacate(self: &Arc<Self>) {
         for driver in self.drivers() {
             driver.with_peer(|peer| peer.close());

@@ -28,7 +28,7 @@ use tokio::{
 const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The limit on the connections with one peer, for each end that dials.
 const CONNECTIONS_MAX: usize = 32;
-/// The placeholder port in a stream header that stands for the session.
+/// The placeholder port that marks a stream header as opening a path of the session instead of a flow.
 const SESSION_PORT: u16 = 2;
 
 /// Returns the stream header that turns a connection into a path of the session.
@@ -39,7 +39,8 @@ pub(crate) fn path_header() -> StreamHeader {
 
 pub(super) struct Connections {
     open: Mutex<BTreeMap<(PeerId, u64), Arc<Connection>>>,
-    /// It starts at a random value, because a draining process sees the numbers of the new one beside its own.
+    /// The number of the next accepted connection. Accepted ones are odd and dialled ones even. The start is random, so that a
+    /// draining process does not confuse the new process's numbers with its own.
     next_accepted: AtomicU64,
 }
 
@@ -75,7 +76,7 @@ impl Sessions {
         self.carry(peer, number, async { Ok(stream) });
     }
 
-    /// Begins to dial a connection, unless its number is that of an accepted one.
+    /// Begins to dial a connection for the session. Returns `None` for an odd number, which belongs to an accepted connection.
     pub(super) fn dial(self: &Arc<Self>, peer: PeerId, number: u64) -> Option<Arc<Connection>> {
         let path = self.forwarding.borrow().peers.get(&peer).filter(|_| number.is_multiple_of(2))?.clone();
         if let Platform::Simulated(host) = self.platform.clone() {

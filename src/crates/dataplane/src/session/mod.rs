@@ -67,7 +67,7 @@ pub(crate) struct Callees {
     pub pools: Weak<Pools>,
 }
 
-/// The protocols that share the main port and the handover with the sessions.
+/// The protocols of released peers, which share the main UDP port and the reload's handover with the sessions.
 pub(crate) trait OtherProtocols: Send + Sync {
     fn receive(&self, way: Way, ecn: u8, datagram: &[u8]);
     fn accept_successor(&self, stream: BoxStream);
@@ -81,7 +81,7 @@ pub(crate) struct Setup {
     pub counters: Arc<Counters>,
     pub budget: Arc<Budget>,
     pub instance: Instance,
-    /// It must be cryptographically secure, because keys are derived from it.
+    /// The random generator. It must be cryptographically secure, because keys are derived from it.
     pub rng: Rng,
     pub port: u16,
     /// Whether the peers listen on their `kcp` port, as engines without an IP tunnel do.
@@ -89,7 +89,6 @@ pub(crate) struct Setup {
     pub shows_dscp: bool,
 }
 
-/// The sessions with all peers.
 pub(crate) struct Sessions {
     local: PeerId,
     identity: Arc<Identity>,
@@ -224,7 +223,7 @@ impl Sessions {
 /// Waits until `check` returns a value. It is called again after each signal.
 async fn until<T>(signal: &Notify, mut check: impl FnMut() -> Option<T>) -> T {
     loop {
-        // A signal counts from here on, so none is missed during the check.
+        // Subscribe before the check, so that a signal during the check is not missed.
         let signalled = signal.notified();
         if let Some(found) = check() {
             return found;

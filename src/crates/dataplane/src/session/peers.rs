@@ -35,7 +35,7 @@ impl Peers {
 }
 
 impl Sessions {
-    /// Returns the driver of a peer, even if the caller has seen a new snapshot before this module has.
+    /// Returns the driver of a trusted peer, and creates it if this module has not yet applied the snapshot that added the peer.
     pub fn driver(self: &Arc<Self>, peer: PeerId) -> Option<Arc<Driver>> {
         self.existing(peer).or_else(|| {
             self.trusted(&self.forwarding.borrow(), peer)?;
@@ -76,7 +76,8 @@ impl Sessions {
         }
     }
 
-    /// Applies each snapshot. Draining sessions must still follow changes of trust.
+    /// Applies each snapshot and periodically resolves the endpoints. It goes on during a drain, so that peers can still lose
+    /// trust.
     pub(super) async fn follow(self: &Arc<Self>) {
         let apply = |snapshot: Arc<Forwarding>| {
             self.update_peers();
@@ -159,8 +160,7 @@ impl Sessions {
         let mut wanted = Vec::from_iter(peers.by_id.keys().copied().filter(is_wanted));
         if wanted.is_empty() && !peers.uplinks.uplinks.is_empty() {
             wanted.extend(peers.by_id.keys());
-            // The lowest ids are chosen. Restricted members go last, because they choose their own ids and could pick a low
-            // one.
+            // The lowest ids are chosen. Restricted members go last, because they choose their own ids and could pick a low one.
             wanted.sort_by_key(|peer| peer.is_restricted());
             wanted.truncate(WITNESSES_MAX);
         }
@@ -170,7 +170,7 @@ impl Sessions {
     async fn resolve(&self, snapshot: &Forwarding) {
         let endpoints = snapshot.peers.values().flat_map(|path| &path.endpoints);
         lock(&self.responder).set_peer_addresses(endpoints.filter_map(|endpoint| endpoint.host().parse().ok()));
-        // A peer may list an address that this host has too, such as that of a container bridge.
+        // Leave out this host's own addresses. A peer may list one that both hosts have, such as that of a container bridge.
         let local = self.platform.local_addresses().unwrap_or_default();
         let is_own =
             |at: &SocketAddr| at.port() == self.sockets.port && (at.ip().is_loopback() || local.contains(&at.ip()));
@@ -191,7 +191,7 @@ impl Sessions {
         }
     }
 
-    /// Tells a peer's session its addresses and relays. A draining process keeps them, because its control plane is gone.
+    /// Tells a peer's session its addresses and relays. Does nothing in a draining process, whose control plane is gone.
     pub fn locate(&self, id: PeerId) {
         let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
         let port = self.forwarding.borrow().peers.get(&id).map(|path| self.port_of(path));

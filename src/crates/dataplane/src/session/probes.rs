@@ -10,7 +10,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The time limit for path MTU discovery, which goes on afterwards.
+/// How long `measure_mtu` waits for path MTU discovery. The discovery itself continues after this time.
 const MTU_TIMEOUT: Duration = Duration::from_secs(5);
 const MTU_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// The number of probes that every measurement of loss sends, and the number that follow if one of them was lost.
@@ -37,13 +37,13 @@ impl Driver {
         };
         let DatagramMtu { inner, udp_payload, .. } = timeout(MTU_TIMEOUT, settled).await.ok()?;
         let outer = udp_payload + if remote.is_ipv4() { 20 + 8 } else { 40 + 8 };
-        // The probes may have caused an ICMP error, from which the kernel has learned the MTU.
+        // The path is a black hole if the kernel still assumes a larger MTU, because then the probes have caused no ICMP error.
         let is_black_hole =
             inner < INNER_MTU && platform.path_mtu(remote, mark).is_ok_and(|known| known > outer.into());
         Some(TunnelMtu { inner, outer, is_black_hole })
     }
 
-    /// Tests the MTU again if the host has refused a size that used to fit. A larger datagram is only a probe.
+    /// Handles `EMSGSIZE`: restarts MTU discovery if the refused size used to fit. A larger datagram was only an MTU probe.
     pub(super) fn handle_too_big(&self, bytes: usize) {
         self.with_session(|session| {
             let DatagramMtu { udp_payload, is_settled, .. } = session.datagram_mtu();

@@ -22,18 +22,18 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The file lies beside the one of the released protocol, which stays as earlier releases can read it.
+/// The file's name. Released agents keep their paths in another file in the same directory, which is left in their format.
 const FILE_NAME: &str = "sessions.json";
 /// How often the rates are saved. If the agent is killed, newer ones are lost.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
-/// The shortest time between two looks for new addresses.
+/// The shortest time between two checks for new addresses to save.
 const SAVE_PAUSE: Duration = Duration::from_secs(1);
 
 /// One moment on both clocks. The transport's clock starts again with each process, so the file holds wall-clock times.
 #[derive(Clone, Copy)]
 struct Now(Mono, UnixTime);
 
-/// One path. The released file has the same form without `port` and `slot`, and at first had no `address` either.
+/// One saved path. The file of released agents has the same form without `port` and `slot`, and its oldest form lacks `address`.
 #[derive(Serialize, Deserialize)]
 struct Entry {
     peer: X25519Public,
@@ -68,7 +68,7 @@ impl Entry {
     fn rate(&self, Now(mono, wall): Now) -> Option<SavedRate> {
         let left = Duration::from_millis(self.expires_at?.as_ms().checked_sub(wall.as_ms())?);
         let Carried { rate, round_trip } = self.carried?;
-        // More time than a whole lifetime is left only if the clock has been set back.
+        // Discard a rate with more than a whole lifetime left, which happens only if the clock has been set back.
         (rate > 0.0 && left <= RATE_LIFETIME).then(|| SavedRate {
             bytes_per_second: rate,
             rtt: round_trip,
@@ -87,7 +87,7 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    /// Loads the file. The first start after an upgrade finds none, and reads the released one.
+    /// Loads the saved paths. If there is no such file yet, as after an upgrade, reads the file of released agents instead.
     pub fn load(released_file: Option<&Path>, now: UnixTime) -> Self {
         let file = released_file.map(|released| released.with_file_name(FILE_NAME));
         let entries = file.as_deref().into_iter().chain(released_file).find_map(read).unwrap_or_default();
@@ -95,11 +95,12 @@ impl Saved {
         Self { file, loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
     }
 
-    /// Returns the paths to a peer that announces `port`.
+    /// Removes and returns the saved paths to a peer. `port` is used for the entries that have none.
     pub fn take(&self, peer: StaticKey, port: u16) -> Vec<Remembered> {
         let remembered = |entry: Entry| {
             let remote = (entry.address?, entry.port.unwrap_or(port)).into();
-            // A released agent reached relayed peers through its own loopback address.
+            // Skip the loopback addresses that a released agent saved. They were its bridges to relayed peers, which no longer
+            // exist.
             let is_bridge = entry.port.is_none() && entry.address?.is_loopback();
             (!is_bridge).then(|| Remembered { slot: entry.slot, remote, rate: entry.rate(self.loaded_at) })
         };

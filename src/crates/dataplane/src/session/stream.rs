@@ -155,8 +155,7 @@ impl KcpStream {
         self.view.with_session(|session| now - session.last_heard)
     }
 
-    /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session
-    /// has ended.
+    /// Returns whether the target peer is known to have acknowledged any of the stream. Returns false if the session has ended.
     pub fn is_acknowledged(&self) -> bool {
         self.view.with_session(|session| session.streams.is_untouched(self.view.stream)) == Some(false)
     }
@@ -239,8 +238,7 @@ impl Carrier for KcpStream {
         Box::new(move || view.with_session(|session| session.round_trip()))
     }
 
-    /// Ignores the bandwidth limit. A kcp stream's receive window grows only if its reader is fast, so it stays small
-    /// anyway.
+    /// Ignores the bandwidth limit. A kcp stream's receive window grows only if its reader is fast, so it stays small anyway.
     fn expect_reads_at(&mut self, _bytes_per_s: u64) {}
 }
 

@@ -18,7 +18,7 @@ use tokio::{
 const CALL_MAX: Duration = Duration::from_secs(60);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 const IP_AND_UDP_BYTES: usize = 28;
-/// The flows of the IP tunnel have smaller numbers.
+/// The flow ID of test calls. It cannot collide with a flow of the IP tunnel, whose IDs are smaller.
 const FLOW: u64 = 1 << 32;
 
 /// How a test packet travels.
@@ -59,7 +59,8 @@ impl TestCalls {
         self.outgoing.insert(Outgoing { token, began: now, trips: watch::Sender::default() }).clone()
     }
 
-    /// Returns the reply to a request. `sender` is the peer in whose session it has arrived.
+    /// Records a request and returns its reply, if the call is known. A request inside the session with `sender` can begin a
+    /// call.
     fn reflect(&mut self, now: Mono, sender: Option<PeerId>, request: &TestPacket) -> Option<TestPacket> {
         let TestPacket { token, number, .. } = *request;
         self.incoming.retain(|_, call| now - call.began < CALL_MAX);
@@ -161,7 +162,8 @@ impl Sessions {
         }
     }
 
-    /// A packet that cannot be sent shows as loss. It has no class, so the session must recognize the call as any other.
+    /// Sends a test packet and ignores errors, which show as loss. It gets no class, so the session must detect the call by
+    /// itself.
     fn send_test_packet(self: &Arc<Self>, line: Line, packet: &[u8]) {
         match line {
             Line::Session(peer) => {

@@ -26,11 +26,11 @@ use tokio::{
 const RECEIVED_IN_A_ROW: usize = 4;
 /// How long a spare socket stays open after it has last sent.
 const SPARE_LIFETIME: Duration = Duration::from_secs(60);
-/// How long after its last IP packet a session still counts as one that receive coalescing would delay.
+/// How long after its last IP packet a session still counts as in use, so that its RTT limits receive coalescing.
 const IN_USE_FOR: Duration = Duration::from_secs(10);
 
 thread_local! {
-    /// There can be a spare socket for each peer, so they share their receive buffers.
+    /// The receive buffers that all spare sockets share on this thread, because there can be a spare socket for each peer.
     static SPARE_BUFFERS: RefCell<Buffers> = RefCell::default();
 }
 
@@ -40,7 +40,7 @@ pub(crate) struct Sockets {
     main: watch::Sender<Option<Arc<Socket>>>,
     /// Each spare socket, and when it has last sent.
     open: Mutex<BTreeMap<LocalPort, (Arc<Socket>, Instant)>>,
-    /// The task that reads the main socket holds a receiver of this until it has ended.
+    /// Tells the task that reads the main socket to stop. That task drops its receiver when it ends, which `close` waits for.
     is_closed: watch::Sender<bool>,
 }
 
@@ -59,7 +59,7 @@ impl Sockets {
         Self { port, mark, main: watch::Sender::default(), open: Mutex::default(), is_closed: watch::Sender::default() }
     }
 
-    /// Returns a socket in order to send through it.
+    /// Returns the socket on a port for sending. For a spare socket, this also restarts its idle timeout.
     pub fn get(&self, port: LocalPort) -> Option<Arc<Socket>> {
         if port == LocalPort::Main {
             return self.main.borrow().clone();
@@ -115,7 +115,7 @@ impl Socket {
         })
     }
 
-    /// Calls `send` while the socket has the given options. It must not wait.
+    /// Calls `send`, which must not block, while the socket has the given options. `None` leaves an option as it is.
     pub fn with_options(
         &self,
         may_fragment: Option<bool>,
@@ -143,7 +143,7 @@ impl Socket {
 }
 
 impl Sessions {
-    /// Begins to use the socket on the main port. Until then, the sessions make do with their other paths.
+    /// Begins to send and receive on the main port's socket. Until then, the sessions use only their other paths.
     pub fn listen(self: &Arc<Self>, bound: Bound) -> io::Result<()> {
         match bound {
             Bound::Linux(socket) => {

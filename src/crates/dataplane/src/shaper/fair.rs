@@ -8,8 +8,7 @@
 use arctic_core::model::Mono;
 use std::{collections::BTreeMap, time::Duration};
 
-/// The size of the token bucket: this much time at the configured rate, but at least `BURST_MIN_BYTES`
-/// (dataplane.md §9).
+/// The size of the token bucket: this much time at the configured rate, but at least `BURST_MIN_BYTES` (dataplane.md §9).
 const BURST: Duration = Duration::from_millis(50);
 const BURST_MIN_BYTES: u64 = 64 << 10;
 /// The size of one grant of send quota to a flow: the bytes that the bandwidth limit allows in this time, between
@@ -29,16 +28,14 @@ pub struct FlowId(pub u64);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct QueuePosition {
     start: u64,
-    /// The arrival order of a request for send quota, which breaks ties between equal virtual start times in fair
-    /// queueing.
+    /// The arrival order of a request for send quota, which breaks ties between equal virtual start times in fair queueing.
     number: u64,
 }
 
 struct Demand<T> {
     flow: FlowId,
     bytes: u64,
-    /// Whether the request for send quota stands for a buffered packet, which counts towards the queue length and may
-    /// be dropped.
+    /// Whether the request for send quota stands for a buffered packet, which counts towards the queue length and may be dropped.
     is_queued: bool,
     what: T,
 }
@@ -141,8 +138,7 @@ impl<T> FairQueue<T> {
         Some(demand.what)
     }
 
-    /// Returns the time until the token bucket allows the next request for send quota, or `None` if no request is
-    /// waiting.
+    /// Returns the time until the token bucket allows the next request for send quota, or `None` if no request is waiting.
     pub fn wait(&self) -> Option<Duration> {
         self.waiting.first_key_value()?;
         // Serving needs a positive balance.
@@ -180,8 +176,7 @@ impl<T> FairQueue<T> {
         self.credit = (self.credit + i128::from(bytes) * NS_PER_S as i128).min(self.burst());
     }
 
-    /// Removes and returns all waiting requests for send quota, in order. This is used when the bandwidth limit is
-    /// removed.
+    /// Removes and returns all waiting requests for send quota, in order. This is used when the bandwidth limit is removed.
     pub fn drain(&mut self) -> Vec<T> {
         self.flows.clear();
         self.queued_bytes = 0;

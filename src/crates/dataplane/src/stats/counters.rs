@@ -44,7 +44,8 @@ impl Counters {
         lock(&self.denied).clone()
     }
 
-    /// Lists a flow that this host does not deliver, and counts it under its rule.
+    /// Records a flow that this host refuses to deliver in the flow table, and counts it under the policy rule that denied it, if
+    /// any.
     pub(crate) fn deny(&self, ends: FlowEnds, forwarding: &Forwarding, why: Withheld) {
         let (rule, reason) = forwarding.explain_withheld(why);
         self.flows.refuse(ends, reason.into());
@@ -78,7 +79,7 @@ impl Counters {
         }
     }
 
-    /// Counts a refusal that also occurs in normal operation.
+    /// Counts a refusal that also occurs in normal operation, and therefore logs it at level `info` instead of as a warning.
     pub(crate) fn refuse_quietly(&self, refusal: Refusal, detail: fmt::Arguments<'_>) {
         if self.other.add(refusal, Instant::now()) {
             tracing::info!(reason = refusal.label(), "refused a host that is not a known member: {refusal} {detail}");

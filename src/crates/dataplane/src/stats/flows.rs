@@ -15,14 +15,13 @@ use tokio::time::Instant;
 
 /// The number of ended flows, and separately the number of refused flows, that the flow table keeps for `arctic flows`.
 const PAST_MAX: usize = 1000;
-/// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer
-/// trusted.
+/// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer trusted.
 const CUT: &str = "reset because the service or peer was removed";
 
 /// The table of flows. It does not limit the number of open flows, so its callers must.
 #[derive(Default)]
 pub(crate) struct FlowTable {
-    /// Only its clock is read. The wrapper keeps the exported `Counters` unwind safe.
+    /// The platform, which is used only for its clock. The wrapper keeps the exported `Counters` unwind safe.
     platform: AssertUnwindSafe<Platform>,
     listed: Mutex<Listed>,
     accounts: Mutex<Accounts>,
@@ -146,8 +145,7 @@ impl FlowTable {
         }
     }
 
-    /// Returns the bytes for the usage records that flows have carried since the last call, including flows that are still
-    /// open.
+    /// Returns the bytes for the usage records that flows have carried since the last call, including flows that are still open.
     pub fn take_accounts(&self) -> Accounts {
         self.lock().open.values().for_each(|entry| self.settle(entry));
         std::mem::take(&mut *lock(&self.accounts))

@@ -27,7 +27,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const REPLACED_FOR: Duration = Duration::from_secs(3);
 /// How long a connection must stay silent after its peer has been reached at another address.
 const SILENT_FOR: Duration = Duration::from_secs(8);
-/// The number of retransmits or probes that must go unanswered in that time, unless the session has lost the path too.
+/// The number of retransmits or probes that must go unanswered within `SILENT_FOR`, unless the session has left the path too.
 const UNANSWERED_MIN: u8 = 3;
 
 /// How a connection to a peer came about.
@@ -157,7 +157,7 @@ impl Connections {
 }
 
 impl Watched {
-    /// Identifies the pool, at either end, to which the connection belongs.
+    /// Identifies the connection's pool by its peer, and by whether that peer opened the connection.
     fn pool(&self) -> (PeerId, bool) {
         (self.peer, self.origin == Origin::Accepted)
     }
@@ -182,7 +182,7 @@ impl Watched {
         });
     }
 
-    /// Moves the connection to its uplink's new interface. A PPP link gets one at each login, often with its old address.
+    /// Rebinds the connection if its uplink has a new interface. A PPP link gets one at each login, often with its old address.
     fn follow_interface(&mut self, tcp: &TcpStream, report: &SessionReport) {
         let Some(slot) = self.twin.and_then(|twin| twin.slot) else { return };
         let current = report.paths.iter().find(|known| known.slot == Some(slot) && known.health != PathHealth::Down);
@@ -234,11 +234,12 @@ impl Watched {
         let was_left_behind = self.is_left_behind;
         self.compare_with(report);
         let Some((since, unanswered_before)) = self.suspected else {
-            // A path may have failed only for UDP, so a connection that has responded is left alone until it stalls.
+            // A path may have failed only for UDP. So test the connection once when the session leaves its path, and later only
+            // if it stalls.
             let is_doubtful =
                 self.is_left_behind && (!was_left_behind || sockets::unanswered(tcp).is_ok_and(|count| count > 0));
             if is_doubtful || reached.is_some_and(|new| self.is_replaced_by(new, report)) {
-                // An idle connection sends its next keepalive probe at once.
+                // Make an idle connection send keepalive probes now, so that it shows whether the peer still responds on it.
                 self.suspected = sockets::probe_soon(tcp).and(sockets::unanswered(tcp)).ok().map(|count| (now, count));
             }
             return false;

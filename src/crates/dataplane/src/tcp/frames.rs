@@ -62,7 +62,6 @@ impl Frames {
         !self.ahead.is_empty()
     }
 
-    /// Starts parsing the next stream.
     pub fn next_stream(&mut self) {
         self.is_owed = self.has_final_frames && !self.saw_final_frame;
         self.ended = false;

@@ -1,8 +1,9 @@
 //! Moves IP packets between the TUN device and the peers (dataplane.md §3).
 //!
-//! This module keeps the device and reads it. `packets` takes each packet through the gate and the bandwidth limits, and
-//! `exchanges` lists the flows that have passed. `treatment` finds the flow and the class of a packet. `tracking` and
-//! `saved` carry the aliases and flows over to the next process.
+//! This module keeps the device and reads it. `packets` takes each packet through the *gate*, which matches it to a service,
+//! drops what is not allowed and translates alias addresses, and then through the bandwidth limits. `exchanges` lists the flows
+//! that have passed. `treatment` finds a packet's flow and class. `tracking` and `saved` carry aliases and flows over to the next
+//! process.
 
 mod exchanges;
 mod packets;
@@ -104,7 +105,7 @@ impl Tunnel {
         tracking: Tracking,
         state: watch::Sender<TunnelState>,
     ) -> Arc<Self> {
-        // The bandwidth limits bound how many packets wait.
+        // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
         let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, proxy, state });
@@ -174,7 +175,8 @@ impl Tunnel {
         lock(&self.device).take()
     }
 
-    /// Keeps the device until the next process has its tunnel.
+    /// Keeps the TUN device and its routes during a reload until the new process has a tunnel, so that no packet takes plain
+    /// routing.
     fn park(&self, device: Arc<Device>) {
         let Device::Linux(tun) = &*device else { return };
         let parked = match tun.park() {
@@ -193,7 +195,7 @@ impl Tunnel {
                 sleep(PARKED_MAX).await;
             };
             let taken_over = async {
-                // A peer's task may still be writing to the device.
+                // Also wait until no peer's task is still writing to the device.
                 while in_use.strong_count() > 0 || !parked.has_successor() {
                     sleep(PARKED_POLL).await;
                 }
@@ -226,7 +228,8 @@ impl Tunnel {
         Ok(())
     }
 
-    /// Serves the device, which TCP needs even while the port cannot be bound.
+    /// Creates the TUN device and serves it until it fails. It runs even if the UDP port cannot be bound, because TCP needs the
+    /// device.
     async fn run(&self, admitted: &mut mpsc::UnboundedReceiver<QueuedPacket>) -> Result<Infallible, TunnelError> {
         let sessions = self.sessions();
         // The sessions need the port even without a device. The timer below tries again and reports a failure.

@@ -1,4 +1,4 @@
-//! Takes each IP packet through the gate and its service's bandwidth limit, and counts it.
+//! Takes each IP packet through the gate (the tunnel's filter and alias translation) and its bandwidth limit, and counts it.
 
 use super::{
     exchanges::{Exchanges, ends_of},
@@ -36,7 +36,7 @@ use tokio::sync::mpsc;
 /// IPv6 hosts ignore a smaller MTU, so the session splits packets of up to this size if they do not fit.
 const ADVERTISED_MTU_MIN: u16 = 1280;
 
-/// How often the alias of an active client is announced. Arctic's rules forget all aliases whenever they are replaced.
+/// How often the nftables rules are told again which client has an alias, because they forget all aliases when they are replaced.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The IP tunnel's state, which survives when the TUN device is recreated.
@@ -58,10 +58,9 @@ pub(super) struct Packets {
     exchanges: Exchanges,
     /// When each alias was last announced, if that was in the current second.
     announced: BTreeMap<IpAddr, Mono>,
-    /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to
-    /// it.
+    /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to it.
     unaccounted: (Account, [u64; 2]),
-    /// Takes the packets that their bandwidth limit lets go on.
+    /// The channel by which the rate limiters return queued packets to the tunnel's task once they may be sent.
     admit: mpsc::UnboundedSender<QueuedPacket>,
 }
 
@@ -72,7 +71,7 @@ pub(super) struct Output<'a> {
     /// Whether the device takes several datagrams in one frame.
     pub joins: bool,
     pub unflushed: Unflushed,
-    /// A packet size that has just been found to fit the path to a peer, for one IP protocol.
+    /// The peer, IP protocol and packet size that were last found to fit the path, which saves the MTU check for further packets.
     pub fitting: Option<((PeerId, u8), usize)>,
 }
 
@@ -203,7 +202,7 @@ impl Packets {
         let Some(mtu) = self.exceeded_mtu(out, header.protocol, passed) else {
             return self.queue(out, packet, header, passed);
         };
-        // The session splits an IPv4 packet with less overhead than fragments have.
+        // Fragment an IPv4 packet only down to `INNER_MTU`. The session splits it further, with less overhead than IP fragments.
         if let Some(parts) = fragment(packet, header, if header.may_be_fragmented { INNER_MTU } else { mtu }) {
             return parts.iter().for_each(|part| match Header::parse(part) {
                 Ok(header) => self.queue(out, part, &header, &Passed { len: part.len(), ..*passed }),
@@ -285,7 +284,7 @@ impl Packets {
         }
     }
 
-    /// The header is the one that the packet has between the peers, with the client's real address.
+    /// Adds a packet to the usage records. Pass the header as it is between the peers, with the client's real address.
     fn account(&mut self, &Header { source, dest, .. }: &Header, passed: &Passed) {
         let account = if passed.to_target {
             Account::of(passed.peer, source, dest)
@@ -316,7 +315,7 @@ impl Packets {
         }
     }
 
-    /// Brings the statistics up to date. Call this after each batch.
+    /// Adds the packets in `uncounted` to the traffic statistics. Call this after each batch.
     pub fn count(&mut self) {
         if let Some((packets, sum)) = self.uncounted.take() {
             self.exchanges.count(&self.counters.flows, &sum);

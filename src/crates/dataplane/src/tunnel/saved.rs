@@ -22,9 +22,9 @@ use std::{
 };
 
 pub(super) const FILE_NAME: &str = "tunnel.json";
-/// This bounds the file on a router's flash. After a reload, conntrack supplies the other flows.
+/// The most flows that are saved, which keeps the file small for a router's flash. After a reload, conntrack supplies the rest.
 const FLOWS_MAX: usize = 4096;
-/// After a longer stop, conntrack would have forgotten the saved flows too.
+/// Saved flows are ignored if the file is older than this, because conntrack would have forgotten them too.
 const FLOWS_LIFETIME: Duration = Duration::from_secs(600);
 
 #[derive(Default, Serialize, Deserialize)]
@@ -77,13 +77,13 @@ impl Saved {
         Ok(serde_json::from_slice(&text)?)
     }
 
-    /// A file that was cut short does not parse, and a power loss ends all flows, so a plain write is enough.
+    /// Writes the file without a rename or a sync. A truncated file does not parse, and a power loss ends all flows anyway.
     pub fn write(&self, file: &Path) -> io::Result<()> {
         fs::write(file, serde_json::to_vec(self)?)
     }
 
-    /// Returns the aliases whose entries are all known. Another entry means that an earlier release, which ignores the
-    /// file, has run in between, and may have given the alias to another client.
+    /// Returns the saved aliases, except those with a conntrack entry that the file does not list. Such an entry means that an
+    /// earlier release, which ignores the file, has run in between and may have given the alias to another client.
     pub fn aliases(&self, entries: &[Entry]) -> Vec<(u16, Owner)> {
         let unknown = entries.iter().filter(|entry| !self.entries.contains(&entry.id));
         let reused: BTreeSet<_> = unknown.filter_map(alias_of).collect();
@@ -100,7 +100,7 @@ impl Saved {
             flows.push(if flow.from.is_some() { Inherited::Remote(key, flow.from) } else { Inherited::Local(key) });
             known.extend([key, reversed(key)]);
         }
-        // A ping needs no help, because each reply follows a new request.
+        // Skip ICMP: a ping need not be restored, because each reply follows a new request.
         for entry in entries.iter().filter(|entry| ![ICMP, ICMP_V6].contains(&entry.protocol)) {
             // The gate sees the packets of a remote client before NAT, and those of a local client after it. The routes
             // tell which of the two an entry describes. A flow that is passed on to another peer is both.

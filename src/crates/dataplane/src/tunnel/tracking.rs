@@ -1,4 +1,4 @@
-//! Keeps the gate in step with conntrack, whose entries outlive the process. It restores the aliases and flows at the
+//! Keeps the tunnel's aliases and flows consistent with conntrack, whose entries outlive the process. It restores them at the
 //! start, lets aliases expire, and saves both at the end.
 
 use super::{
@@ -19,9 +19,9 @@ use std::{
 };
 use tokio::time::sleep;
 
-/// How often refusals are reported, and how often aliases expire while there are refusals.
+/// How often the peers that have run out of aliases are reported, and how often idle aliases expire while there are such peers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How often aliases expire otherwise. That takes a listing of the whole conntrack table.
+/// How often idle aliases expire while no peer has run out. This is rare, because it lists the whole conntrack table.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 pub(crate) struct Tracking {
@@ -36,7 +36,7 @@ pub(crate) struct Tracking {
 impl Tracking {
     pub fn new(config: &EngineSetup, sessions: Arc<Sessions>) -> Self {
         let file = config.known_paths.as_ref().map(|paths| paths.with_file_name(FILE_NAME));
-        // The agent's own mark has all bits of the mask set.
+        // The agent's own mark has all bits of Arctic's fwmark mask set, so it can serve as that mask.
         Self { sessions, file, mask: MarkMask::new(config.own_mark), findings: config.findings.clone(), failure: None }
     }
 

@@ -8,7 +8,8 @@ use arctic_core::{
 use arctic_transport::iptun::packet::{Header, Role, tos_of};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
-/// The packet must have the client's real address. Non-first fragments have no ports, so they form a separate flow.
+/// Returns a packet's flow ID, its class, and whether it avoids metered uplinks. The packet must have the client's real address.
+/// Non-first fragments have no ports, so they form a separate flow.
 pub(super) fn treatment_of(
     forwarding: &Forwarding,
     service: ServiceId,

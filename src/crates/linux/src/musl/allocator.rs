@@ -1,5 +1,5 @@
-//! Keeps a few large blocks for reuse. musl returns each to the kernel at once, so a stream whose buffer keeps emptying
-//! would spend its time on page faults. In all else, that thrift suits a router.
+//! An allocator that keeps a few large freed blocks for reuse. musl returns each to the kernel at once, so a stream whose buffer
+//! keeps emptying would spend its time on page faults. Other blocks are left to musl, whose low memory use suits a router.
 
 use std::{
     alloc::{GlobalAlloc, Layout, System},
@@ -42,7 +42,7 @@ unsafe impl GlobalAlloc for Allocator {
         kept.unwrap_or_else(|| unsafe { System.alloc(block) })
     }
 
-    /// A fresh block takes no memory until it is written.
+    /// Bypasses the kept blocks, which would have to be cleared. A fresh block takes no memory until it is written.
     unsafe fn alloc_zeroed(&self, request: Layout) -> *mut u8 {
         // SAFETY: as in `alloc`.
         unsafe { System.alloc_zeroed(block_for(request).0) }

@@ -1,4 +1,4 @@
-//! Makes up for two parts of musl, the static program's C library, which would cost a stream 45 % more processor time.
+//! Replaces the allocator and `memcpy` of musl, the C library of static builds. With musl's, a stream takes 45 % more CPU time.
 
 mod allocator;
 #[cfg(target_arch = "x86_64")]

@@ -17,14 +17,14 @@ use tokio::{
 };
 
 struct Metered {
-    /// This reads the stream's file descriptor, so it must be dropped first.
+    /// The registration with the usage meter. It reads the stream's file descriptor, so it must be dropped before the stream.
     _source: UsageSource,
     stream: BoxStream,
 }
 
 pub(super) fn socket_of(stream: &BoxStream) -> Option<&TcpStream> {
     let any = (**stream).as_any();
-    // A connection that may yet be handed to the data plane would take its file descriptor along.
+    // Leave out a connection that may yet be handed to the data plane, because its file descriptor would go with it.
     let accepted = || any.downcast_ref::<Accepted>().filter(|accepted| accepted.engines.is_none())?.tcp.as_ref();
     any.downcast_ref::<TcpStream>().or_else(accepted)
 }

@@ -113,7 +113,6 @@ impl Offsets {
     }
 }
 
-/// A builder for the expressions of one rule.
 #[derive(Default)]
 struct Expressions {
     writer: Writer,
@@ -132,7 +131,8 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     if let (Action::Masquerade, Some(Hook::Input), Some(source)) = (&rule.action, hook, source) {
         e.address_type(FIB_DEST);
         e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
-        // With its own port as well, an NTP or SIP server would take the packet for one of its own.
+        // The source becomes the destination address, so pick a random port, or an NTP or SIP server would see its own address
+        // and port.
         e.source_nat(Family::of(source), DEST, NAT_RANDOM_PORT);
     } else if rule.action == Action::Masquerade && source.is_some_and(|ip| onward_network(Family::of(ip)).contains(&ip))
     {
@@ -559,7 +559,6 @@ impl Expressions {
         self.write_mark();
     }
 
-    /// Adds the nftables expression that sets the packet's fwmark from register 1.
     fn write_mark(&mut self) {
         self.expression("meta", |w| {
             w.be32(2, META_MARK);

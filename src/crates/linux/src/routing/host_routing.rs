@@ -1,4 +1,4 @@
-//! Reads the routes, the policy rules and the name servers to which a route for everything yields.
+//! Reads the host's routes, policy rules and name servers whose traffic a route for everything leaves to plain routing.
 
 use super::{host_routes, rule};
 use crate::{
@@ -54,7 +54,7 @@ impl Origin {
             RouteProtocol::Dhcp | RouteProtocol::Ra | RouteProtocol::IcmpRedirect => true,
             RouteProtocol::Boot => is_suspect || is_uplink && self.has_source,
             RouteProtocol::Static => is_uplink && self.has_source,
-            // The networks of the interfaces are exempt anyway.
+            // These are the networks of the interfaces, which are exempt from capture anyway, so an uplink's can be left out.
             RouteProtocol::Kernel => is_uplink,
             _ => false,
         }
@@ -74,7 +74,8 @@ impl Reader {
         let (found, public) = (RefCell::new(vec![]), Cell::new(0));
         let fits = |route: &HostRoute| public.get() <= PUBLIC_ROUTES_MAX || !is_public(route);
         for family in Family::BOTH {
-            // A decoded route takes nearly a kilobyte, so none is passed on to the library.
+            // Parse the raw bytes here and return false, so that the library decodes no route. A decoded one takes nearly a
+            // kilobyte.
             let collect = |bytes: &[u8]| {
                 let parsed = parse(family, bytes)
                     .inspect(|(route, _)| public.update(|count| count + u64::from(is_public(route))));

@@ -1,4 +1,5 @@
-//! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes and the dead-end device.
+//! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes, and the dead-end device, which drops all
+//! packets.
 
 use super::{host_routes, route, rule};
 use crate::{
@@ -62,7 +63,8 @@ pub struct Outcome {
 pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome, KernelError> {
     let host = link::read(rtnl)?;
     let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
-    // Without a device, the blackhole routes still lock. The error is returned at the end.
+    // If the device cannot be created, go on, because the blackhole routes still stop the traffic. The error is returned at the
+    // end.
     let device = if lock.destinations.is_empty() { Ok(None) } else { writer.create_device().map(Some) };
     // The order matters. The rules that skip the lock come first, because `wanted_routes` uses them to look up plain routes. The
     // rules that lock come last, when their tables have been filled.
@@ -72,8 +74,8 @@ pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome,
     let found = writer.add_routes(&routes)?;
     writer.add_rules(rules.iter().filter(|rule| rule.locks()))?;
     let has_changed = writer.outcome.has_changed;
-    // These rules are derived from the host's addresses and other programs' rules. They change without any damage to the lock, so
-    // `has_changed` was read before them.
+    // These rules are derived from the host's addresses and other programs' rules. A change in them does not mean that the lock
+    // was damaged, so `has_changed` is saved before they are written and restored afterwards.
     let mut derived = writer.rules_for_unbound_sockets()?;
     if !lock.destinations.is_empty() {
         derived.extend(rule::read_copyable(rtnl)?.iter().filter_map(|foreign| foreign.for_exempt_packets(lock)));
@@ -163,8 +165,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// A connected IPv6 socket keeps its route when another table gains one, but looks it up again when the policy rules
-    /// change. This adds a rule without effect, which `delete_rules` then finds and deletes.
+    /// Makes connected IPv6 sockets notice newly added routes. They keep their cached route until the policy rules change, so
+    /// this adds a rule without effect, which `delete_rules` then finds and deletes.
     fn renew_cached_routes<'a>(&mut self, mut added: impl Iterator<Item = &'a RouteKey>) -> Result<(), KernelError> {
         let is_lookup = |rule: &&LockRule| rule.family == Family::V6 && rule.action == LockAction::Lookup(TABLE_EMPTY);
         let last = self.lock.rules.iter().find(is_lookup).filter(|_| added.any(|key| key.dest.addr().is_ipv6()));
@@ -175,7 +177,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Returns the rules for the routes whose source covers the address that an unbound socket of this host would get.
+    /// Returns extra rules that lock this host's unbound sockets, for each rule whose source covers the address that they would
+    /// get.
     fn rules_for_unbound_sockets(&self) -> Result<BTreeSet<LockRule>, KernelError> {
         let mut rules = BTreeSet::new();
         for rule in self.lock.rules.iter().filter(|rule| rule.locks() && rule.selector.enters_by.is_none()) {
@@ -199,7 +202,7 @@ impl Writer<'_> {
         let found = found.filter(|route| route.header.kind == RouteType::Unicast);
         let target = found.as_ref().map(target_of).unwrap_or_default();
         let link_mtu = target.device.and_then(|index| self.host.links.get(&index)).map(|link| link.mtu);
-        // The kernel refuses a link-local source on another device.
+        // Drop a link-local source, because the kernel would refuse it in a route to the dead-end device.
         let source = target.source.filter(|source| !matches!(source, IpAddr::V6(ip) if ip.is_unicast_link_local()));
         Ok(Target { mtu: link_mtu.map(|mtu| mtu.min(MTU_MAX)), source, ..target })
     }
@@ -275,7 +278,8 @@ impl Writer<'_> {
     }
 }
 
-/// The most routes of the main table within the locked networks whose source address the lock copies. The widest are chosen.
+/// The most main-table routes inside the locked networks that the lock copies to keep their source address. The widest are
+/// chosen.
 const SPECIFICS_MAX: usize = 256;
 /// The kernel stores no larger MTU in a route.
 const MTU_MAX: u32 = 65_520;

@@ -38,7 +38,7 @@ const HOP_BYTES: usize = 8;
 const PUBLIC_ROUTES_MAX: usize = 10_000;
 /// The number of routes divided by this is the lifetime of a summary in seconds. Reading then takes under 1 % of a core.
 const ROUTES_PER_SECOND: u64 = 3_000;
-/// A change that cannot wait divides that lifetime by this.
+/// After an urgent change (see `MainTableReader::changes`), the summary's lifetime is divided by this.
 const URGENT_DIVISOR: u32 = 30;
 
 pub struct MainTableReader {
@@ -55,7 +55,7 @@ pub struct MainTable {
     routes: u64,
     /// The family and the metric of each next hop of a default route.
     defaults: Vec<(Family, u32, DefaultRoute)>,
-    /// The same for only the first next hop of each.
+    /// Like `defaults`, but with only the first next hop of each route.
     first_hops: Vec<(Family, u32, DefaultRoute)>,
     by_link: BTreeMap<u32, Networks>,
     /// The interfaces with a default route for a source prefix, which competes with no other route.
@@ -91,7 +91,8 @@ impl MainTable {
         let (table, objects) = (RefCell::new(Self::default()), LazyCell::new(nexthop_objects));
         let links_of = |id| objects.as_ref().ok()?.get(&id).cloned();
         for family in Family::BOTH {
-            // A decoded route takes nearly a kilobyte, so none is passed on to the library.
+            // Summarize the raw bytes here and return false, so that the library decodes no route. A decoded one takes nearly a
+            // kilobyte.
             let summarize = |route: &[u8]| {
                 table.borrow_mut().add(family, route, links_of);
                 false

@@ -92,7 +92,7 @@ pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Resu
         let mut request = handle.rule().add().priority(priority);
         let RuleMessage { header, attributes, .. } = request.message_mut();
         header.family = address_family(family);
-        // The builder starts with the main table.
+        // Clear the table, because the builder sets the main table by default.
         header.table = RouteHeader::RT_TABLE_UNSPEC;
         attributes.push(RuleAttribute::Protocol(POLICY_PROTOCOL.into()));
         let request = match rule {
@@ -183,7 +183,6 @@ pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
     })
 }
 
-/// A policy rule as the kernel listed it.
 struct Listed(RuleMessage);
 
 impl Listed {

@@ -1,7 +1,7 @@
-//! The table 612, which holds a copy of one of the host's default routes for each address family.
+//! Manages routing table 612, which holds a copy of one of the host's default routes for each address family.
 //!
-//! For IPv4, it replaces the default route of a dead line while a service fails open. For IPv6, it serves the aliases on a host
-//! like OpenWrt, whose default routes apply only to the provider's prefixes.
+//! For IPv4, it replaces the default route of a dead uplink while a service fails open. For IPv6, it routes packets from alias
+//! addresses on a host like OpenWrt, whose default routes apply only to sources in the provider's prefixes.
 
 use super::{
     host_routes::{next_hop, only_hop},
@@ -20,7 +20,7 @@ use rtnetlink::packet_route::{
 use std::net::{Ipv6Addr, UdpSocket};
 
 pub const TABLE: u32 = 612;
-/// The priorities of the rules for the main table without its default routes, for IPv4, and for the IPv6 aliases.
+/// The priorities of three rules: the main table without its default routes, then this table for IPv4 and for the IPv6 aliases.
 pub const PRIORITIES: [u32; 3] = [32_764, 32_765, 61_001];
 
 pub fn set_direct_line(rtnl: &Rtnl, link: Option<u32>) -> Result<(), KernelError> {

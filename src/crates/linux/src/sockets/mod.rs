@@ -158,7 +158,6 @@ pub fn wan_datagrams_after(port: u16, mark: u32) -> io::Result<UdpSocket> {
     Ok(socket)
 }
 
-/// Opens the UDP socket of the IP tunnel.
 pub(super) fn tunnel_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
     wan_datagrams_with(port, mark, Shared::Tunnel)
 }
@@ -282,8 +281,8 @@ pub fn transparent_edge_socket(source: SocketAddr, mark: u32) -> io::Result<TcpS
     Ok(TcpSocket::from_std_stream(bound?.into()))
 }
 
-/// Like [`connect_edge`], but connects from the client's address, and from its port if that is free. It is not while the
-/// client's previous connection from that port is still being delivered.
+/// Like [`connect_edge`], but connects from the client's address, and from its port if that is free. The port is still in use
+/// while the client's previous connection from it is being delivered.
 pub async fn connect_edge_as<T>(
     client: SocketAddr,
     dest: SocketAddr,
@@ -383,7 +382,6 @@ pub fn restart_congestion_control(stream: &impl AsFd) -> io::Result<()> {
     socket.set_tcp_congestion(algorithm.as_bytes())
 }
 
-/// Returns the size of a connection's congestion window.
 pub fn congestion_window_bytes(stream: &TcpStream) -> io::Result<u64> {
     info(stream).map(|info| u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss))
 }
@@ -439,7 +437,6 @@ fn plain() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::STREAM.cloexec(), Some(Protocol::TCP))
 }
 
-/// Returns whether this kernel supports BBR.
 pub fn offers_bbr() -> bool {
     plain().and_then(|socket| socket.set_tcp_congestion(CONGESTION)).is_ok()
 }

@@ -40,7 +40,7 @@ impl Chooser {
         self.transport_for(service, TrafficClass::Normal)
     }
 
-    /// Does [`Self::transport_of`] for the flows of any class.
+    /// Like [`Self::transport_of`], for flows of the given traffic class.
     pub(super) fn transport_for(&self, service: &ForwardedService, class: TrafficClass) -> Transport {
         if service.transport != Transport::Auto {
             return service.transport;
@@ -48,7 +48,8 @@ impl Chooser {
         self.select(service.target).map_or(Transport::Tcp, |reason| reason.for_class(class).transport())
     }
 
-    /// Returns whether flows must wait for the session, which finds a TCP path by itself if it has to.
+    /// Returns whether new `auto` flows must wait for the session instead of falling back to `tcp`, because it bonds uplinks or
+    /// is still to be opened on demand. The session runs inside TCP if it has to.
     pub(super) fn awaits_session(&self, peer: PeerId) -> bool {
         self.protocols.is_bonded(peer)
             || (self.protocols.opens_on_demand(peer) && self.protocols.health(peer).is_none())

@@ -1,4 +1,4 @@
-//! The decision of `auto` for one target peer. Whether UDP works is for the session to say.
+//! Chooses the transport of `auto` for one target peer, from what the session reports about UDP.
 
 use crate::protocols::UdpHealth;
 use arctic_core::model::{TrafficClass, Transport};
@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 /// From this RTT on, `auto` uses `kcp`. On a shorter path, TCP recovers from loss too quickly for users to notice.
 const FAR: Duration = Duration::from_millis(8);
-/// A peer that was far counts as near again only below this RTT.
+/// Once `auto` has chosen `kcp` for a high RTT, it returns to `tcp` only below this RTT, so that the choice does not flap.
 const NEAR: Duration = Duration::from_millis(6);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +25,7 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    /// A class outweighs a low RTT, but not UDP that is blocked or throttled.
+    /// Makes flows of a class other than `Normal` use `kcp` despite a low RTT. All other reasons, such as blocked UDP, stand.
     pub fn for_class(self, class: TrafficClass) -> Self {
         if matches!(self, Self::Near(_)) && class != TrafficClass::Normal { Self::Class(class) } else { self }
     }
@@ -73,7 +73,7 @@ impl Selector {
         else {
             return Reason::NoSession;
         };
-        // A flow over `tcp` would stay on its uplink for good, even on a metered one or after that has failed.
+        // Bonding overrides all else, because a flow over `tcp` would stay on its uplink even if that is metered or fails.
         if is_bonded {
             return Reason::Bonded;
         }

@@ -79,8 +79,7 @@ pub(crate) struct Start {
 /// How a stream ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum End {
-    /// The outcome in which both directions of the flow ended cleanly. The two sockets may still hold unacknowledged
-    /// data.
+    /// The outcome in which both directions of the flow ended cleanly. The two sockets may still hold unacknowledged data.
     Closed,
     /// The outcome in which the connection to the local client or server failed. The data read from that connection has
     /// reached the other peer, unless the stream to that peer has failed too.
@@ -123,8 +122,7 @@ enum State {
     /// the receiver.
     Ending,
     Closed,
-    /// The state of one direction of a flow whose sender has failed, until the agent has passed the reset on to the
-    /// receiver.
+    /// The state of one direction of a flow whose sender has failed, until the agent has passed the reset on to the receiver.
     Cutting,
     Cut,
 }
@@ -139,12 +137,11 @@ struct Direction {
     is_modest: bool,
     /// The total number of bytes read in this direction of the flow.
     bytes: u64,
-    /// The total bytes read in this direction at the flow's last periodic check, which shows whether it has since been
-    /// idle.
+    /// The total bytes read in this direction at the flow's last periodic check, which shows whether it has since been idle.
     bytes_at_check: u64,
     /// The bytes that the receiver had not acknowledged at that check.
     queued_at_check: usize,
-    /// Whether the receiver has held this direction up at that check, or since.
+    /// Whether data has backed up in this direction at or since that check. If so, its buffers are charged as full.
     is_full: bool,
     /// The number of bytes read in this direction of the flow since the opposite direction last carried data. A
     /// shutdown uses it to recognise a one-way transfer.
@@ -168,8 +165,7 @@ impl Direction {
         }
     }
 
-    /// Counts bytes that were read in one direction of a flow, and returns whether its socket buffers are due to be
-    /// resized.
+    /// Counts bytes that were read in one direction of a flow, and returns whether its socket buffers are due to be resized.
     fn count(&mut self, now: Instant, bytes: usize) -> bool {
         self.is_caught_up = false;
         self.bytes += bytes as u64;
@@ -181,7 +177,8 @@ impl Direction {
         !self.held.rest().is_empty() || (self.state == State::Open && !self.is_caught_up)
     }
 
-    /// Charges the buffers to the memory budget, and returns whether there is room. Small exchanges are free.
+    /// Charges this direction's buffers to the memory budget, and returns whether there is room. Less than `TRANSFER_BYTES` is
+    /// free.
     fn charge(&mut self) -> bool {
         let unconfirmed = (self.bytes - self.bytes_at_check) as usize + self.queued_at_check;
         let is_small = unconfirmed < TRANSFER_BYTES as usize;
@@ -196,7 +193,8 @@ impl Direction {
         self.bytes == self.bytes_at_check && !self.has_backlog()
     }
 
-    /// Records what is buffered in one direction of a flow. Returns whether a bulk transfer in that direction has ended.
+    /// Records what is buffered in one direction, and releases budget that it no longer needs. Returns whether a bulk transfer
+    /// ended.
     fn check_buffers(&mut self, undelivered: usize) -> bool {
         // A flow that was fast once and now only trickles must not keep its memory.
         let is_idle = self.bytes - self.bytes_at_check < TRANSFER_BYTES;
@@ -299,8 +297,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         self.carrier_failed = true;
     }
 
-    /// Tells the flow that the engine is shutting down. From then on, the flow reports whether it has data left to
-    /// deliver.
+    /// Tells the flow that the engine is shutting down. From then on, the flow reports whether it has data left to deliver.
     pub fn on_stop(&mut self, now: Instant) {
         let grace_until = now + STOP_GRACE + 2 * self.carrier.round_trip()().unwrap_or_default();
         self.stopping = Some(Stopping { grace_until, bytes_before: self.outward.bytes + self.inward.bytes });
@@ -346,8 +343,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         (is_peer_gone || self.carrier_failed || is_delivered).then_some(End::EdgeReset)
     }
 
-    /// Copies data from the local client or server to the other peer. Returns `Ready` if it stopped only to yield to
-    /// other tasks.
+    /// Copies data from the local client or server to the other peer. Returns `Ready` if it stopped only to yield to other tasks.
     fn poll_outward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             if self.carrier_failed {
@@ -447,8 +443,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         }
     }
 
-    /// Copies data from the other peer to the local client or server. Returns `Ready` if it stopped only to yield to
-    /// other tasks.
+    /// Copies data from the other peer to the local client or server. Returns `Ready` if it stopped only to yield to other tasks.
     fn poll_inward(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         for _ in 0..ROUNDS {
             let mut held = std::mem::take(&mut self.inward.held);
@@ -595,9 +590,9 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             self.delivery.report(undelivered);
             return has_failed || undelivered.is_some();
         }
-        // A host forgets a socket a minute after its application has closed it, and then responds to a keepalive probe
-        // with a reset. A direct connection would have no such probe, and older releases drop undelivered data when
-        // they receive the reset.
+        // Postpone keepalive once the application has finished sending. Its host forgets the socket a minute after the close, and
+        // then responds to a keepalive probe with a reset. A direct connection would have no such probe, and older releases drop
+        // undelivered data when they receive the reset.
         if !self.is_keepalive_postponed && self.has_sender_ended() {
             self.edge.postpone_keepalive();
             self.is_keepalive_postponed = true;

@@ -80,8 +80,8 @@ impl Discard {
         })
     }
 
-    /// Returns whether the application is blocked in a write and must be reset. `written` and `undelivered` are the
-    /// byte counts of the socket to the application.
+    /// Records the progress of delivery, and returns whether the application is blocked in a write and must be reset. `written`
+    /// and `undelivered` are the byte counts of the socket to the application. A change in either restarts the timeout.
     pub fn is_writer_blocked(&mut self, now: Instant, written: u64, undelivered: usize) -> bool {
         if self.position != (written, undelivered) {
             *self = Self { bytes: 0, position: (written, undelivered), since: now };

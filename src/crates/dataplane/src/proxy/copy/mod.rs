@@ -49,11 +49,9 @@ use tokio::{
 pub(super) const MAX_FLOWS: usize = 65_536;
 /// The memory of an idle flow, in the agent and in the kernel.
 const FLOW_BYTES: usize = 16 << 10;
-/// How often an aborted stream checks whether the data sent before the abort has reached the other peer (see
-/// [`Copier::cut`]).
+/// How often an aborted stream checks whether the data sent before the abort has reached the other peer (see [`Copier::cut`]).
 const DELIVERY_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The number of RTTs, in addition to [`Timing::cut_reply`], within which the other peer must confirm that a stream was
-/// aborted.
+/// The number of RTTs, in addition to [`Timing::cut_reply`], within which the other peer must confirm that a stream was aborted.
 const CUT_ROUND_TRIPS: u32 = 4;
 
 /// Returns the maximum number of open flows. Each flow uses two file descriptors. A quarter of the descriptors, but at
@@ -104,7 +102,8 @@ impl Copier {
         });
     }
 
-    /// Reserves the memory of a new flow while its stream opens.
+    /// Reserves the memory of a new flow while its stream opens. `queued` is the size of its receive buffer, which the kernel
+    /// doubles.
     pub(super) fn reserve_memory(&self, queued: usize) -> Share {
         self.budget.charge(FLOW_BYTES + 2 * queued)
     }
@@ -120,8 +119,7 @@ impl Copier {
         );
     }
 
-    /// Forwards a flow until it ends. Returns the connection to the other peer if that connection can carry another
-    /// stream.
+    /// Forwards a flow until it ends. Returns the connection to the other peer if that connection can carry another stream.
     pub(super) async fn carry<S: ProxyCarrier>(
         &self,
         carrier: S,
@@ -164,8 +162,7 @@ impl Copier {
         let mut copying = CopyLoop::new(Instant::now(), carrier, edge.clone(), start, &self.budget);
         copying.set_modest(self.admission.is_modest(client));
         let end = poll_fn(|cx| {
-            // Check this first so that no write consumes the error. Only a read can tell whether a FIN preceded the
-            // error.
+            // Check this first so that no write consumes the error. Only a read can tell whether a FIN preceded the error.
             if happened(edge_failure.as_mut(), cx) {
                 copying.on_edge_failure();
             }
@@ -204,8 +201,7 @@ impl Copier {
         });
     }
 
-    /// Aborts a stream whose buffered data is no longer needed. Returns the connection to the other peer if it can be
-    /// reused.
+    /// Aborts a stream whose buffered data is no longer needed. Returns the connection to the other peer if it can be reused.
     async fn cut<S: ProxyCarrier>(&self, mut carrier: S) -> Option<S> {
         let reply_timeout = self.timing.cut_reply + CUT_ROUND_TRIPS * carrier.round_trip()().unwrap_or_default();
         // Data sent before the reset must arrive before the abort signal. That signal is a `CUT` marker, a FIN without
@@ -224,15 +220,15 @@ impl Copier {
             Ok::<_, io::Error>(())
         };
         if let Ok(Ok(())) = timeout(self.timing.drain, told).await {
-            // The other peer may be blocked on a slow reader, and then notices only the reset of the carrier.
+            // Limit the wait for the confirmation: a peer that is blocked on a slow reader notices only the reset of the carrier.
             let _ = timeout(reply_timeout, poll_fn(|cx| carrier.poll_done(cx))).await;
         }
         carrier.reuse()
     }
 }
 
-/// Charges for what a client sends while its stream opens, and never returns. A new client may fill its buffer at once, but
-/// those that wait through an outage must not take the memory of other services.
+/// Periodically charges a client's unread bytes to the memory budget while its stream opens, and never returns. Otherwise clients
+/// that wait through an outage with full buffers would take the memory of other services.
 pub(super) async fn charge_while_opening(client: &TcpStream, mut memory: Share) -> Infallible {
     loop {
         sleep(copy_loop::CHECK_INTERVAL).await;

@@ -51,7 +51,7 @@ const ROUND_TRIP_MIN: Duration = Duration::from_millis(4);
 const PACKET_MAX_BYTES: usize = 64 << 10;
 /// Open flows may fill their buffers until this multiple of the budget is used.
 const OVERDRAFT: f64 = 1.25;
-/// The multiple for an established flow. It is higher, so that a crowd of newcomers cannot end that flow.
+/// Like `OVERDRAFT`, for an established flow. It is higher, so that new flows are reset first when memory runs out.
 const ESTABLISHED_OVERDRAFT: f64 = 1.75;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,8 +101,7 @@ pub(super) struct Sizing {
     /// agent held back the SYN-ACK. Such an RTT is not used to size the first receive window.
     has_inflated_rtt: bool,
     reads_edge: bool,
-    /// The bytes that one direction of a flow has moved in its current transfer, which ends when that direction becomes
-    /// idle.
+    /// The bytes that one direction of a flow has moved in its current transfer, which ends when that direction becomes idle.
     moved: u64,
     sample: Option<Sample>,
 }
@@ -162,8 +161,7 @@ impl Sizing {
         }
     }
 
-    /// Recomputes the buffer sizes for one direction of a flow, and returns them if they have to be applied to the
-    /// sockets.
+    /// Recomputes the buffer sizes for one direction of a flow, and returns them if they have to be applied to the sockets.
     pub fn resize(&mut self, now: Instant, observed: &Observed) -> Option<Sizes> {
         let [source, sink] = [observed.source_round_trip, observed.sink_round_trip]
             .map(|round_trip| round_trip.unwrap_or_default().max(ROUND_TRIP_MIN));
@@ -227,8 +225,7 @@ impl Sizing {
         self.sizes = self.affordable(window.is_some());
     }
 
-    /// Returns the memory in bytes that one direction of a flow needs for a receive window and the matching queue of
-    /// unsent data.
+    /// Returns the memory in bytes that one direction of a flow needs for a receive window and the matching queue of unsent data.
     fn cost_of(&self, window: usize) -> usize {
         2 * window.min(self.window_max) + window.min(UNSENT_MAX_BYTES)
     }
@@ -252,8 +249,8 @@ impl Sizing {
         self.sizes.unsent + PACKET_MAX_BYTES
     }
 
-    /// Charges for buffered bytes, and returns whether the host has the memory. Many idle flows can begin at once, so
-    /// refusing new flows is not enough.
+    /// Charges buffered bytes to the memory budget. Returns false if they do not fit, and the flow must then be reset. Refusing
+    /// new flows is not enough, because many idle flows can begin to send at once.
     pub fn charge(&mut self, bytes: usize, is_established: bool) -> bool {
         let overdraft = if is_established { ESTABLISHED_OVERDRAFT } else { OVERDRAFT };
         // A charge that does not grow takes no new memory, so it is always granted. It could otherwise fail when the flow's share
@@ -266,7 +263,8 @@ impl Sizing {
         is_granted
     }
 
-    /// Records that the socket from which a flow reads has no data. Returns whether a bulk transfer has ended.
+    /// Handles a source socket with no more data: returns unneeded memory to the budget, and reports whether a bulk transfer
+    /// ended.
     pub fn on_caught_up(&mut self, is_idle: bool) -> bool {
         if is_idle || self.moved > self.unproven_bytes {
             self.share.release_advance();

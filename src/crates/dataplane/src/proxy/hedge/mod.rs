@@ -67,14 +67,12 @@ pub(super) enum Leg {
 /// How to get a connection to the target peer for a new stream: over kcp, from the TCP pool, or by dialling.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Connect {
-    /// Open a stream in the kcp session with the target peer, waiting at most the given time for that session to be
-    /// established.
+    /// Open a stream in the kcp session with the target peer, waiting at most the given time for that session to be established.
     Session(Duration),
     /// Take a TCP connection to the target peer from the pool. If the pool is empty, connect and use whichever
     /// connection is ready first.
     PoolOrDial,
-    /// Take a TCP connection to the target peer from the pool, or report an empty pool to
-    /// [`HedgedAttempt::handle_empty_pool`].
+    /// Take a TCP connection to the target peer from the pool, or report an empty pool to [`HedgedAttempt::handle_empty_pool`].
     Pool,
     Dial,
 }
@@ -92,8 +90,7 @@ pub(super) enum Action {
     Wait { leg: Leg, until: Instant, reads_client: bool },
     /// The action that reads a connection's acknowledgement status and passes it to [`HedgedAttempt::handle_status`].
     Inspect(Leg),
-    /// The action that removes a TCP connection's user timeout, so that the kernel retransmits for as long as an outage
-    /// lasts.
+    /// The action that removes a TCP connection's user timeout, so that the kernel retransmits for as long as an outage lasts.
     LiftUserTimeout(Leg),
     /// The action that drops one of the attempt's TCP connections or kcp streams, which resets it.
     Close(Leg),
@@ -130,8 +127,7 @@ pub(super) enum NotOpened {
 }
 
 impl NotOpened {
-    /// Returns whether the flow failed because the target peer was unreachable or never replied, as opposed to being
-    /// refused.
+    /// Returns whether the flow failed because the target peer was unreachable or never replied, as opposed to being refused.
     pub fn blames_path(&self) -> bool {
         matches!(self, Self::Refused { refusal: Refusal::TargetUnreachable | Refusal::NoReply, .. })
     }
@@ -224,8 +220,8 @@ pub(super) struct HedgedAttempt<'a> {
     instance: Option<Instance>,
     /// The number of connections, open or not, from which that process may have read the client's bytes.
     copies: u32,
-    /// Whether a new connection reached the target peer while the pooled one stayed silent, so that there is no outage to
-    /// wait out.
+    /// Whether a new connection reached another process of the target peer while the pooled one stayed silent. The path then
+    /// works, so the pooled connection keeps its user timeout instead of waiting out an outage.
     is_stranded: bool,
     has_retried: bool,
     actions: SmallVec<[Action; 3]>,
@@ -259,8 +255,8 @@ impl<'a> HedgedAttempt<'a> {
         (!self.actions.is_empty()).then(|| self.actions.remove(0))
     }
 
-    /// Returns whether the client's bytes may have reached the target peer. No other attempt may send them then, unless
-    /// that peer has refused the stream.
+    /// Returns whether client data has left this host and may have reached the target peer. No other attempt may send it then,
+    /// unless that peer has refused the stream.
     pub fn has_data_left(&self) -> bool {
         self.copies > 0
     }
@@ -271,7 +267,7 @@ impl<'a> HedgedAttempt<'a> {
         !self.is_hedging() && !self.has_data_left()
     }
 
-    /// Returns whether the use of the next connection depends on the process to which it leads.
+    /// Returns whether the driver must learn which process a new connection leads to before it reports that connection.
     pub fn needs_instance(&self) -> bool {
         self.instance.is_some() && (self.has_data_left() || !self.legs.is_empty())
     }
@@ -298,13 +294,13 @@ impl<'a> HedgedAttempt<'a> {
         let silence = match leg {
             Leg::Kcp => Some(self.timing.silence + round_trip * 5 / 4),
             Leg::Pooled => Some(self.timing.silence + round_trip * 3),
-            // The connection's handshake has just shown that the path works.
+            // No check for silence is needed, because the connection's handshake has just shown that the path works.
             Leg::Fresh => None,
         };
         self.begin_wait(now, silence.filter(|_| supports_tickets && self.plan != Plan::Kcp));
     }
 
-    /// Records whether the newest leg has been given client data, and the instance that it has named by now.
+    /// Records whether client data has been written to the newest leg, and the target peer's instance once its greeting is read.
     pub fn handle_progress(&mut self, has_data: bool, instance: Option<Instance>) {
         self.instance = self.instance.or(instance);
         if let Some(sent) = self.legs.last_mut().filter(|sent| has_data && !sent.has_data) {
@@ -392,8 +388,7 @@ impl<'a> HedgedAttempt<'a> {
     }
 
     pub fn handle_status(&mut self, now: Instant, status: Status) {
-        // If the whole stream arrived over the pooled connection, the reply will come there. Otherwise it will come
-        // over kcp.
+        // If the whole stream arrived over the pooled connection, the reply will come there. Otherwise it will come over kcp.
         if !status.is_acknowledged {
             self.close_newest();
         }
@@ -435,9 +430,9 @@ impl<'a> HedgedAttempt<'a> {
         }
     }
 
-    /// Removes the TCP user timeout from the newest connection to the target peer, so that the connection survives an
-    /// outage. Giving up would lose data that the client considers delivered. Returns false and keeps the timeout if
-    /// nothing else could detect a dead connection.
+    /// Returns whether to wait out an outage instead of losing data that the client considers delivered. If so, also removes the
+    /// TCP user timeout from the newest connection to the target peer. Returns false and keeps the timeout if nothing else could
+    /// detect a dead connection.
     fn outlast_outage(&mut self, status: Status) -> bool {
         let Sent { leg, with_ticket, .. } = self.newest();
         if leg == Leg::Kcp {

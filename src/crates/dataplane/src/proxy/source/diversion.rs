@@ -1,5 +1,5 @@
-//! Takes a stream to the service's other targets when its target cannot reach the destination, and tells [`Targets`]
-//! what that shows.
+//! Retries a stream at the service's other targets when its target cannot reach the destination, and reports the results to
+//! [`Targets`].
 //!
 //! [`Targets`]: crate::proxy::Targets
 

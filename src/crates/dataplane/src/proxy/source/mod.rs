@@ -109,8 +109,7 @@ enum Divert {
 }
 
 impl Source {
-    /// Spawns a task that forwards a captured connection. A clean shutdown waits for the connection as soon as this
-    /// returns.
+    /// Spawns a task that forwards a captured connection. A clean shutdown waits for the connection as soon as this returns.
     pub(super) fn spawn(
         self: &Arc<Self>,
         client: TcpStream,
@@ -188,8 +187,8 @@ impl Source {
         let _ = flow.while_valid(carried, span).await;
     }
 
-    /// Returns the service that the rules chose for a connection's SYN, if the interface matters. The socket knows only the
-    /// interface of the final ACK, which the forward rules have not judged.
+    /// Returns the service that the nftables rules chose for a connection's SYN, by its conntrack mark, if any route names an
+    /// interface. The socket knows only the interface of the final ACK, which the forward rules have not judged.
     fn service_of_syn(&self, forwarding: &Forwarding, client: SocketAddr, dest: SocketAddr) -> Option<ServiceId> {
         let mask = MarkMask::new(self.protocols.sessions.sockets.mark).filter(|_| forwarding.has_interfaces())?;
         let mark = lock(&self.marks).read(dest, client).inspect_err(|e| tracing::debug!("{e}")).ok()??;
@@ -337,14 +336,15 @@ impl Source {
             };
             let retry_for = match (opening.owes_delivery(client), can_move) {
                 (true, _) => OUTAGE_MAX,
-                // The next target takes over as soon as this one is found to be down.
+                // Keep retrying for a while, because the next target takes over as soon as this one is found to be down.
                 (false, true) if client.is_some() => self.timing.peer_connect,
                 (false, _) => Duration::ZERO,
             };
             let may_pass = match &not_opened {
                 _ if has_data_left.load(Relaxed) => false,
                 failure if failure.blames_path() => true,
-                // During an outage, the connection attempts of waiting flows use up the limit on concurrent attempts.
+                // Retry `Busy` during an outage, when it only means that waiting flows have used up the limit on connection
+                // attempts.
                 NotOpened::Refused { refusal: Refusal::Busy, .. } => {
                     self.forwarding.borrow().unreachable.contains(&target)
                 }

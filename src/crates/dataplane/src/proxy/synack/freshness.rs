@@ -47,8 +47,8 @@ impl Freshness {
         self.suspect = start..now + RETRANSMITTED_AFTER.end;
     }
 
-    /// Returns roughly when the kernel generated this SYN-ACK. Returns `None` if the SYN-ACK must be discarded, because
-    /// it is or could be a retransmission, or could be too old.
+    /// Records a SYN-ACK as seen, and returns roughly when the kernel generated it. Returns `None` if the SYN-ACK must be
+    /// discarded, because it is or could be a retransmission, or could be too old.
     pub fn admit(&mut self, answer: &SynAck, now: Instant) -> Option<Instant> {
         let key = (answer.client, answer.dest, answer.sequence_number());
         if self.seen.contains(&key) {

@@ -188,7 +188,8 @@ impl SynAckGate {
         let queue = queue.map(Arc::new);
         let serving = async {
             if queue.is_none() {
-                // The agent may lack raw sockets, which is no error until a SYN is forwarded.
+                // Open the raw sockets only when the first SYN arrives, because an agent that gets none need not have
+                // CAP_NET_RAW.
                 self.syns.arrival().await;
             }
             let reinjector = Reinjector::open(mask)?;
@@ -204,7 +205,8 @@ impl SynAckGate {
         if let Some(Err(e)) = self.lifecycle.run_until(Phase::is_retired, serving).await {
             tracing::error!("cannot pass on SYNs and SYN-ACKs, so new connections can fail until a restart: {e}");
         }
-        // A connection that still waits for its destination keeps the socket open, but the next process needs the group now.
+        // Leave the nflog group explicitly, because the next process needs it now, and connections that still wait for their
+        // destinations keep the socket open.
         if let Some(Err(e)) = queue.map(|queue| queue.stop_listening()) {
             tracing::warn!("cannot leave the SYN-ACKs to the next process: {e}");
         }
@@ -276,7 +278,8 @@ impl SynAckGate {
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
             Some(true) => true,
-            // The client retransmits its SYN, and the burst may have passed by then.
+            // Drop the SYN-ACK while the host has no room for the flow. The burst may have passed when the client retransmits its
+            // SYN.
             None if self.source.copier.admission.should_wait((None, client)) => return,
             None => !is_in_doubt && destinations.may_send_synack_early(mark, client, answer.dest, now),
         };

@@ -1,4 +1,5 @@
-//! Limits the streams that are opened for a mere SYN, so that a scan or a flood leaves streams for other clients.
+//! Limits the streams that are opened before their clients finish the handshake, so that a scan or SYN flood cannot take them
+//! all.
 
 use crate::permits::{Permit, Permits};
 use std::{net::IpAddr, sync::Arc};
@@ -8,7 +9,7 @@ const PER_CLIENT: usize = 256;
 /// dead hosts can then still find live ones.
 const PER_SERVER: usize = 2;
 const BEYOND_SHARES_MAX: usize = 1024;
-/// The limit for all clients together whose addresses may be forged.
+/// The limit on streams for all clients together that have never completed a handshake, and whose addresses may be forged.
 const UNPROVEN_MAX: usize = 4 * PER_CLIENT;
 
 pub(super) struct Shares {

@@ -10,10 +10,11 @@ use tokio::time::Instant;
 
 /// A client is reported once this many of its connections in a row to one server have stalled. A scanner moves on instead.
 const IN_A_ROW: usize = 4;
-/// The limit on the clients, and on the connections of each.
+/// The most clients that are tracked, and the most connections that are tracked for each.
 const TRACKED_MAX: usize = 64;
 const REMEMBERED_FOR: Duration = Duration::from_secs(300);
-/// A burst of connections or of loss is over within this time.
+/// A client is reported only if its handshakes have failed for this long, which rules out a short burst of connections or of
+/// loss.
 const LASTING: Duration = Duration::from_secs(10);
 
 struct Client {

@@ -35,7 +35,8 @@ pub(super) struct Course {
 }
 
 impl Target {
-    /// Takes over the session's preferred path, or the host's preferred uplink if that path is not direct.
+    /// Makes new connections use the address and uplink of the session's preferred path, or the host's preferred uplink if that
+    /// path is not direct. A change replaces the pool's connections.
     pub(super) fn follow_session(&self) {
         let report = self.connections.session(self.peer).unwrap_or_default();
         let of_host = self.egress.borrow().links.iter().flatten().next().map(|link| link.index);
@@ -50,8 +51,8 @@ impl Target {
         if uplink != of_host && course.uplink == of_host && sound.any(|known| matches!(known.path, Path::Udp { uplink, remote, .. } if uplink == of_host && Some(remote.ip()) == course.remote)) {
             return;
         }
-        // Without named uplinks, the session's first path may use another address than the existing connections, although the
-        // peer has not moved.
+        // Compare with the last working address only if uplinks are named. Otherwise the session's first path may use another
+        // address than the existing connections, although the peer has not moved.
         let before = course.remote.or(self.last_good().map(|addr| addr.ip()).filter(|_| report.is_bonded));
         let has_moved = remote.zip(before).is_some_and(|(now, before)| now != before);
         let has_changed = has_moved || uplink != course.uplink;
@@ -76,7 +77,8 @@ impl Target {
         if let Some(stream) = self.dial_known_detour().await {
             return Ok(stream);
         }
-        // A new process needs a moment to learn that the peer is behind NAT, where its addresses would only time out.
+        // Keep checking for a relay or reverse connection while dialling. A new process learns only after a moment that the peer
+        // is behind NAT, where its addresses would just time out.
         let late_detour = async {
             loop {
                 sleep(HEAD_START).await;
@@ -132,7 +134,7 @@ impl Target {
         }
     }
 
-    /// Connects by whichever uplink completes the TLS handshake first, which a captive portal cannot do.
+    /// Connects by whichever uplink completes the TLS handshake first. An uplink behind a captive portal never completes it.
     async fn connect(self: &Arc<Self>, addr: SocketAddr) -> Result<TlsStream, DialError> {
         let (mut uplinks, preferred) = (self.egress.borrow().interfaces_to(addr.ip()), lock(&self.course).uplink);
         if let [only] = uplinks[..] {

@@ -135,7 +135,7 @@ struct Ready {
     /// The idle connections, oldest first.
     streams: VecDeque<Idle>,
     wanted: usize,
-    /// Whether the pool is filled even without flows, and otherwise until when.
+    /// Whether the pool is kept filled even without flows. If not, it is filled only until `filled_until`.
     is_kept: bool,
     filled_until: Instant,
     /// The number of flows that asked the pool for a connection in the current period of two RTTs, and the start of
@@ -250,8 +250,9 @@ impl Pools {
         }
     }
 
-    /// Closes all pools but those for the current target peers of outgoing `tcp` and `auto` services. An automatic service
-    /// keeps an unused pool filled only if it is set to `tcp`, and its target is kept connected.
+    /// Closes all pools but those for the current target peers of outgoing `tcp` and `auto` services, and decides which stay
+    /// filled without flows. For an automatic service, that requires the transport `tcp` and a target that is not connected only
+    /// on demand.
     pub fn follow(&self, forwarding: &Forwarding) {
         let automatic =
             BTreeSet::from_iter(forwarding.routes().iter().filter(|route| route.automatic).map(|route| route.service));
@@ -261,7 +262,7 @@ impl Pools {
         {
             let is_ready =
                 service.transport == Transport::Tcp && self.detours.upkeep(service.target) != Upkeep::OnDemand;
-            // Only a TLS handshake shows whether a released peer supports tickets.
+            // Always keep a released peer's pool filled, because only a TLS handshake shows whether that peer supports tickets.
             *wanted.entry(service.target).or_default() |=
                 is_ready || !automatic.contains(id) || forwarding.released_peers.contains(&service.target);
         }
@@ -370,8 +371,8 @@ impl Target {
             self.taken.notify_one();
         }
         drop(ready);
-        // Reset-on-drop was off while the connection was idle, because its last stream's bytes might still have been in
-        // flight.
+        // Turn reset-on-drop back on. It was off while the connection was idle, because its last stream's bytes might still have
+        // been in flight.
         taken.inspect(|stream| drop(sockets::set_reset_on_drop(stream.tcp(), true)))
     }
 
@@ -458,7 +459,7 @@ impl Target {
     /// may be stuck on an unresponsive target peer.
     async fn dial_slot(&self) -> Option<SemaphorePermit<'_>> {
         if self.detours.serves(self.peer) {
-            // The measured RTT would be that of the intermediate host, not of the target peer.
+            // Do not throttle via a relay or reverse connection, where the measured RTT may be that of the intermediate host.
             return None;
         }
         let at_once = dials_at_once(lock(&self.ready).round_trip?);

@@ -90,11 +90,9 @@ pub(crate) struct TlsStream {
     sent: u64,
     /// The number of bytes sent in the current stream, counted after framing and encryption.
     sealed: usize,
-    /// The total bytes that the connection had carried when the current stream began, from which that stream's size is
-    /// computed.
+    /// The total bytes that the connection had carried when the current stream began, from which that stream's size is computed.
     carried_before: u64,
-    /// The size in bytes of the connection's largest stream so far, which indicates how far its congestion window has
-    /// grown.
+    /// The size in bytes of the connection's largest stream so far, which indicates how far its congestion window has grown.
     most_carried: u64,
     /// The value of `sent` at which congestion control restarts, if the connection has carried an earlier stream.
     restart_at: Option<u64>,
@@ -102,7 +100,8 @@ pub(crate) struct TlsStream {
     pub(super) usage: Option<UsageSource>,
     /// Whether this host has shut the socket down, after which a read looks as if the peer had sent a FIN.
     pub(super) is_abandoned: Arc<AtomicBool>,
-    /// The generation of the pool in which the connection may be used again.
+    /// The pool's generation when the connection was opened. It is reused only while that is unchanged, and never if this is
+    /// `None`.
     pub(super) generation: Option<u64>,
 }
 
@@ -174,8 +173,7 @@ impl TlsStream {
         self.most_carried
     }
 
-    /// Reads from the socket once, and writes the current stream's decrypted data to `out`. Returns the number of bytes
-    /// written.
+    /// Reads from the socket once, and writes the current stream's decrypted data to `out`. Returns the number of bytes written.
     fn poll_read(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
         with_sealed(|sealed| {
             let read = ready!(self.poll_socket(cx, &mut sealed[..wanted]))?;
@@ -278,8 +276,7 @@ impl TlsStream {
         }
     }
 
-    /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended
-    /// cleanly.
+    /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended cleanly.
     pub fn disable_reset_on_drop(&self) {
         // A failure here means that the connection has already closed.
         let _ = sockets::set_reset_on_drop(self.tcp(), false);
@@ -389,8 +386,8 @@ impl Carrier for TlsStream {
     }
 
     fn undelivered_bytes(&self) -> usize {
-        // Data that the target peer is still sending cannot delay the next stream, because the source peer decides
-        // where that stream begins.
+        // Once the source peer has sent its final frame, the target peer need not wait for acknowledgements. Its remaining data
+        // cannot delay the next stream, because the source peer decides where that stream begins.
         if self.is_exit() && self.is_over() {
             return 0;
         }
@@ -425,7 +422,8 @@ impl Carrier for TlsStream {
             return Poll::Pending;
         }
         with_plain(|plain| {
-            // A read may yield only TLS control records. The next stream can begin only after this one has finished.
+            // Read until the peer's final frame, an error or bytes of the next stream arrive. One read may yield only TLS control
+            // records.
             while !self.is_over()
                 && ready!(self.poll_read(cx, READ_BYTES, plain)).is_ok()
                 && !self.frames.as_ref().is_some_and(Frames::is_ahead)

@@ -18,7 +18,6 @@ use tokio::{
 /// hundred bytes.
 const HANDSHAKE_MAX_BYTES: usize = 16 << 10;
 
-/// The result of a TLS handshake.
 pub(crate) struct Secured {
     pub records: Records,
     /// The protocol that ALPN negotiated.

@@ -57,7 +57,7 @@ struct Ends {
     returns: bool,
     /// Whether a rule drops the packet for some of its possible addresses or ports.
     drops: bool,
-    /// The rule that the packet never gets past.
+    /// The rule that the packet never gets past, or `None` if it may reach the end of the chain.
     last: Option<DropPoint>,
 }
 

@@ -10,7 +10,7 @@ const CONNTRACK_STATE: u16 = 1;
 /// A flag of the iptables `conntrack` match that records that the rule was written as `-m state`. It adds no condition,
 /// so the firewall check ignores it.
 const CONNTRACK_STATE_ALIAS: u16 = 1 << 13;
-/// The `conntrack` match has another bit for untracked packets than nftables and the `state` match.
+/// The bit for untracked packets in the `conntrack` match. It differs from the one that nftables and the `state` match use.
 const CONNTRACK_UNTRACKED: u32 = 1 << 8;
 const MULTIPORT_PORTS_MAX: usize = 15;
 

@@ -73,7 +73,8 @@ fn obstacles_in(dump: Dump<'_>, samples: &[Sample]) -> Result<Vec<Obstacle>, Ker
             let ways = choices(&packet.enters_by).flat_map(|from| choices(&packet.leaves_by).map(move |to| (from, to)));
             let points: Option<Vec<_>> =
                 ways.map(|(from, to)| Evaluation::new(&rules, id, base, sample, from, to).drop_point()).collect();
-            // An accept rule at the latest point leaves a rule in force that blocks one of the interfaces.
+            // Report the latest of the interfaces' drop points, so that an accept rule put there overrides none of the earlier
+            // rules.
             if let Some(at) = points.into_iter().flatten().max() {
                 let family = match id.family {
                     NFPROTO_IPV4 => "ip",

@@ -114,7 +114,8 @@ impl<'a> ForeignRules<'a> {
         }
         for set in list(GETSET)? {
             let (key_bytes, flags) = (number(&set, 5) as usize, number(&set, 3));
-            // Each lookup allocates a key of this length. A lookup in a set that is left out has an unknown result.
+            // Leave out a set with an oversized key, because each lookup allocates one. A lookup in that set then has an unknown
+            // result.
             if key_bytes <= KEY_MAX_BYTES {
                 found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, elements: OnceCell::new() });
             }
@@ -151,11 +152,11 @@ impl<'a> ForeignRules<'a> {
         for message in messages.ok()? {
             for (_, element) in attributes(field(&message, 3).unwrap_or_default()) {
                 let is_start = attribute(element, 3).map_or(0, be32) & ELEMENT_INTERVAL_END == 0;
-                // A catch-all element has no key.
+                // A catch-all element has no key, so the whole set then counts as unreadable.
                 bounds.push((value(element, 1)?.to_vec(), is_start, verdict(element, 2)));
             }
         }
-        // The end of an interval comes before the start of an adjacent one.
+        // Sort by key. At equal keys, the end of one interval sorts before the start of the next.
         bounds.sort();
         let mut elements: Vec<Element> = vec![];
         for (key, is_start, verdict) in bounds {

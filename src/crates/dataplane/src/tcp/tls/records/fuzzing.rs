@@ -16,7 +16,6 @@ use tokio::sync::watch;
 /// call encrypts.
 const OVERHEAD_BYTES: usize = 1024;
 
-/// The TLS record layer of one end of the connection.
 pub struct End(Records);
 
 /// Returns a client and a server that have completed a handshake. Both use `key` as their identity.
@@ -41,7 +40,6 @@ pub fn connect(key: &SigningKey) -> Result<(End, End), Box<dyn Error>> {
 }
 
 impl End {
-    /// Encrypts application data.
     pub fn seal(&mut self, data: &[u8]) -> Vec<u8> {
         written(data.len(), |out| self.0.seal(data, out))
     }

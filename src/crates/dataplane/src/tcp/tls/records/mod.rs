@@ -25,8 +25,7 @@ const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const DATA: u8 = 23;
 const CLOSE_NOTIFY: [u8; 2] = [1, 0];
-/// The TLS KeyUpdate message that announces a new sending key without asking the peer to update its own key (RFC 8446
-/// §4.6.3).
+/// The TLS KeyUpdate message that announces a new sending key without asking the peer to update its own key (RFC 8446 §4.6.3).
 const KEY_UPDATE: [u8; 5] = [24, 0, 0, 1, 0];
 /// The TLS KeyUpdate message that also asks the peer to update its own sending key.
 const KEY_UPDATE_ASKING: [u8; 5] = [24, 0, 0, 1, 1];
