@@ -29,7 +29,7 @@ pub async fn connect(
     connect_by(addresses, port, attempt).await
 }
 
-/// Does [`connect`] with a function that makes the whole attempt for one address.
+/// Like [`connect`], but `attempt` both creates the socket and connects it to one address.
 pub async fn connect_by<F>(
     addresses: Vec<IpAddr>,
     port: u16,

@@ -148,7 +148,7 @@ async fn admit_and_handle(
         audit_context.object_name = audit::name_in(r.node(), &audit_context.path);
     }
     match r.target {
-        // A scraper may have no credential to act on behalf of, so the handler fetches the metrics itself.
+        // Proxying needs a credential, which a scraper may lack, so the handler fetches the peer's metrics itself.
         Some(_) if r.endpoint.access == Access::PublicUnlessInternal => handler(r).await,
         Some(target) => proxy::to_target(&r, target, deadline).await,
         None if r.endpoint.cancel_on_disconnect => handler(r).await,
@@ -189,7 +189,7 @@ fn too_large(max_bytes: usize) -> Refused {
 impl Request {
     /// Rejects an operator's request in plain HTTP from an address that `PLAIN_HTTP_FROM` does not list.
     fn check_plain_http(&self) -> Result<(), Refused> {
-        // A request that claims to be signed is never authenticated by an access token, so the claim gains nothing.
+        // Agents may use plain HTTP. A client gains nothing by claiming a signature, because its token is then ignored.
         let is_from_agent =
             self.endpoint.is_for_agents() || self.endpoint.is_for_operators() && signed::is_signed(&self.headers);
         let is_exempt = is_from_agent && self.target.is_none() && !self.headers.contains_key(HEADER_RECOVERY);
@@ -228,8 +228,7 @@ impl Request {
         taken.map_err(|wait| rate_limited(class.noun(), retry_after_s(wait)))
     }
 
-    /// Returns whether the request carries the recovery token. A wrong token is rejected and counts towards a rate
-    /// limit.
+    /// Returns whether the request carries the recovery token. A wrong token is rejected and counts towards a rate limit.
     fn recovery(&self) -> Result<bool, Refused> {
         let Some(offered) = self.headers.get(HEADER_RECOVERY) else { return Ok(false) };
         let now = self.node().env().clock.mono();
@@ -285,7 +284,7 @@ impl Request {
             Access::Client | Access::Scoped(_) | Access::ScopedOrForwarded(_) | Access::WriterOrForwarded => false,
         };
         if is_open || recovery {
-            // Among the public endpoints, only the bootstrap of a new agent depends on who the caller is.
+            // On a public endpoint, the recovery token identifies the caller only on a new agent, whose bootstrap depends on it.
             let is_known = recovery && (!is_open || self.node().entitlement().is_none());
             let caller = if is_known { Caller::Recovery } else { Caller::Anonymous };
             return Ok((caller, body));
@@ -337,7 +336,7 @@ impl Request {
             if self.key_of_sender(&claim)? != proved {
                 return Err(unauthorized(format!("the channel does not belong to {}", claim.sender)));
             }
-            // The license's effective time follows the clocks of the peers, so a wrong one must not get in.
+            // The timestamp is checked even on a channel, because a peer's wrong clock could otherwise move the license clock.
             check_clock(&claim)?;
             return Ok((claim, body));
         }

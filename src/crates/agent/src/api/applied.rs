@@ -52,13 +52,12 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
 }
 
-/// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to
-/// wait.
+/// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to wait.
 pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -> ApiResult {
     wait_for_own_policy(r, answer, None).await
 }
 
-/// Like [`wait_until_applied_locally`], and also checks that this host's policy still meets `intent`.
+/// Like [`wait_until_applied_locally`], and also reports if another change has overridden the policy edit `intent`.
 pub(super) async fn wait_for_own_policy(r: &Request, answer: ApiAnswer, intent: Option<Intent>) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;

@@ -34,8 +34,7 @@ pub(super) enum Access {
     /// A client whose token has the given scope may use the API endpoint, either directly or via a trusted peer that
     /// forwards the request (cluster.md §5).
     ScopedOrForwarded(Scope),
-    /// A client with any write scope may use the API endpoint, either directly or via a trusted peer that forwards the
-    /// request.
+    /// A client with any write scope may use the API endpoint, either directly or via a trusted peer that forwards the request.
     WriterOrForwarded,
     /// Only a trusted peer that has signed the request may use the API endpoint.
     Peer,
@@ -61,8 +60,7 @@ pub(super) enum Failover {
     /// A request to create a service may be retried on another agent only if its body names the source peer. Without
     /// that field, the agent that receives the request becomes the source peer.
     WithSourcePeer,
-    /// The request may be retried on another agent unless the `local` parameter restricts it to the agent that receives
-    /// it.
+    /// The request may be retried on another agent unless the `local` parameter restricts it to the agent that receives it.
     UnlessLocal,
 }
 
@@ -84,8 +82,7 @@ pub(super) struct Endpoint {
     pub(super) query: &'static [&'static str],
     /// The name of the OpenAPI schema of the request body, or `None` if the API endpoint ignores the body.
     pub(super) request: Option<&'static str>,
-    /// The error codes that are specific to this API endpoint, in addition to those that all similar endpoints can
-    /// return.
+    /// The error codes that are specific to this API endpoint, in addition to those that all similar endpoints can return.
     pub(super) codes: &'static [Code],
     pub(super) body_max_bytes: usize,
     pub(super) deadline: Duration,
@@ -150,7 +147,7 @@ impl Endpoint {
     /// Returns whether a client may ask this agent to proxy a request for this API endpoint to another peer, as
     /// `--peer` does (api.md §2).
     pub(super) fn is_proxied(&self) -> bool {
-        // The target would see the secret URL, even if it is a restricted member.
+        // Adding a webhook is never proxied, because the target peer, which may be a restricted member, would see its secret URL.
         if self.id == "addWebhook" {
             return false;
         }
@@ -163,8 +160,8 @@ impl Endpoint {
     pub(super) fn is_for_operators(&self) -> bool {
         !matches!(self.access, Access::Public | Access::PublicUnlessInternal | Access::Login | Access::Peer)
     }
-    /// Returns whether agents use this API endpoint for themselves, or health checks do. Agents of earlier releases can
-    /// do that only in plain HTTP.
+    /// Returns whether this API endpoint serves other agents or health checks. Such an endpoint must accept plain HTTP, because
+    /// agents of earlier releases use nothing else.
     pub(super) fn is_for_agents(&self) -> bool {
         use EndpointGroup::{Gossip, HandshakeKnownPeer, HandshakeNewPeer, Probe};
         matches!(self.group, Gossip | HandshakeKnownPeer | HandshakeNewPeer | Probe)

@@ -281,7 +281,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             GET "/v1/invitations", Read, Scoped(Admin), invitations::list;
                 listInvitations "List the invitations that this agent has created." [200 Json("InvitationList")]
                 failover: Never;
-            // Neither the cluster lock nor a read-only license may keep an operator from ending a leaked invitation.
+            // The group `Read` lets an operator revoke a leaked invitation despite the cluster lock or a read-only license.
             DELETE "/v1/invitations/{id}", Read, Scoped(Admin), invitations::revoke;
                 revokeInvitation "Revoke an invitation that this agent has created." [204 Nothing] query: DRY;
             GET "/v1/peers/{id}", Read, Scoped(PeersRead), peers::get;
@@ -432,7 +432,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("Site")] query: DRY, codes: &[Conflict], is_cluster_wide: true;
             GET "/v1/policy", Read, Scoped(ServicesRead), policy::get;
                 getPolicy "Get the policy that limits what this agent delivers." [200 Json("Policy")] failover: Never;
-            // Neither the cluster lock nor the license's state may keep root from closing its host.
+            // The group `License` lets root block access to its host despite the cluster lock or the license's state.
             PUT "/v1/policy", License, Scoped(Admin), policy::put;
                 setPolicy "Change or remove this agent's policy. This needs the recovery token of its host."
                 [200 Json("Policy")] query: WAIT, request: Some("SetPolicy"), needs_root: true, is_versioned: true,

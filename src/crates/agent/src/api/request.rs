@@ -37,7 +37,7 @@ pub(super) struct Connected {
     pub(super) source: IpAddr,
     pub(super) request_id: RequestId,
     pub(super) is_tls: bool,
-    /// The key that the caller has proved, if the request came on a channel.
+    /// The identity key that the calling peer proved in the TLS handshake, if the request came on a channel.
     pub(super) channel_key: Option<PublicKey>,
 }
 
@@ -56,7 +56,7 @@ pub(super) struct Request {
     pub(super) caller: Caller,
     pub(super) source: IpAddr,
     pub(super) is_tls: bool,
-    /// The key that the caller has proved, if the request came on a channel.
+    /// The identity key that the calling peer proved in the TLS handshake, if the request came on a channel.
     pub(super) channel_key: Option<PublicKey>,
     /// The peer to which this agent must proxy the request (`--peer`), or `None` if this agent serves the request
     /// itself.

@@ -218,7 +218,7 @@ async fn answer(
     let span = tracing::error_span!(parent: None, "request", %request_id);
     let Ok(mut response) = router.oneshot(request.map(Body::new)).instrument(span).await;
     lock(&api.counts).request(response.status());
-    // An idle link carries little else, so this response goes without the headers that change each time.
+    // Heartbeats are most of an idle link's traffic, so their responses omit `Date` and `X-Request-Id` to save bytes.
     let is_brief = is_short_heartbeat && response.status() == StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
     if !is_brief {

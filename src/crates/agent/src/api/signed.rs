@@ -59,7 +59,7 @@ pub(super) struct Claim {
     pub(super) timestamp: UnixTime,
 }
 
-/// The headers that prove a [`Claim`] in plain HTTP. A channel needs none.
+/// The headers that prove a [`Claim`] in plain HTTP. On a channel, the TLS handshake has already proved the sender.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Signed {
     pub(super) claim: Claim,

@@ -40,7 +40,8 @@ where
     }
 }
 
-/// Like [`write()`], for a change of this host's services, site or uplinks, which may have to be undone.
+/// Like [`write()`], for a change of this host's services, site or uplinks. It also records a remote change so that it can be
+/// undone, and afterwards saves the fail-closed routes in `guards.json`.
 pub(super) async fn configure<T, F>(r: &Request, f: F) -> Result<T, Refused>
 where
     T: Send + 'static,
@@ -60,9 +61,9 @@ pub(super) fn requester(r: &Request) -> Requester {
 
 /// Returns whether the request is a remote change, which is undone if it cuts this host off (operations.md §6).
 ///
-/// A request that a peer has passed on is always remote. One that comes directly from another machine is remote only if
-/// it changes the uplinks. Other changes only affect routes, and no route captures the agent's own connections. Even then
-/// it is not remote if no confirming peer is healthy: the host is cut off already, and somebody is probably repairing it.
+/// A request that a peer has passed on is always remote. One that comes directly from another machine is remote only if it
+/// changes the uplinks, because other changes affect only routes, which never capture the agent's own connections. It is also not
+/// remote if no peer that could confirm it is healthy: the host is cut off already, and somebody is probably repairing it.
 async fn is_remote(r: &Request, own: PeerId) -> Result<bool, Refused> {
     if matches!(r.caller, Caller::Forwarded { .. }) {
         return Ok(true);

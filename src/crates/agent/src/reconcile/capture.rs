@@ -1,5 +1,5 @@
-//! Decides once how this host captures TCP, and how it delivers it (operations.md §2). Afterwards only the operator changes
-//! these settings.
+//! Chooses this host's capture mode and delivery mode once, and saves them (operations.md §2). Afterwards only the operator
+//! changes them.
 
 use super::{
     desired::Desired,
@@ -100,7 +100,8 @@ impl CaptureSetting {
         lock(&self.state).tunnel_failure.clone()
     }
 
-    /// Gives each setting a value if it has none.
+    /// Records whether the IP tunnel works, and chooses the capture and delivery modes if the store lacks them. The choice is
+    /// provisional until the tunnel has started or failed, and is then saved.
     pub(super) async fn settle(&self, host: Situation<'_>, report: &Report) {
         if !host.desired.data_plane_runs {
             return;
@@ -134,7 +135,7 @@ impl CaptureSetting {
         }
         let delivery = lock(&self.state).unsaved_delivery;
         let Some((capture, delivery)) = self.unsaved().zip(delivery) else { return };
-        // The operator may have set a value meanwhile.
+        // The operator may have set a mode meanwhile, so a stored value is kept.
         let saving = self.store.write(move |tx| {
             tx.set_tcp_capture(tx.tcp_capture()?.unwrap_or(capture))?;
             tx.set_delivery_mode(tx.delivery_mode()?.unwrap_or(delivery))
@@ -168,7 +169,7 @@ impl CaptureSetting {
     }
 }
 
-/// Returns the capture mode for a host that may have a reason against `forward`, and logs the decision to `report`.
+/// Returns `input` if there is a `reason` against the capture mode `forward`, and else `forward`. Logs the choice to `report`.
 fn choose_capture(reason: Option<String>, report: Option<&Report>) -> TcpCapture {
     match (&reason, report) {
         (_, None) => {}
@@ -199,7 +200,8 @@ fn choose_delivery(reason: Option<String>, report: Option<&Report>) -> DeliveryM
 }
 
 impl Situation<'_> {
-    /// Returns whether the firewall drops any traffic of the incoming routes if it sees their TCP and their real clients.
+    /// Returns whether the firewall would drop any traffic that this host delivers if the delivery mode were `forward`, in which
+    /// the forward and input chains see TCP too, and see the clients' real addresses.
     async fn may_lose_deliveries(&self) -> Result<bool, KernelError> {
         let is_local = |target| Some(target) == self.desired.local;
         let routes = Traffic::of(self.desired.services.iter().filter(|s| s.body.targets().any(is_local)));
@@ -208,7 +210,7 @@ impl Situation<'_> {
         }
         self.kernel.check_firewall_is_readable().await?;
         let (gateway, mut needs) = (Gateway::read(self.kernel, self.mask).await?, vec![]);
-        // A wide route also leads to the LANs within it.
+        // A wide route also covers the LANs within it, so each of those is sampled separately.
         let lans = || gateway.with_role(Role::Lan).flat_map(|lan| &lan.attached);
         let parts = routes.iter().flat_map(|route| {
             let within = lans().filter(|lan| route.dest.contains(*lan)).take(NETWORKS_MAX);
@@ -217,7 +219,7 @@ impl Situation<'_> {
         let is_source = self.desired.services.iter().any(|s| is_local(s.body.source_peer_id));
         for (route, protocol) in parts.flat_map(|route| [(route.clone(), TCP), (route, UDP)]) {
             let (route, [servers, _]) = (&route, gateway.servers_of(&route));
-            // A host with routes of its own may be a hub for any destination that is not among its networks.
+            // If this host is also a source peer, it may send remote traffic back into the tunnel, so sample that too.
             let onward = (is_source && gateway.towards(route.dest).is_none()).then(|| gateway.tunnel.clone());
             let forwarded = [servers].into_iter().chain(onward);
             let forwarded = forwarded
@@ -259,8 +261,8 @@ impl Situation<'_> {
         }
     }
 
-    /// Returns whether forwarding would take all TCP of one address family from the clients. A firewall that still
-    /// admits one LAN keeps the other interfaces out on purpose.
+    /// Returns whether, in the capture mode `forward`, the firewall would block all TCP of one address family from some kind of
+    /// interface. If a LAN still passes, uplinks and virtual interfaces are not checked: they are taken to be blocked on purpose.
     async fn would_lose_tcp(&self) -> Result<bool, KernelError> {
         self.kernel.check_firewall_is_readable().await?;
         let gateway = Gateway::read(self.kernel, self.mask).await?;
@@ -279,7 +281,8 @@ impl Situation<'_> {
         Ok(false)
     }
 
-    /// Returns whether any connection of the clients behind these interfaces would still pass, or `None` if none does now.
+    /// Returns whether any TCP connection from the interfaces with this role would still pass the firewall in the capture mode
+    /// `forward`. Returns `None` if none passes in the mode `input` either.
     async fn keeps_tcp(&self, gateway: &Gateway, routes: &[&Traffic], role: Role) -> Result<Option<bool>, KernelError> {
         let mut flows = vec![];
         for attachment in gateway.with_role(role) {

@@ -26,8 +26,7 @@ use std::{
     sync::Arc,
 };
 
-/// The condition reason for a service whose traffic is still captured but cannot be delivered until its target peer
-/// responds.
+/// The condition reason for a service whose traffic is still captured but cannot be delivered until its target peer responds.
 pub const TARGET_UNREACHABLE: &str = "TARGET_UNREACHABLE";
 
 /// The input of one reconciler pass: everything that determines the state of the kernel and the engines.
@@ -89,12 +88,13 @@ impl Desired {
         Self { services, paths, ..Self::idle(Some(local)) }.with_peers(trusted)
     }
 
-    /// A host that is in no cluster is the source of every service here, because it has only those saved in `guards.json`.
+    /// Returns whether this host is the service's source peer. That is always true of a host that is in no cluster, because its
+    /// only services are its own fail-closed ones from `guards.json`.
     pub(super) fn is_source_of(&self, service: &Service) -> bool {
         self.local.is_none_or(|local| service.body.source_peer_id == local)
     }
 
-    /// Applies the options of the services, and takes the direct routes out of them.
+    /// Records the services' options in the desired state, and moves the direct routes from `services` to `direct_routes`.
     pub(super) fn apply_options(&mut self, local: PeerId, options: OptionsByService) {
         for Service { id, body, .. } in &mut self.services {
             let Some(options) = options.get(id) else { continue };
@@ -184,8 +184,7 @@ impl Marks {
         Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect(), avoided: BTreeSet::new() }
     }
 
-    /// Returns the assignment of fwmarks to services, keyed by mark, so that the saved form cannot give one mark to two
-    /// services.
+    /// Returns the assignment of fwmarks to services, keyed by mark, so that the saved form cannot give one mark to two services.
     pub(super) fn by_mark(&self) -> BTreeMap<u32, ServiceId> {
         self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
     }
@@ -265,8 +264,7 @@ impl Skipped {
     }
 }
 
-/// Compiles the desired state into firewall rules and engine configuration. The function is pure except that it updates
-/// `marks`.
+/// Compiles the desired state into firewall rules and engine configuration. The function is pure except that it updates `marks`.
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
     let local = |peer| Some(peer) == desired.local;
     let ours = |s: &&Service| local(s.body.source_peer_id) || local(s.body.target_peer_id);
@@ -428,8 +426,8 @@ pub(super) fn capture(route: &CompiledRoute, marks: &Marks) -> Option<Capture> {
     Some(marked(route, marks.of(route.service)?))
 }
 
-/// Returns the captures with the routes of the `inactive` fail-closed services among them, or `None` if there are no such
-/// routes. Those that come after all active routes are left out, because nothing could take their traffic.
+/// Returns the captures of the active routes, merged in order with the routes of the `inactive` fail-closed services, or `None`
+/// if either kind is missing. An inactive route after the last active one is left out, because no route could take its traffic.
 fn with_blocking_routes<'a>(
     active: &Forwarding,
     inactive: impl Iterator<Item = &'a Service>,
@@ -482,8 +480,8 @@ pub(super) fn without_listener(captures: &[Capture], intercept: Intercept) -> BT
 /// Returns the IP address, protocol and port of every API and data plane listener of the other peers, as far as their
 /// addresses are known. Traffic to these listeners is never captured (dataplane.md §8).
 ///
-/// An endpoint is only a peer's claim. It therefore counts neither for a restricted member, nor inside a network that a
-/// fail-closed route names. The agent's own sockets are exempt by their fwmark.
+/// A peer can claim any endpoint, and could so exempt traffic from encryption. The endpoints of restricted members are therefore
+/// ignored, as are those inside a network that a fail-closed route names. The agent's own sockets are exempt by their fwmark.
 fn peer_sockets(desired: &Desired, guards: &[Capture]) -> BTreeSet<PeerSocket> {
     let mut sockets = BTreeSet::new();
     for (_, path) in desired.peers.iter().filter(|(peer, _)| !peer.is_restricted()) {

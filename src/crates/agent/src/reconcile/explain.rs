@@ -47,8 +47,7 @@ pub enum Reason {
     LessPreferred(CompiledRoute, Criterion),
     /// The route's nftables rules are not installed in the kernel, for the given reason.
     Inactive(String),
-    /// The route is the best match, but the packet is exempt from capture, for example because it is addressed
-    /// to this host.
+    /// The route is the best match, but the packet is exempt from capture, for example because it is addressed to this host.
     Excluded,
     /// The route is the best match, but the engine for the packet's protocol, which is the TCP proxy or the IP tunnel,
     /// is not available on this host.
@@ -79,8 +78,7 @@ pub struct Explanation {
     pub outcome: CaptureVerdict,
     /// The routes that `routes explain` considered for the packet, in evaluation order.
     pub candidates: Vec<Candidate>,
-    /// The message that says that the target peer is unreachable, if that is true of the service that captures the
-    /// packet.
+    /// The message that says that the target peer is unreachable, if that is true of the service that captures the packet.
     pub trouble: Option<String>,
 }
 
@@ -423,7 +421,7 @@ mod tests {
                     }
                     (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(explained.winner().is_none()),
                     (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(explained.winner().is_none()),
-                    // A forwarded SYN shares the routes of datagrams, so a rule must exempt a family without a listener.
+                    // A forwarded SYN meets the capture rules for datagrams, so a rule must exempt a family without a listener.
                     (CaptureVerdict::NotCaptured(why), Verdict::Excluded(_))
                         if ruleset.device_for_tcp(entry).is_some() && flow.protocol == TCP && plane(&ruleset, &flow).is_err() =>
                     {

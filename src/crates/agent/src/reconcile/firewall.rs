@@ -45,8 +45,8 @@ fn key(capture: &Capture) -> impl Ord + use<> {
     (service, route, source, dest, ports, interface)
 }
 
-/// Returns the routes that the step `Shrink` removes, if the new ruleset adds any. Their traffic may be moving to one of those,
-/// so it is dropped until the new rules are in place.
+/// Returns the routes that the step `Shrink` removes, or none if the new ruleset adds no route. Their traffic may be moving to an
+/// added route, so the caller drops it until the new rules are in place.
 fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture> {
     let kept: BTreeSet<_> = kept.captures.iter().map(key).collect();
     let is_kept = |capture: &Capture| kept.contains(&key(capture));
@@ -55,7 +55,7 @@ fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture>
     old.captures.iter().filter(|capture| has_additions && !is_kept(capture)).cloned().collect()
 }
 
-/// Installs both locks of the fail-closed routes, for a ruleset from [`Ruleset::guards_alone`]. If one fails, the other is
+/// Installs the nftables rules and the routing lock for a ruleset from [`Ruleset::guards_alone`]. If one fails, the other is
 /// still installed. The replies from `server_ports` pass the routing lock even if no server listens there yet.
 pub(crate) async fn install_guards(
     kernel: &dyn Kernel,
@@ -123,7 +123,8 @@ impl Firewall {
         let Some(control) = kernel.leak_control() else { return Ok(false) };
         let before = self.lock.take();
         let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
-        // The rules for a lost device stay. A reply through its successor could otherwise offload its flow with the plain route.
+        // If the tunnel's device has disappeared, its rules stay in the lock. Otherwise a reply that arrives through the
+        // recreated device could make the kernel offload its flow with the plain route.
         let tunnel = ruleset.tunnel.clone().or_else(|| self.adaptation.lost_device.clone());
         let ruleset = &Ruleset { tunnel, ..ruleset.clone() };
         let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports));
@@ -182,12 +183,12 @@ impl Firewall {
         Ok(neighbours::fits(applied, &kernel.read_neighbours().await?))
     }
 
-    /// Removes the nftables rules, and leaves the two locks of fail-closed services (`ON_STOP=clear`).
+    /// Removes the nftables rules (`ON_STOP=clear`), but keeps the drop rules and the routing lock of fail-closed services.
     pub async fn clear(&mut self, kernel: &dyn Kernel, may_have_guards: bool) -> Result<(), KernelError> {
         let server_ports = std::mem::take(&mut self.server_ports);
         match std::mem::take(self).applied.map(|applied| applied.guards_alone()) {
             Some(Some(guards)) => install_guards(kernel, &guards, server_ports).await,
-            // This process has written no rules, so any guards are those of the boot or of an earlier agent.
+            // This process has written no rules, so it keeps any fail-closed rules from the boot or an earlier agent.
             None if may_have_guards => Ok(()),
             _ => kernel.remove_tables().await,
         }

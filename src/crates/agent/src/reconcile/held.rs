@@ -1,5 +1,5 @@
-//! Presents the held networks (sites.md §1) to the reconcilers as a fail-closed service that is never active. It also
-//! turns the stored guards into rules.
+//! Presents the held networks (sites.md §1) to the reconcilers as a fail-closed service that is never active. It also turns the
+//! guards, which are the fail-closed routes saved in `guards.json`, into rules.
 
 use super::{Desired, Marks, compile, neighbours};
 use crate::store::{Exclusions, Guards};
@@ -10,12 +10,12 @@ use arctic_core::{
 use arctic_host::kernel::{Intercept, MarkMask, Neighbours, Ruleset};
 use std::collections::BTreeSet;
 
-/// No real service has this id, because an id begins with the time of its creation.
+/// Returns the id of the service that stands for the held networks. No real id is zero, because it begins with a timestamp.
 pub(super) fn id() -> ServiceId {
     ServiceId::from_bytes([0; 16])
 }
 
-/// Returns a state that carries nothing, and drops what failed closed when the host had its database.
+/// Returns the desired state of a host that has lost its database. It carries nothing, and drops the traffic of the saved guards.
 pub(super) fn without_database(guards: &Guards) -> Desired {
     let services = guards.services().into_iter().chain(service(guards.peer_id, &guards.dropped_networks())).collect();
     Desired { services, own_networks: guards.site.left_out.clone(), ..Desired::idle(None) }
@@ -31,7 +31,7 @@ pub(crate) fn stored_ruleset(
     let mut desired = without_database(guards);
     desired.own_networks.extend(&exclusions.own_networks);
     let mut compiled = compile(&desired, mask, Intercept::default(), &mut Marks::default());
-    // The agent reports the findings once it runs.
+    // The returned findings are ignored here, because the agent reports them once it runs.
     neighbours::complete(&mut compiled, found, None);
     Ruleset { peers: exclusions.peers(), ..compiled.ruleset }.guards_alone()
 }

@@ -15,7 +15,7 @@ use arctic_host::{
 /// needed by a service.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
-    // A duplicate must not answer its peers, or their sessions could stay with it instead of the original.
+    // An agent with a duplicate identity keeps its tunnel closed, or peers could keep their sessions with it, not the original.
     compiled.forwarding.ip_tunnel = allowed && !desired.contested;
     if !allowed || compiled.forwarding.services.is_empty() {
         return;

@@ -30,7 +30,7 @@ pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Optio
     findings
 }
 
-/// Returns the priority of Arctic's first policy rules. The routing lock needs room behind them.
+/// Returns the priority of Arctic's first policy rules. With fail-closed routes, it leaves room for the routing lock after them.
 pub(super) fn place_for(ruleset: &Ruleset, found: &Neighbours) -> u32 {
     let (place, _) = place_before(&found.rules, ruleset.mask);
     if ruleset.guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }

@@ -95,7 +95,8 @@ impl PlainFlows {
         })
     }
 
-    /// Takes note of new rules. It reclaims the open flows that they must apply to, and remembers the others.
+    /// Records that new rules are installed. Of the open flows that bypass them, it takes datagram flows and fail-closed
+    /// connections away from plain routing. The other TCP connections may stay there, and are remembered in `older`.
     pub async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
         let coverage = Arc::new(coverage);
         let before = self.coverage.clone();
@@ -112,8 +113,8 @@ impl PlainFlows {
         Ok(())
     }
 
-    /// Reclaims the flows that have taken plain routing while the rules were damaged, and returns how many TCP connections
-    /// had left unencrypted. Those of fail-closed routes had not, because the other lock stopped them.
+    /// Ends or recaptures the flows that took plain routing while the rules were damaged, and returns how many TCP connections
+    /// had left unencrypted. Fail-closed ones are not counted, because the drop rules or the routing lock stopped them.
     pub async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
         let Some(coverage) = &self.coverage else { return Ok(0) };
         let mut escaped = bypassing(kernel, coverage).await?;
@@ -130,7 +131,7 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
     let Some(control) = kernel.leak_control().filter(|_| has_routes) else { return Ok(vec![]) };
     let shared = coverage.clone();
     let mut flows = control.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
-    // The rules capture every datagram of a client, unless it is offloaded or looks like a reply.
+    // A datagram flow can bypass the rules only if it is offloaded or looks like a reply, so all others are skipped.
     flows.retain(|open| open.flow.protocol == TCP || open.is_reversed || coverage.adaptation.has_flowtable);
     if flows.is_empty() {
         return Ok(vec![]);
@@ -139,8 +140,8 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
     let own: BTreeSet<IpAddr> = host.addresses().collect();
     let has_own = flows.iter().any(|open| own.contains(&open.flow.source));
     let sockets = if has_own { control.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
-    // With br_netfilter, conntrack also has the flows that only cross a bridge. The rules mark them, except in the capture mode
-    // `input`, which captures no TCP from a bridge.
+    // With br_netfilter, conntrack also lists flows that only cross a bridge, which are no leaks. The rules mark them, except in
+    // the capture mode `input`, which captures no TCP from a bridge. In that mode they are recognised here by their source.
     let has_bridges = host.links.values().any(|link| link.is_bridge() && link.name != arctic_host::kernel::DEAD_END);
     let routed = host.links.values().filter(|link| !link.is_bridge()).flat_map(|link| link.set_addresses());
     let routed: Vec<IpNet> = routed.collect();
@@ -172,7 +173,8 @@ async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]
 /// Says in a log line or an event that `count` connections were ended.
 pub(crate) fn describe_escaped(count: u64) -> String {
     if count == 0 {
-        // Conntrack sees no packets while no table needs it. The rules reset such a connection at its next segment.
+        // A count of 0 does not prove that nothing escaped, because conntrack tracks no packets while no table needs it. The
+        // rules reset such an untracked connection at its next segment.
         return "any connection that opened unencrypted in the meantime is ended".to_owned();
     }
     let connections = if count == 1 { "connection" } else { "connections" };

@@ -5,8 +5,7 @@ use super::status::{Reconciler, ReconcilerStatus};
 use arctic_core::model::UnixTime;
 use std::collections::BTreeMap;
 
-/// Logs one line for a reconciler. The arguments are the level, the reconciler, the text and any further `tracing`
-/// fields.
+/// Logs one line for a reconciler. The arguments are the level, the reconciler, the text and any further `tracing` fields.
 macro_rules! log {
     ($level:ident, $reconciler:expr, $text:expr $(, $($field:tt)+)?) => {{
         let (component, reconciler) = ($reconciler.component(), $reconciler.text());
@@ -75,7 +74,7 @@ impl Report {
         self.skipped = now;
     }
 
-    /// Does the same for the objects that are applied, but do not work as they should.
+    /// Replaces the set of objects that are applied but do not work as they should, and logs the differences.
     pub fn degraded(&mut self, now: BTreeMap<String, String>) {
         self.log_changes("degraded", &self.degraded, &now);
         self.degraded = now;

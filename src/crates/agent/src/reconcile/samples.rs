@@ -25,7 +25,7 @@ pub const TUNNEL_PREFIX: &str = "arctic-tun";
 /// How the managers of containers and virtual machines name their interfaces.
 const VIRTUAL_PREFIXES: [&str; 9] = ["docker", "podman", "cni", "virbr", "lxc", "lxdbr", "incusbr", "cali", "flannel"];
 
-/// The index and the name of each of some interfaces.
+/// A list of interfaces, each as its index and its name.
 pub type Interfaces = Vec<(u32, String)>;
 
 /// What an interface leads to, as far as its routes and its name tell.
@@ -47,7 +47,7 @@ pub struct Attachment {
     pub role: Role,
     /// The networks on the link.
     pub attached: Vec<IpNet>,
-    /// Those networks, and then the ones that are routed through the interface.
+    /// The networks on the link, followed by those that are routed through the interface.
     pub networks: Vec<IpNet>,
 }
 
@@ -67,7 +67,7 @@ impl Attachment {
         } else if !facts.default_routes.is_empty() {
             Role::Uplink
         } else if networks.is_empty() {
-            // The firewall sees a bridge or a bond, and not its ports.
+            // An interface without networks is skipped. It may be a port of a bridge or a bond, which the firewall does not see.
             return None;
         } else if link.mac.is_none() || is_docker_network || VIRTUAL_PREFIXES.iter().any(|p| name.starts_with(p)) {
             Role::Virtual
@@ -114,8 +114,8 @@ impl Traffic {
         Family::of(self.dest.addr())
     }
 
-    /// Returns the destination, or one remote address in place of a default route. Rules for local servers and for
-    /// reserved networks say nothing about such a route.
+    /// Returns the destination to sample. For a default route it is one remote address, because the firewall's rules for local
+    /// servers and reserved networks would otherwise distort the result.
     pub fn remote_dest(&self) -> IpNet {
         if is_default_route(self.dest) { stranger(self.family()) } else { self.dest }
     }
@@ -240,7 +240,7 @@ impl Gateway {
         Some(vec![known.map_or((0, name.clone()), |found| found.id.clone())])
     }
 
-    /// Returns what must pass for a TCP connection of the clients on `from`.
+    /// Returns the sample packets that the firewall must accept for a TCP connection from clients on the interfaces `from`.
     pub fn connection(&self, traffic: &Traffic, from: &Interfaces, capture: TcpCapture) -> Vec<Need> {
         let Some(syn) = traffic.packet(TCP, from.clone(), self.tunnel.clone()) else { return vec![] };
         let input = |mark| SamplePacket { hook: BarrierHook::Input, mark, leaves_by: vec![], ..syn.clone() };
@@ -260,7 +260,7 @@ impl Gateway {
         }
     }
 
-    /// Returns the SYN of the same connection by plain routing.
+    /// Returns the SYN of a client on `from` as the firewall would see it under plain routing, leaving by an uplink.
     pub fn plain_connection(&self, traffic: &Traffic, from: &Interfaces) -> Vec<Need> {
         let syn = traffic.packet(TCP, from.clone(), self.interfaces(&[Role::Uplink]));
         Vec::from_iter(syn.map(|syn| Need::new(Leg::IntoTunnel, SampleStage::First, syn)))

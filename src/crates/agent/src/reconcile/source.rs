@@ -19,8 +19,7 @@ use tokio::sync::watch;
 /// The reason why the reconcilers must run another pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// The desired state may have changed since it was last read. If it has not, the reconcilers write nothing to the
-    /// kernel.
+    /// The desired state may have changed since it was last read. If it has not, the reconcilers write nothing to the kernel.
     State,
     /// A full reconciler pass was requested, whether or not the desired state has changed.
     Asked,
@@ -35,7 +34,7 @@ pub trait Source: Send + 'static {
     fn sites(&self) -> Result<SiteMap, StoreError> {
         Ok(SiteMap::default())
     }
-    /// Returns the networks that this host offers, if it keeps the addresses of their clients.
+    /// Returns the networks that this host offers if their servers are to see the real addresses of remote clients.
     fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
         Ok(None)
     }
@@ -129,7 +128,8 @@ impl Source for StoreSource {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
-            // Only the source peer says that a route leads to a public address of this host, so the endpoints must confirm it.
+            // Only the source peer claims that a route leads to a public address of this host, so an address is kept only if one
+            // of this host's own endpoints has it.
             let endpoints = v.peer(local)?.map(|own| own.all_endpoints()).unwrap_or_default();
             desired.public_addresses.retain(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
             desired.own_networks = v.own_site()?.left_out;

@@ -37,7 +37,8 @@ pub(super) fn rules_for(
     device: Option<Tunnel>,
 ) -> (Ruleset, TcpEntry) {
     let ruleset = compiled.ruleset.clone();
-    // The probes for the firewall need the device too. With it, the mode `input` would capture datagrams that nothing carries.
+    // The probes with which a target peer tests its firewall need the device too. In the capture mode `input` it is added only if
+    // no route captures, because the rules would then also capture datagrams, which the tunnel does not carry.
     let has_probes = is_judging_target(compiled) && (capture == TcpCapture::Forward || ruleset.captures.is_empty());
     if has_probes && ruleset.tunnel.is_none() && device.is_some() {
         return (Ruleset { tunnel: device, ..ruleset }, TcpEntry::ForwardOnlyTcp);

@@ -26,7 +26,7 @@ pub enum Upkeep {
     OnDemand,
     /// It stays open if the peer shares a service with this host.
     Ready,
-    /// It stays open if this host has any service, because first contacts pass through it.
+    /// It stays open if this host has any service, because the peer is an anchor, which relays the first packets to other peers.
     Relay,
 }
 
@@ -191,11 +191,9 @@ pub struct MeasuredStream {
 pub struct Carried {
     pub bytes_to_target: u64,
     pub bytes_to_source: u64,
-    /// The current throughput from the source peer to the target peer in bits per second, averaged over the last few
-    /// seconds.
+    /// The current throughput from the source peer to the target peer in bits per second, averaged over the last few seconds.
     pub bps_to_target: u64,
-    /// The current throughput from the target peer to the source peer in bits per second, averaged over the last few
-    /// seconds.
+    /// The current throughput from the target peer to the source peer in bits per second, averaged over the last few seconds.
     pub bps_to_source: u64,
 }
 
@@ -223,7 +221,7 @@ pub struct ServiceTraffic {
 }
 
 impl ServiceTraffic {
-    /// Returns a number that changes whenever the service carries traffic or tries to.
+    /// Returns a sum of the counters, which changes whenever the service carries traffic or tries to.
     pub fn activity(&self) -> u64 {
         let Self { carried, attempted, tunnel_packets, tunnel_drops, refused, .. } = self;
         let counters = [&carried.bytes_to_target, &carried.bytes_to_source, attempted, tunnel_packets];
@@ -249,8 +247,7 @@ pub struct FlowEnds {
     pub destination: SocketAddr,
 }
 
-/// A flow that the data plane reports, which is one TCP connection or the datagrams between one client and one
-/// destination.
+/// A flow that the data plane reports, which is one TCP connection or the datagrams between one client and one destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow {
     /// The flow's ID, which is unique among all flows since the data plane started.
@@ -380,8 +377,7 @@ pub struct Dialled {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NotOpened {
-    /// Where the test connection through a service failed: `agent` (this agent), `path`, `target` (the target peer) or
-    /// `server`.
+    /// Where the test connection through a service failed: `agent` (this agent), `path`, `target` (the target peer) or `server`.
     pub by: &'static str,
     /// The reason why the test connection failed, as the label value that the metrics use.
     pub reason: &'static str,
@@ -406,7 +402,7 @@ pub trait Questions: Send + Sync + 'static {
     /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
     fn choice(&self, peer: PeerId) -> Option<Choice>;
-    /// Does [`Self::choice`] for the flows of any class.
+    /// Like [`Self::choice`], for the flows of the given traffic class.
     fn choice_for_class(&self, peer: PeerId, _class: TrafficClass) -> Option<Choice> {
         self.choice(peer)
     }
@@ -417,7 +413,7 @@ pub trait Questions: Send + Sync + 'static {
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
     /// Tells `auto` whether UDP is throttled on the path to a target peer.
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>);
-    /// Returns what the path machine knows about each peer with which a session is open or wanted.
+    /// Returns the state of the paths to each peer with which a session is open or wanted.
     fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
         BTreeMap::new()
     }
@@ -425,7 +421,7 @@ pub trait Questions: Send + Sync + 'static {
     fn session(&self, _peer: PeerId) -> Option<SessionReport> {
         None
     }
-    /// Makes the session with a peer test its paths for the next second, on behalf of traffic that takes them outside it.
+    /// Makes the session with a peer probe its paths for the next second, even if it has no traffic of its own to send.
     fn watch_paths(&self, _peer: PeerId) {}
     /// Keeps the session with a peer open for another minute.
     #[doc(hidden)]
@@ -433,7 +429,8 @@ pub trait Questions: Send + Sync + 'static {
     /// Tells the data plane that [`Detours::upkeep`] has changed for some peer.
     #[doc(hidden)]
     fn on_upkeep_changed(&self) {}
-    /// Charges the memory budget until the result is dropped. Returns `None` instead if `is_optional` and memory is scarce.
+    /// Takes bytes from the memory budget until the returned guard is dropped. If `is_optional` is set and memory is scarce, it
+    /// takes nothing and returns `None`.
     #[doc(hidden)]
     fn charge_memory(&self, _bytes: usize, _is_optional: bool) -> Option<Box<dyn Send>> {
         Some(Box::new(()))
@@ -441,22 +438,21 @@ pub trait Questions: Send + Sync + 'static {
     /// Tells the data plane that [`Detours::relays`] or [`Detours::neighbour_address`] has changed for a peer.
     fn on_detours_changed(&self, _peer: PeerId) {}
 
-    /// Reports that the TCP connections to a peer may lead through a relay that new flows should not use.
+    /// Tells the data plane that a relayed channel to a peer has opened or ended, so that it renews its pooled TCP connections.
     fn on_relay_changed(&self, _peer: PeerId) {}
     /// Tells the data plane this host's uplinks.
     fn set_host_uplinks(&self, _uplinks: HostUplinks) {}
-    /// The agent no longer calls this, but [`Self::set_host_uplinks`].
+    /// Unused: the agent calls [`Self::set_host_uplinks`] instead.
     fn set_uplinks(&self, _uplinks: Vec<Uplink>) {}
-    /// The agent no longer calls this, but [`Self::sessions`].
+    /// Unused: the agent calls [`Self::sessions`] instead.
     fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
         Default::default()
     }
-    /// The agent no longer calls this, but [`Self::watch_paths`].
+    /// Unused: the agent calls [`Self::watch_paths`] instead.
     fn probe_uplinks(&self) {}
     /// Returns the number of connections that would not survive a reload.
     fn ending(&self) -> u64;
-    /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new
-    /// agent process.
+    /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new agent process.
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
@@ -468,8 +464,8 @@ pub trait Questions: Send + Sync + 'static {
     fn tunnel_loss(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
         Box::pin(async { None })
     }
-    /// Starts a test call with a peer, in the session or, with `is_direct`, in plain UDP beside it. The result lists the
-    /// packets sent so far, and the call ends when it is dropped.
+    /// Starts a simulated voice call with a peer, through the session or, with `is_direct`, in plain UDP that bypasses it. The
+    /// returned watch lists the packets sent so far, and dropping it ends the call.
     fn test_call(
         &self,
         _peer: PeerId,

@@ -17,10 +17,10 @@ use tokio::{
 
 pub use crate::kernel::BoxFuture;
 
-/// The usable uplinks of this host, for the sockets whose uplink no session chooses.
+/// A watch on the usable uplinks of this host. Sockets that do not belong to a session choose their uplink from it.
 pub type EgressWatch = watch::Receiver<Egress>;
 
-/// Returns the uplinks of a host that names none.
+/// Returns the watch for a host on which the operator has named no uplinks.
 pub fn no_uplinks() -> EgressWatch {
     watch::Sender::default().subscribe()
 }
@@ -77,13 +77,14 @@ pub trait Net: Send + Sync + 'static {
     /// Counts a TCP connection as traffic with `peer`, from its first packet until it is dropped. The stream can no
     /// longer be converted to its socket afterwards. Any other kind of stream is left alone.
     fn meter(&self, _stream: &mut BoxStream, _peer: PeerId, _meter: &Arc<UsageMeter>) {}
-    /// Returns a function that tells for how long a TCP connection has had no acknowledgement, and how many retransmits
-    /// and probes it has sent meanwhile. Call this before [`Self::meter`], and the function only while the stream exists.
+    /// Returns a function that tells for how long a TCP connection has had no acknowledgement, and how many retransmits and
+    /// probes it has sent meanwhile. Call this method before [`Self::meter`], and call the returned function only while the
+    /// stream exists.
     #[doc(hidden)]
     fn watch_silence(&self, _stream: &BoxStream) -> Box<dyn Fn() -> Option<(Duration, u8)> + Send> {
         Box::new(|| None)
     }
-    /// Works like [`Self::connect`], but only through one uplink. It fails if the routing table decides for the endpoint.
+    /// Like [`Self::connect`], but only through one uplink. It fails if the endpoint is not reached by that uplink.
     fn connect_by<'a>(&'a self, _to: &'a Endpoint, _uplink: InterfaceId) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(async { Err(io::ErrorKind::Unsupported.into()) })
     }
@@ -103,8 +104,8 @@ pub trait Net: Send + Sync + 'static {
         Box::pin(async { false })
     }
 
-    /// Returns the index of an interface by which a connection has succeeded since the last call, after a more preferred
-    /// uplink had failed it. That is no proof of the interface, because a captive portal accepts connections too.
+    /// Returns and clears the index of an interface through which a connection succeeded after failing on a more preferred
+    /// uplink. That does not prove that the interface reaches the Internet, because a captive portal accepts connections too.
     fn take_fallback_uplink(&self) -> Option<u32> {
         None
     }

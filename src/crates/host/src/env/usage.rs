@@ -1,4 +1,4 @@
-//! Collects what the traffic with each peer uses of the network, from all sockets and engines of an agent.
+//! Counts how much network traffic is exchanged with each peer, across all sockets and engines of an agent.
 
 use arctic_core::model::{UsageByPeer, lock};
 use std::{
@@ -10,9 +10,9 @@ use std::{
 };
 use tokio::sync::watch;
 
-/// Adds what a socket or an engine has used since the last call.
+/// A callback that adds a socket's or an engine's traffic since its last call to the given totals.
 type Collect = Box<dyn FnMut(&mut UsageByPeer) + Send>;
-/// A source is empty once its [`UsageSource`] has been dropped.
+/// The callback of one socket or engine. It becomes `None` when its [`UsageSource`] is dropped.
 type Source = Mutex<Option<Collect>>;
 
 #[derive(Default)]
@@ -43,7 +43,7 @@ impl UsageMeter {
         UsageSource { meter: self.clone(), id }
     }
 
-    /// Returns what has been used since the last call. This makes a system call for each TCP connection.
+    /// Returns the traffic since the last call, and resets the counts. This makes a system call for each TCP connection.
     pub fn take(&self) -> UsageByPeer {
         // Connections must be able to open and close meanwhile, so the list is not kept locked.
         let sources: Vec<_> = lock(&self.sources).values().cloned().collect();
@@ -54,7 +54,7 @@ impl UsageMeter {
         used
     }
 
-    /// Waits until there is something to measure.
+    /// Waits until the first source has been registered. Before that, there is no traffic to measure.
     pub async fn first_source(&self) {
         let _ = self.has_had_source.subscribe().wait_for(|had| *had).await;
     }

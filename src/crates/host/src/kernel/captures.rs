@@ -1,11 +1,11 @@
 //! Compiles captures into nftables rules. A few captures become one rule each, in order. Many captures become maps, so
 //! that a packet needs only a few lookups however many there are (dataplane.md §7).
 //!
-//! After the interface and the presence of each CIDR, the order of routes compares prefix lengths. The order therefore
-//! splits into tiers, and within a tier no two different networks of a family overlap. Each tier is one map from
-//! networks to the chain of a service, and tiers with longer prefixes come first. If several routes have the same
-//! networks, the first one gets the map entry and the others never match. Routes with ports come first in their tier, and
-//! are always rules.
+//! Routes are ordered by their interface, then by which CIDRs they have, and then by prefix length. The sorted list thus splits
+//! into tiers of equal prefix lengths, within which no two different networks of a family overlap. Each tier is one map from
+//! networks to the chain of a service, and tiers with longer prefixes come first. If several routes have the same networks, the
+//! first one gets the map entry and the others never match. Routes with ports come first in their tier, and are never put in
+//! maps.
 
 use super::{
     Capture, Family,
@@ -87,7 +87,7 @@ struct Part<'a> {
 }
 
 impl Part<'_> {
-    /// Returns one rule, or one for each entry of the route's ports that the action can apply to.
+    /// Returns one rule for a route without ports, or else one for each port entry. An action for TCP gets only the TCP entries.
     fn rules(&self, with_interface: bool) -> Vec<Rule> {
         if self.capture.ports.is_any() {
             return vec![self.rule(with_interface)];
@@ -117,14 +117,12 @@ impl Part<'_> {
         Rule { matches, action: self.take.action.clone(), comment: self.capture.to_string() }
     }
 
-    /// Returns the route's source and destination prefix lengths. Routes with the same lengths can share one nftables
-    /// map.
+    /// Returns the route's source and destination prefix lengths. Routes with the same lengths can share one nftables map.
     fn lengths(&self) -> (Option<u8>, Option<u8>) {
         (self.capture.source.map(|n| n.prefix_len()), self.capture.dest.map(|n| n.prefix_len()))
     }
 
-    /// Returns what the route matches as an nftables map entry, or `None` if it matches all packets of its address
-    /// family.
+    /// Returns what the route matches as an nftables map entry, or `None` if it matches all packets of its address family.
     fn place(&self) -> Option<(Key, Covers)> {
         Some(match (self.capture.source, self.capture.dest) {
             (Some(source), Some(dest)) => (Key::SourceAndDest(self.family), Covers::Nets(source, dest)),

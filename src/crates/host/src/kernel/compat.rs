@@ -1,4 +1,5 @@
-//! The released form of the nftables tables, whose enums cannot get the hooks, matches and actions that `program` has.
+//! The public types for nftables tables that earlier releases exposed. Adding variants to their enums would break compatibility,
+//! so newer hooks, matches and actions exist only in `program`.
 
 use super::{ChainKind, Family, Key, Ruleset, Set, Shape, TcpEntry, program};
 use ipnet::IpNet;

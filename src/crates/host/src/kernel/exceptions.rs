@@ -1,7 +1,7 @@
 //! The traffic that wide routes leave to plain routing (dataplane.md §8).
 //!
-//! A packet that matches an exception jumps to a chain with only the routes that do not yield to it. An exception can
-//! therefore never take traffic from a narrower route, or from a fail-closed one.
+//! A route yields to an exception if it leaves the packets that match the exception to plain routing. Such a packet jumps to a
+//! chain with only the routes that do not yield, so an exception never takes traffic from a narrower or a fail-closed route.
 
 use super::{
     Action, Capture, Chain, Covers, Elements, Family, Jump, Key, LOOPBACK, MarkMask, Match, Rule, Ruleset, Set, Shape,
@@ -28,7 +28,7 @@ pub struct Selector {
     pub interface: Option<String>,
     /// The value and the mask of another program's fwmark.
     pub mark: Option<(u32, u32)>,
-    /// Whether the packets of this host are left out.
+    /// Whether the selector matches only forwarded packets, and none that this host sends itself.
     pub is_only_forwarded: bool,
 }
 
@@ -41,7 +41,7 @@ impl Selector {
         self.mark.is_none_or(|(value, _)| value == 0)
     }
 
-    /// The caller cannot know which fwmark another program would give the packet, so it is assumed to have none.
+    /// Returns whether the selector matches `packet`. The fwmark that another program would set is unknown, and is taken to be 0.
     fn selects(&self, packet: &Arriving<'_>) -> bool {
         self.source.is_none_or(|net| net.contains(&packet.source))
             && self.dest.is_none_or(|net| net.contains(&packet.to.ip))
@@ -162,15 +162,16 @@ impl Exceptions {
         is_in_scope && !capture.blocks() && !self.fail_closed.contains(&capture.service)
     }
 
-    /// Returns why a packet that `captures` match takes plain routing nevertheless, if it does.
+    /// Returns the cause of the exception that leaves a packet to plain routing, or `None` if no exception matches the packet or
+    /// a matching route in `captures` does not yield to it.
     pub fn cause_for(&self, captures: &[Capture], packet: &Arriving<'_>) -> Option<Cause> {
         let exception =
             self.list.iter().filter(|(selector, _)| selector.selects(packet)).max_by_key(|found| Scope::of(found))?;
         self.all_yield(captures, packet, Scope::of(exception)).then_some(exception.1)
     }
 
-    /// Returns whether a tracked flow may be exempt. Conntrack has neither the interface nor the fwmark of its packets, so
-    /// every exception that names one is assumed to apply.
+    /// Returns whether an exception might leave a tracked flow to plain routing. Conntrack records neither the interface nor the
+    /// fwmark of the flow's packets, so an exception's conditions on those two are assumed to match.
     pub fn may_exempt(&self, captures: &[Capture], source: IpAddr, to: Destination) -> bool {
         let packet = Arriving { source, to, interface: None, is_own: false };
         let widened = |selector: &Selector| Selector { interface: None, mark: None, ..selector.clone() };
@@ -186,7 +187,8 @@ impl Exceptions {
         matching.all(|capture| capture.interface.is_none() && self.yields(capture, scope))
     }
 
-    /// Returns the routes that also apply to a socket which is bound to an interface, unless all of them do.
+    /// Returns the routes that still capture the traffic of a socket that is bound to an interface. Returns `None` if no route
+    /// yields to the host's own routing, because such sockets then need no special rules.
     pub(super) fn for_bound_sockets<'a>(&self, captures: &'a [Capture]) -> Option<Vec<&'a Capture>> {
         let kept =
             captures.iter().filter(|capture| capture.interface.is_none() && !self.yields(capture, Scope::Defaults));
@@ -198,7 +200,7 @@ impl Exceptions {
 pub(super) struct Routes<'a> {
     pub ruleset: &'a Ruleset,
     pub exceptions: &'a Exceptions,
-    /// The rules for an exempt packet that no route has taken.
+    /// The rules to apply last, to a packet that matches an exception or a local network and that no route has captured.
     pub last: Vec<Rule>,
 }
 

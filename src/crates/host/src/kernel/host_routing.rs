@@ -12,7 +12,7 @@ pub struct HostRouting {
     pub routes: Vec<HostRoute>,
     /// The policy rules before that of the main table, unless a [`Selector`] cannot express them.
     pub rules: Vec<HostRule>,
-    /// The upstream name servers that may answer only the provider's customers.
+    /// The host's upstream name servers. They may answer only the provider's customers, so queries to them keep plain routing.
     pub name_servers: Vec<IpAddr>,
 }
 

@@ -10,7 +10,6 @@ const ALIAS_PREFIX: &str = "arctic:";
 /// The `IFLA_INFO_KIND` of the links that Arctic creates.
 pub const MACVLAN: &str = "macvlan";
 
-/// A MAC address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Mac(pub [u8; 6]);
 

@@ -17,8 +17,8 @@ pub struct OpenFlow {
 /// The part of a kernel that decides where packets go without Arctic's nftables rules. A simulated kernel routes no packets,
 /// so it has none.
 pub trait LeakControl: Send + Sync {
-    /// Makes the routing lock match `lock`, without a moment in which a route of both the old and the new lock is open.
-    /// Returns whether anything changed, apart from the source addresses and MTUs that the lock copies from plain routing.
+    /// Makes the kernel's routing lock match `lock`. Traffic that both the old and the new lock stop never gets through. Returns
+    /// whether anything changed, apart from the source addresses and MTUs that the lock copies from plain routing.
     fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>>;
 
     /// Returns the ports on which TCP servers of this host listen for other hosts. An ephemeral port counts only if its
@@ -28,7 +28,7 @@ pub trait LeakControl: Send + Sync {
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
-    /// Returns which of the features for judging deliveries the kernel has.
+    /// Returns which optional kernel features are available for letting the host's firewall filter the traffic from the tunnel.
     fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>>;
 
     /// Returns the selected entries of the connection tracking table, except those of closed TCP connections.
@@ -43,7 +43,7 @@ pub trait LeakControl: Send + Sync {
     fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>>;
 }
 
-/// Does [`LeakControl::delivery_support`] for any kernel. A simulated one lacks no feature.
+/// Calls [`LeakControl::delivery_support`] if the kernel implements it. A simulated kernel is taken to have every feature.
 pub async fn delivery_support(kernel: &dyn Kernel) -> Result<DeliverySupport, KernelError> {
     match kernel.leak_control() {
         Some(control) => control.delivery_support().await,

@@ -47,8 +47,8 @@ pub(super) fn adopt(mask: MarkMask) -> Rule {
     )
 }
 
-/// Like [`adopt`], but also marks a connection that the proxy opens from a client's address. The server's segments then
-/// stay on this host even if the server runs here or the socket has closed, instead of following the route to the client.
+/// Like [`adopt`], but also marks a connection that the proxy opens with a client's address as its source. The mark keeps the
+/// server's segments from being routed to the real client, even if the server runs on this host or the socket has closed.
 pub(super) fn adopt_outgoing(mask: MarkMask) -> Rule {
     let mut rule = adopt(mask);
     rule.matches.retain(|condition| *condition != Match::NotOpening);

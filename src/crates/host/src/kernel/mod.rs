@@ -86,8 +86,7 @@ pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 /// How long the nftables liveness element lasts after its last refresh. The rules capture traffic only while this
 /// element exists, so they stop if the agent dies (dataplane.md §7).
 pub const LIVENESS_TIMEOUT: Duration = Duration::from_secs(9);
-/// How often the agent refreshes the nftables liveness element, which tells the capture rules that the agent is
-/// running.
+/// How often the agent refreshes the nftables liveness element, which tells the capture rules that the agent is running.
 pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 
 /// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
@@ -154,8 +153,7 @@ pub trait Kernel: Send + Sync + 'static {
     /// may have been applied, so call it again.
     fn set_interface<'a>(&'a self, interface: &'a Interface) -> BoxFuture<'a, Result<InterfaceChange, KernelError>>;
 
-    /// Removes the link `name` if Arctic created it. This also succeeds if the link is missing or belongs to another
-    /// program.
+    /// Removes the link `name` if Arctic created it. This also succeeds if the link is missing or belongs to another program.
     fn remove_interface<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), KernelError>>;
 
     /// Opens a raw socket for DHCP on the named link.
@@ -199,7 +197,7 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { Ok(vec![]) })
     }
 
-    /// Returns the nftables chains of other programs that drop each sample. A simulated kernel has none.
+    /// Returns the nftables chains of other programs that would drop any of the sample packets. A simulated kernel has none.
     #[doc(hidden)]
     fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
         Box::pin(async { Ok(vec![]) })
@@ -222,13 +220,14 @@ pub trait Kernel: Send + Sync + 'static {
         Box::pin(async { false })
     }
 
-    /// Makes plain IPv4 routing take the default route of this interface, or the host's own choice again.
+    /// Makes plain IPv4 routing use the default route of the given interface. `None` restores the host's own choice of route.
     #[doc(hidden)]
     fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async { Ok(()) })
     }
 
-    /// Sets whether the IPv6 aliases get a default route if those of the host apply only to certain sources.
+    /// If `on` is set, adds a default route for the tunnel's IPv6 alias addresses on a host whose own default routes apply only
+    /// to certain source prefixes. Otherwise removes that route.
     #[doc(hidden)]
     fn route_aliases(&self, _on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async { Ok(()) })

@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, ops::RangeInclusive};
 pub const POLICY_PLACES: RangeInclusive<u32> = 8..=10_000;
 /// The priority of the rules that apply only if no table of the host has a route. It follows `main` and `default`.
 pub const POLICY_LAST_RESORT: u32 = 61_000;
-/// The most rules at that priority. The kernel searches them one by one.
+/// The maximum number of rules with the priority 61000. It is limited because the kernel searches them one by one.
 const LAST_RESORTS_MAX: usize = 256;
 /// The numbers of Arctic's routing tables.
 pub const POLICY_TABLES: RangeInclusive<u32> = 610..=619;
@@ -34,8 +34,7 @@ pub enum PolicyRule {
     /// The rule `to <net> lookup <table>`. At the priority 61000 it also has `fwmark 0`, so that it never leads the
     /// agent's own sockets into the tunnel.
     LookupDest { net: IpNet, table: u32 },
-    /// A policy rule that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a
-    /// rule.
+    /// A policy rule that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a rule.
     Unknown,
 }
 
@@ -52,8 +51,7 @@ pub enum PolicyItem {
         table: u32,
         device: u32,
     },
-    /// A kernel route that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such
-    /// a route.
+    /// A kernel route that has Arctic's protocol number but not a form that Arctic writes. The reconciler deletes such a route.
     UnknownRoute {
         family: Family,
         table: u32,
@@ -86,8 +84,7 @@ impl PolicyRouting {
     /// Returns the policy rules and kernel routes that `ruleset` needs. An address family for which the TCP proxy has
     /// no listener gets none, because the kernel rejects IPv6 rules and routes if IPv6 is disabled.
     ///
-    /// Policy rules cover only the mark numbers up to the highest one in use, and skip unused numbers that other
-    /// programs match.
+    /// Policy rules cover only the mark numbers up to the highest one in use, and skip unused numbers that other programs match.
     pub fn needed_by(ruleset: &Ruleset) -> Self {
         let heard = |family: &Family| ruleset.intercept.of(*family).is_some();
         Self { items: Family::BOTH.into_iter().filter(heard).flat_map(|family| items(ruleset, family)).collect() }
@@ -117,7 +114,8 @@ fn items(ruleset: &Ruleset, family: Family) -> Vec<PolicyItem> {
 /// Returns the rules that give the host a route to the captured networks if it has no other. Without any route, a program's
 /// `connect` fails before nftables sees a packet, and even a loose `rp_filter` drops the IPv4 replies from the tunnel.
 fn last_resorts(ruleset: &Ruleset, family: Family) -> impl Iterator<Item = PolicyItem> {
-    // IPv6 has no `rp_filter`, so a route for only some of the traffic leaves the rest its error "network unreachable".
+    // IPv6 has no `rp_filter` to satisfy, so an IPv6 route that is limited to a source or to ports gets no rule. The traffic that
+    // it does not capture then still fails with "network unreachable".
     let needs_rule = |c: &&Capture| !c.blocks() && (family == Family::V4 || c.source.is_none() && c.ports.is_any());
     let networks = ruleset.captures.iter().filter(needs_rule).filter_map(|c| c.dest);
     let networks = networks.filter(|net| Family::of(net.addr()) == family && !is_default_route(*net));

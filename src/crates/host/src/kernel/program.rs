@@ -83,8 +83,7 @@ pub enum Elements {
 pub enum Key {
     /// The interface on which the packet arrived.
     Interface,
-    /// A key of an nftables map: the packet's source address, truncated to the prefix length that all networks in the
-    /// map share.
+    /// A key of an nftables map: the packet's source address, truncated to the prefix length that all networks in the map share.
     Source(Family, u8),
     Dest(Family, u8),
     SourceAndDest(Family),
@@ -174,8 +173,7 @@ pub enum Match {
         value: u32,
         mask: u32,
     },
-    /// The mark of the packet's socket satisfies `mark & mask == value`. The rules of other software cannot overwrite
-    /// this mark.
+    /// The mark of the packet's socket satisfies `mark & mask == value`. The rules of other software cannot overwrite this mark.
     SocketMark {
         value: u32,
         mask: u32,
@@ -208,8 +206,7 @@ pub enum Match {
     DestNotForwarded,
     /// Matches a packet that `DestNotForwarded` does not match, which is a unicast packet for another host.
     DestForwarded,
-    /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address
-    /// family.
+    /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address family.
     PeerSocket(Family),
     EnteredBy(String),
     EnteredByBridge,
@@ -269,19 +266,18 @@ pub enum Match {
     NotAlive,
 }
 
-/// Where a rule finds the address that it gives a packet from the tunnel.
+/// Where a rule finds the source address that it writes into a packet from the tunnel.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Origin {
-    /// The packet is a probe, which has its client's address in a TCP option.
+    /// The packet is a SYN with which the agent tests the host's firewall, and carries the client's address in a TCP option.
     Probe,
-    /// The map that [`Action::LearnClient`] fills. If the map lacks the packet's source, the next rule follows.
+    /// The address is in the map that [`Action::LearnClient`] fills. If the map lacks the packet's source, the next rule runs.
     Announcement,
     /// The source of the connection's first packet.
     Connection,
 }
 
-/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority` and the
-/// jumps.
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority` and the jumps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
@@ -325,12 +321,11 @@ pub enum Action {
         value: u32,
         mask: u32,
     },
-    /// Gives the packet a source address of this host. An input chain has no outgoing interface to take it from, and uses
-    /// the packet's destination unless that is a broadcast or anycast address. Its rule must have a [`Match::Source`].
-    /// The source port is random in an input chain, and if that match names the onward network.
+    /// Gives the packet a source address of this host. An input chain has no outgoing interface to take it from, and uses the
+    /// packet's destination unless that is a broadcast or anycast address. There the rule must have a [`Match::Source`]. The
+    /// source port is randomized in an input chain, and also if that match names a network within `onward_network`.
     Masquerade,
-    /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from
-    /// masquerading it.
+    /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from masquerading it.
     KeepSource(Family),
     /// Passes a copy of the packet, with its connection mark, to the process that listens on this nflog group, and
     /// drops the original. Arctic uses this to hold back SYN-ACKs.

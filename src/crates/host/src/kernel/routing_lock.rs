@@ -11,8 +11,8 @@
 //! | +5, +6 | Fragments and ICMP, in which routing sees no ports, are locked if a route with ports might cover them. |
 //! | +7 | The target of the rules that skip the lock. It looks up an empty table. |
 //!
-//! The dead end is a device that discards every packet. A `blackhole` route would make `connect` fail before the firewall
-//! rules could capture the connection, so such routes only stand behind those of the device.
+//! The dead end is a device that discards every packet. A `blackhole` route would make `connect` fail before the firewall rules
+//! could capture the connection, so such routes serve only as a fallback in case the routes to the device disappear.
 
 use super::{Capture, Family, ForeignRule, LOOPBACK, POLICY_PLACES, Ruleset};
 use arctic_core::{
@@ -28,18 +28,18 @@ use std::{
 
 /// The name of the device to which the routing lock leads.
 pub const DEAD_END: &str = "arctic-guard";
-/// Holds the destinations of the routes that have no other condition, so that any number of them costs one lookup.
+/// The routing table for fail-closed routes that match only a destination. Any number of them costs one lookup.
 const TABLE_DESTINATIONS: u32 = 613;
-/// Holds the destinations of the other routes. Each of those has a policy rule with its conditions.
+/// The routing table for the other fail-closed routes. Each has a policy rule that checks its source, ports or interface.
 const TABLE_CONDITIONAL: u32 = 614;
-/// Leads into the tunnel's device or, while that is unusable, to loopback, where the firewall rules drop the packet. It serves
-/// every route, not only those that fail closed.
+/// The routing table that leads into the tunnel's device or, while that is unusable, to loopback, where the firewall rules drop
+/// the packet. It is used for every route, not only for those that fail closed.
 pub const TABLE_INTO_TUNNEL: u32 = 615;
 pub const TABLE_EMPTY: u32 = 619;
-/// The routing tables that belong to the routing lock. Release 0.4.0 empties them and deletes their rules.
+/// The routing tables of the routing lock. After a downgrade, release 0.4.0 empties them and deletes their rules.
 pub const LOCK_TABLES: [u32; 4] = [TABLE_DESTINATIONS, TABLE_CONDITIONAL, TABLE_INTO_TUNNEL, TABLE_EMPTY];
 
-/// The distance of each group of rules from `Ruleset::place`.
+/// The offset of each group's rule priority from `Ruleset::place`.
 const SKIP_MARKED: u32 = 1;
 const LOCK_INTERFACES: u32 = 2;
 const SKIP_EXCLUDED: u32 = 3;
@@ -102,8 +102,7 @@ pub struct RoutingLock {
 }
 
 impl RoutingLock {
-    /// Returns the lock for the fail-closed routes of `ruleset`. The replies of the host's TCP servers on `server_ports`
-    /// pass it.
+    /// Returns the lock for the fail-closed routes of `ruleset`. The replies of the host's TCP servers on `server_ports` pass it.
     pub fn needed_by(ruleset: &Ruleset, server_ports: &BTreeSet<u16>) -> Self {
         let mut lock = Self::default();
         for family in Family::BOTH {
@@ -138,8 +137,8 @@ pub(super) fn exempt_mark(ruleset: &Ruleset) -> u32 {
     ruleset.mask.own() & !ruleset.mask.tunnel_bit()
 }
 
-/// Returns the latest priority for Arctic's first policy rules at which the routing lock still precedes the rules of other
-/// programs. The lock cannot precede a rule whose priority leaves no room for it.
+/// Returns the highest priority number for Arctic's first policy rules at which the routing lock, which follows them, still
+/// precedes the rules of other programs. A rule whose number is too low to leave room for the lock is ignored.
 pub fn latest_place_of_lock(rules: &[ForeignRule]) -> u32 {
     let deciding = rules.iter().filter(|rule| rule.table != Some(TABLE_LOCAL));
     let places = deciding.filter_map(|rule| rule.priority.checked_sub(END + 1)).filter(|place| *place > 0);
@@ -196,8 +195,9 @@ impl Builder<'_> {
         if self.family == Family::V6 {
             self.add(0, LockSelector { leaves_by: Some(device.to_owned()), ..LockSelector::default() }, lookup);
         }
-        // Under a route for everything, the firewall rules let the host's own marked datagrams leave by an uplink, because
-        // their socket may be bound to it. Those of other sockets must therefore never fall through to the main table.
+        // Under a route for everything, the firewall rules let the host's own marked datagrams leave by an uplink, because their
+        // socket may be bound to it. They would not stop a leak from an unbound socket either, so these policy rules keep its
+        // datagrams from falling through to the main table.
         if ruleset.captures.iter().any(Capture::is_for_everything) {
             for (value, mask) in ruleset.mark_blocks() {
                 let mark = Some((value | ruleset.mask.tunnel_bit(), mask));
@@ -276,7 +276,7 @@ impl Builder<'_> {
         if guard.ports.is_any() {
             return self.add(distance, selector.clone(), lookup);
         }
-        // An ICMP error about a carried flow has no ports either, and quotes the flow's payload.
+        // An ICMP error about a carried flow has no ports, like a fragment. It quotes the flow's payload, so ICMP is locked too.
         let icmp = if self.family == Family::V4 { ICMP } else { ICMP_V6 };
         self.add(LOCK_FRAGMENTS, LockSelector { protocol: Some(icmp), ..selector.clone() }, lookup);
         for (protocol, range) in guard.ports.entries() {
@@ -304,8 +304,8 @@ impl LockRule {
         Self { selector, ..self.clone() }
     }
 
-    /// Returns a copy of another program's rule for the packets that have passed `lock`, if the rule compares Arctic's bits of
-    /// the fwmark. Those bits are no longer zero, so the rule itself would miss such a packet.
+    /// Returns a copy of another program's rule that matches packets with the exempt mark of `lock`, if the rule requires
+    /// Arctic's bits of the fwmark to be zero. The exempt mark sets those bits, so the original rule would miss such a packet.
     pub fn for_exempt_packets(&self, lock: &RoutingLock) -> Option<Self> {
         let (value, mask) =
             self.selector.mark.filter(|(value, mask)| mask & lock.mark_bits != 0 && value & lock.mark_bits == 0)?;

@@ -1,4 +1,4 @@
-//! The questions that the agent asks about the host's firewall, and their answers.
+//! Sample packets, for which the agent evaluates the host's firewall rules without sending them, and the rules that drop them.
 
 use super::{Barrier, SamplePacket};
 
@@ -9,7 +9,7 @@ pub struct Sample {
     pub stage: SampleStage,
     /// Whether the destination port is unknown, so that the packet stands for every port.
     pub any_port: bool,
-    /// Whether an input or forward chain counts even if it drops only some of the addresses or ports.
+    /// Whether an input or forward chain is reported even if it drops only some of the sample's addresses or ports.
     pub any_drop: bool,
 }
 
@@ -41,7 +41,7 @@ pub struct Obstacle {
 /// The point of a base chain that the sample does not get past. An earlier point compares as less.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DropPoint {
-    /// `number` counts from 1, as iptables does. A rule that `jumps` leaves the verdict to another chain.
+    /// A rule whose position `number` counts from 1, as in iptables. If `jumps` is set, the drop is in a chain that it jumps to.
     Rule {
         number: usize,
         handle: u64,

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 /// The kernel's default for `tcp_comp_sack_delay_ns`, and the value that Arctic sets.
 const SACK_DELAY_DEFAULT_NS: u32 = 1_000_000;
 const SACK_DELAY_NS: u32 = 4_000_000;
-/// The same for `tcp_comp_sack_rtt_percent`. Kernels without that setting always use Arctic's value.
+/// The default and Arctic's value for `tcp_comp_sack_rtt_percent`. Kernels without that setting behave as with Arctic's value.
 const SACK_RTT_PERCENT_DEFAULT: u32 = 33;
 const SACK_RTT_PERCENT: u32 = 5;
 
@@ -36,8 +36,8 @@ pub enum HostSetting {
     /// own, which can overload a narrow return path. There is no socket option for this. A value other than the
     /// kernel's default is the operator's choice, and is kept.
     FewerSacks,
-    /// Keeps that delay a small part of the RTT. On a short path it would otherwise make the sender's bursts overflow a
-    /// shallow queue.
+    /// Limits the SACK delay that `FewerSacks` raises to a small part of the RTT. On a short path, the delay would otherwise make
+    /// the sender's bursts overflow a shallow queue.
     PromptSacks,
 }
 
@@ -91,8 +91,7 @@ impl HostSetting {
         self.facts().2
     }
 
-    /// Returns whether the sysctl's effective value `value` already meets Arctic's needs, so that it need not be
-    /// changed.
+    /// Returns whether the sysctl's effective value `value` already meets Arctic's needs, so that it need not be changed.
     pub fn is_served_by(&self, value: u32) -> bool {
         (self.facts().3)(value)
     }

@@ -64,7 +64,7 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
     if r.caller == Caller::Recovery || config.may_bootstrap(client) {
         return Ok(());
     }
-    // Scripts rely on this error to recognise an agent that is already set up, whichever address they connect from.
+    // An agent that is already bootstrapped says so before it refuses the address, because scripts rely on that error.
     r.node().cluster().membership.check_unbootstrapped()?;
     let reason = match (&config.bootstrap_from, config.api_access) {
         (Some(_), _) => "the agent's BOOTSTRAP_FROM setting does not list this address",

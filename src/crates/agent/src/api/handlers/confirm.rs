@@ -124,8 +124,8 @@ pub(in crate::api) async fn begin(r: Request) -> ApiResult {
     let id = id.unwrap_or_else(|| format!("cfm_{:032x}", r.api.fork_rng().u128()));
     let deadline = now.plus(Duration::from_secs(within_s));
     let pending = transaction::write(&r, move |tx| {
-        // While the agent is catching up after a restore, a revert would overwrite newer state from peers with the
-        // state in the backup.
+        // The request is refused while the agent is catching up after a restore, because a revert would overwrite newer state
+        // from peers with the state in the backup.
         tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {

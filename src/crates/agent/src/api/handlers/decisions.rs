@@ -15,7 +15,7 @@ pub(super) struct Policies {
     members: BTreeMap<PeerId, PolicyPeer>,
     of_hosts: BTreeMap<PeerId, Policy>,
     of_cluster: Option<Policy>,
-    /// The addresses in the endpoints of each member. Its other addresses are known only to itself.
+    /// The IP addresses in the endpoints of each member. A member may have more addresses, which this agent cannot know.
     addresses: BTreeSet<(PeerId, IpAddr)>,
     pub offerers: Offerers,
 }

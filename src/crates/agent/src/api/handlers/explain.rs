@@ -41,8 +41,8 @@ pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
     Ok(ApiAnswer::ok(&sorted(&explained))?.with_fields(sorted(&DecisionsView { policy_decisions })))
 }
 
-/// Returns between which peers a packet would travel. It starts at this host, which routes it to `routed_to`, unless its
-/// source address is at another site.
+/// Returns the peers between which a packet would travel. Normally that is from this host to `routed_to`, the target of its
+/// route. If the source address belongs to another site, the packet starts at that site's peer instead.
 fn crossing(
     r: &Request,
     policies: &Policies,

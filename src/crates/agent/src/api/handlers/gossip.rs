@@ -1,5 +1,4 @@
-//! The handshake and gossip API endpoints to which other agents send requests (cluster.md §4, §6). `Node` interprets
-//! the bodies.
+//! The handshake and gossip API endpoints to which other agents send requests (cluster.md §4, §6). `Node` interprets the bodies.
 
 use crate::{
     api::{
@@ -98,7 +97,8 @@ pub(in crate::api) async fn datagrams(mut r: Request) -> ApiResult {
     Ok(answer)
 }
 
-/// Returns the connection that a request is about, and the response that grants the request.
+/// Returns the raw connection that a peer's request asks for, and the response that grants it. On a channel, the peer opens a
+/// separate connection that a ticket identifies. Otherwise the request's own connection is upgraded.
 pub(super) fn switch(r: &mut Request) -> Result<(Switched, ApiAnswer), Refused> {
     if r.channel_key.is_some() {
         let ticket = r.headers.get(HEADER_TICKET).and_then(|text| text.to_str().ok()?.parse().ok());

@@ -53,7 +53,7 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
 }
 
 fn database(node: &Node) -> Result<String, String> {
-    // An agent with a full disk still carries traffic, so a load balancer must not take it out.
+    // A full disk is reported but does not fail the check, because the agent still carries traffic and must stay in rotation.
     let refusal = node.findings().all().into_iter().find(|finding| finding.id == "database.disk");
     let state = refusal.map_or("readable".into(), |finding| format!("readable, but {}", finding.cause));
     node.store().read(|v| v.own_version()).map(|_| state).map_err(|e| Refused::from(e).text)

@@ -83,7 +83,7 @@ pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
             not_found(format!("this agent has no invitation `{}`", clip(&id)))
                 .with_hint("see `arctic peers invitations list`, with --peer for those that another host has created")
         })?;
-        // A host may have redeemed the invitation, and not joined yet.
+        // A host may have redeemed the invitation and not joined yet, so its approval is withdrawn too.
         book.0.remove(place).used_by.into_iter().try_for_each(|key| end_approval(tx, &author, key))?;
         tx.set_invitations(&book)?;
         Ok(id)

@@ -1,5 +1,4 @@
-//! The route API endpoints (api.md §6). Routes are part of their service's record, so only the service's owner writes
-//! them.
+//! The route API endpoints (api.md §6). Routes are part of their service's record, so only the service's owner writes them.
 
 use super::{
     bypass::bypass_warnings,
@@ -136,7 +135,7 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await
 }
 
-/// Does [`append`] for a service that is about to be written, and notes the classes and kinds of the routes.
+/// Calls [`append`] on a service that is about to be written, and records the classes and kinds of the new routes in its options.
 pub(super) fn append_with_options(
     tx: &Tx<'_>,
     service: &mut ServiceRecord,

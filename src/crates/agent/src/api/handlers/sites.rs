@@ -58,7 +58,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
         let keep_addresses = options.keep_addresses.unwrap_or(old.keep_addresses);
         let new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old.clone() };
-        // An operator who rebuilds a host repeats `arctic up` with the same settings, which overwrites nothing.
+        // The result of `check_editable` matters only if something changes, so that an operator who rebuilds a host can repeat
+        // `arctic up` with the same settings.
         if new != old {
             editable?;
         }
@@ -78,14 +79,15 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         Ok(described(tx, &tx.peer(author.peer_id)?.ok_or(StoreError::NotAMember)?, &membership::grants(&**tx)?)?)
     });
     let site = site.await?;
-    // The guard is in the automatic services. If they cannot be written now, their driver reports that and tries again.
+    // The setting `fail_closed` takes effect through the automatic services, so they are updated before `guards.json` is saved.
+    // If they cannot be written now, their driver reports that and tries again.
     if sets_guard && r.node().cluster().sites.follow_offers().await.is_ok() {
         r.node().cluster().sites.save_guards();
     }
     respond(&r, site)
 }
 
-/// Applies a request to the options. Only `kcp` can avoid metered uplinks, so that option chooses it in place of `auto`.
+/// Applies a request to the options. Only `kcp` can avoid metered uplinks, so `avoid_metered` changes `auto` to `kcp`.
 fn changed(old: SiteOptions, request: &SiteRequest) -> Result<SiteOptions, Refused> {
     let avoid_metered = request.avoid_metered.unwrap_or(old.avoid_metered);
     let kept = if avoid_metered && old.transport_type == Transport::Auto { Transport::Kcp } else { old.transport_type };

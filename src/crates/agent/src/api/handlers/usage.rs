@@ -46,7 +46,7 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
     })
 }
 
-/// The period is widened to whole hours. Without a start, it begins with the day in which it ends.
+/// Parses the query, and widens its period to whole hours. Without `from`, the period starts at 00:00 UTC of its last day.
 fn read(r: &Request) -> Result<UsageQuery, Refused> {
     let until = parsed(r, "to")?.map_or(r.now().as_secs() + 1, UnixTime::as_secs).next_multiple_of(HOUR_S);
     let since = parsed(r, "from")?.map_or(until.saturating_sub(1) / (24 * HOUR_S) * 24 * HOUR_S, UnixTime::as_secs);

@@ -26,7 +26,7 @@ use zeroize::Zeroizing;
 
 const OWN_CERTIFICATE_FILE: &str = "api.crt";
 const OWN_KEY_FILE: &str = "api.key";
-/// A long certificate chain has about 10 KiB.
+/// The size limit of a certificate or key file. It is generous, because even a long certificate chain has only about 10 KiB.
 const FILE_MAX_BYTES: u64 = 256 << 10;
 
 #[derive(Debug, thiserror::Error)]
@@ -106,7 +106,7 @@ pub(super) fn self_signed(
     params.subject_alt_names = names;
     params.is_ca = IsCa::ExplicitNoCa;
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    // Hosts may share a name, and a client that trusts several of them then finds the right certificate by its key.
+    // Hosts may share a name. This extension lets a client that trusts several of them find the right certificate by its key.
     params.use_authority_key_identifier_extension = true;
     Ok(params.self_signed(key)?.into())
 }
@@ -152,10 +152,11 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     if bytes.len() as u64 > FILE_MAX_BYTES {
         return Err(format!("the file is larger than {FILE_MAX_BYTES} bytes; name the PEM file of this server only"));
     }
-    // In UTF-16 too, PEM data is ASCII. Files that were joined with `cat` have a byte order mark at the start of each part.
+    // PEM data is ASCII, so dropping zero and non-ASCII bytes decodes UTF-16. It also removes byte order marks, of which files
+    // that were joined with `cat` have one for each part.
     let ascii =
         Zeroizing::new(String::from_iter(bytes.iter().filter(|b| b.is_ascii() && **b != 0).map(|b| *b as char)));
-    // A part may lack its last newline, and one that was copied from YAML is indented.
+    // Restore the newline that may be missing between two joined files, and remove the indentation of text copied from YAML.
     let parted = Zeroizing::new(ascii.replace("----------BEGIN", "-----\n-----BEGIN"));
     Ok(Zeroizing::new(parted.lines().flat_map(|line| line.trim().bytes().chain(*b"\n")).collect()))
 }

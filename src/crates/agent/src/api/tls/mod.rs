@@ -72,7 +72,7 @@ impl Certificates {
         }
         let key = match identity {
             Some(identity) => KeyPair::try_from(identity.key.to_pkcs8_der().as_slice())?,
-            // An identity must not be created yet, because the disk image of a fresh host may still be cloned.
+            // Before the bootstrap a temporary key is used. An identity created now would be duplicated if the disk is cloned.
             None => KeyPair::generate()?,
         };
         let certificate = certified(self_signed(&key, "Arctic agent", vec![])?, &key)?;

@@ -1,4 +1,5 @@
-//! Lists what would come before a default route of the host, and so comes before a route for everything.
+//! Lists the traffic that a route for everything leaves to plain routing: whatever the host's more specific routes and policy
+//! rules would take from a default route, and the traffic to peers and name servers.
 
 use super::Desired;
 use arctic_core::{
@@ -68,8 +69,8 @@ pub(super) async fn exceptions(
     found
 }
 
-/// Returns the addresses of the administrators' endpoints. A private address counts only for a peer's first endpoint, because any
-/// other is taken to be within that peer's site.
+/// Returns the addresses in the endpoints of the peers that are not restricted members. A private address is included only from a
+/// peer's first endpoint. In a later one it is assumed to lie within that peer's site, which is reached through Arctic.
 fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)> {
     let endpoints = desired
         .peers
@@ -90,13 +91,14 @@ fn peer_addresses(desired: &Desired) -> impl Iterator<Item = (IpAddr, &Endpoint)
 /// A table with more `throw` routes than this exempts nothing, because each of them takes dozens of nftables rules.
 const THROWN_MAX: usize = 256;
 
-/// Returns the destinations for which a policy rule decides.
+/// Returns the destinations that a policy rule of the host routes or refuses itself, so that they become exceptions.
 fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
     if rule.table == Some(TABLE_MAIN) || rule.selector.interface.as_deref() == Some(LOOPBACK) {
         return vec![];
     }
     let dest = rule.selector.dest.unwrap_or(rule.family.everything());
-    // The default route behind a rule for all packets, or for all unmarked ones, is just the host's default route.
+    // If a rule matches all packets, or all unmarked ones, its table's default route acts as the host's default route. A route
+    // for everything replaces that route, so it creates no exception.
     let is_for_all = rule.selector.matches_unmarked()
         && rule.selector == Selector { mark: rule.selector.mark, ..Selector::default() };
     let takes_default = !is_for_all && !rule.suppresses_default;
@@ -119,7 +121,8 @@ fn destinations(rule: &HostRule, routes: &[HostRoute]) -> Vec<IpNet> {
     )
 }
 
-/// Removes the addresses that an earlier rule sends to the main table, if that rule has no further condition.
+/// Splits `selector` into the parts that remain without the addresses that the `earlier` rule sends to the main table. If that
+/// rule also depends on ports, an fwmark or another interface, `selector` is returned unchanged.
 fn except(selector: Selector, earlier: &Selector, everything: IpNet) -> Vec<Selector> {
     let rest = |network: Option<IpNet>, hole| without(network.unwrap_or(everything), &[hole]).into_iter().map(Some);
     let applies = earlier.ports.is_any()

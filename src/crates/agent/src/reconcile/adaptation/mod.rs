@@ -36,7 +36,7 @@ impl Desired {
     }
 }
 
-/// The facts about the host that the kernel does not announce, so that they are polled. Only those that matter are read.
+/// The facts about the host that must be polled, because the kernel announces no changes. Only those that are needed are read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Surroundings {
     routing: HostRouting,

@@ -12,7 +12,7 @@ use tokio::{sync::watch, time::Instant};
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
     pub(super) async fn close_gap(&mut self, drift: &str) {
-        // The datagrams of a flow that began in the gap are captured again, but may still be masqueraded.
+        // A datagram flow that began while the rules were damaged is captured again, but may still have a NAT binding to delete.
         self.has_stale_bindings = true;
         let ended = self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
             self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
@@ -29,8 +29,8 @@ impl<S: Source> Reconcile<S> {
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
     }
 
-    /// Refreshes the liveness element in the rules of the previous process. On a slow host, a reload could otherwise outlast the
-    /// element before the first pass, and traffic would take plain routing meanwhile.
+    /// Refreshes the liveness element in the rules that the previous process left. On a slow host, the element could otherwise
+    /// expire during a reload, and traffic would take plain routing until the first pass.
     pub(super) async fn renew_inherited_liveness(&mut self) {
         let has_inherited_rules = self.kernel.leak_control().is_some() && !self.awaits_tunnel_rules;
         if has_inherited_rules && let Err(e) = self.kernel.feed_liveness().await {
@@ -38,8 +38,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Returns whether the liveness element may have expired before its refresh, which was `due`. Traffic has then taken plain
-    /// routing, where it may have been offloaded or masqueraded. The next pass examines the open flows as after a start.
+    /// Returns whether the refresh that was `due` is so late that the liveness element may have expired, which lets traffic take
+    /// plain routing. If so, it also forgets the known flows and schedules a check of NAT bindings, as after a start.
     pub(super) fn recover_from_stall(&mut self, due: Instant) -> bool {
         let has_stalled = self.settings.pace.liveness + due.elapsed() >= LIVENESS_TIMEOUT;
         if has_stalled {
@@ -69,8 +69,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Returns whether the store may have a fail-closed service at a stop. If so, it first applies a change that has just been
-    /// stored, because only the guards that are in the kernel outlast the agent.
+    /// Runs at a stop, and returns whether the store may have a fail-closed service. If so, it first applies any pending change,
+    /// because a fail-closed route protects traffic after the stop only if its rules are already in the kernel.
     pub(super) async fn apply_last_guards(&mut self, engines: &watch::Receiver<EngineState>) -> bool {
         let fails_closed =
             |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
@@ -84,9 +84,9 @@ impl<S: Source> Reconcile<S> {
 
     /// Deletes the conntrack entries of the IP tunnel's flows at a stop, so that plain routing can give them its own NAT.
     ///
-    /// No server's datagram may be under way then. It would begin a plain flow, and the next agent would let the client's
-    /// datagrams pass as its replies. The tunnel therefore closes first. The policy rules go next, while the nftables rules
-    /// still drop what they capture, so that no datagram takes plain routing with its old entry.
+    /// No server's datagram may arrive after its entry is deleted. It would start a flow on plain routing, and the next agent
+    /// would exempt the client's datagrams as its replies. The tunnel therefore closes first. The policy rules go next, while the
+    /// nftables rules still drop what they capture, so that no datagram takes plain routing with its old entry.
     pub(super) async fn release_tunnel_flows(&mut self) -> Result<(), KernelError> {
         self.settings.forwarding.send_modify(|forwarding| Arc::make_mut(forwarding).ip_tunnel = false);
         let unrouted = match self.settings.clear_on_stop {
@@ -97,7 +97,7 @@ impl<S: Source> Reconcile<S> {
         unrouted
     }
 
-    /// Repairs the routing lock, and renews what it copies from the host's addresses. Returns whether that succeeded.
+    /// Repairs the routing lock, and updates the source addresses and MTUs copied from plain routing. Returns false on error.
     pub(super) async fn hold_routing_lock(&mut self) -> bool {
         let is_needed = |ruleset: &&Ruleset| !ruleset.guards.is_empty() || ruleset.tunnel.is_some();
         let Some(ruleset) = self.firewall.applied().filter(is_needed).cloned() else { return true };

@@ -114,7 +114,7 @@ pub struct Reconcile<S> {
     addresses: BTreeSet<IpNet>,
     /// The site map of the last pass.
     sites: SiteMap,
-    /// The stored setting that the last pass saw.
+    /// The capture mode that the last pass used.
     tcp_capture: Option<TcpCapture>,
     /// Whether the delivery mode was `forward` in the last pass.
     asks_firewall: bool,
@@ -129,7 +129,8 @@ pub struct Reconcile<S> {
     tunnel: IpTunnel,
     reports: Reports,
     failures_in_a_row: u32,
-    /// When the last pass ended that replaced the tables without knowing of drift. It may have repaired some in passing.
+    /// When a pass last rewrote the tables while no drift was known. That may have repaired another program's change before its
+    /// notification arrived, in which case escaped connections must still be ended.
     overwrote_at: Option<Instant>,
     /// Whether the service routes have changed since the kernel's NAT bindings (conntrack entries) were last checked
     /// against them.
@@ -301,7 +302,7 @@ impl<S: Source> Reconcile<S> {
                 }
                 Wake::Links => {
                     links.done();
-                    // Reading the desired state consumes its change notification, so a change must be applied here.
+                    // `is_settled` reads the desired state and consumes its change notification, so apply a change here.
                     if !self.is_settled() {
                         next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
                     } else if !(self.check_links().await & self.hold_routing_lock().await) {
@@ -334,7 +335,7 @@ impl<S: Source> Reconcile<S> {
                     if now.links != seen.links {
                         links.ask(self.settings.pace.links);
                     }
-                    // Lost notifications raise every count, and prove no change.
+                    // Lost notifications raise every counter at once, so that pattern is no evidence that the tables were edited.
                     let is_loss = now.policy != seen.policy && now.links != seen.links;
                     let was_edited = now.tables != seen.tables && now.put_back == seen.put_back && !is_loss;
                     let has_new_policy = now.policy != seen.policy;
@@ -376,8 +377,8 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Reads the desired state and the site map. The map is empty unless a policy, a restricted member or kept
-    /// addresses need it, so that a new address causes no pass on other hosts.
+    /// Reads the desired state and the site map. The map stays empty unless a policy, a restricted member, kept client addresses
+    /// or the delivery mode needs it, so that hosts which do not use it run no pass when an address changes.
     fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
         let desired = self.source.desired()?;
         let keeping = self.source.keeps_addresses_in()?;
@@ -459,8 +460,7 @@ impl<S: Source> Reconcile<S> {
         fed
     }
 
-    /// Restores the host's sysctl settings if they were changed. They must be polled, because the kernel sends no
-    /// notification.
+    /// Restores the host's sysctl settings if they were changed. They must be polled, because the kernel sends no notification.
     async fn hold_settings(&mut self) {
         let change = match self.kernel.hold_host_settings().await {
             Ok(change) => change,
@@ -507,7 +507,7 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Reads the surroundings that matter for `desired`. After an error, the last surroundings stay until they are polled again.
+    /// Reads the host's routes, rules and addresses that `desired` depends on. After an error, the previous values stay in use.
     async fn look_around(&mut self, desired: &Desired) {
         self.query = SurroundingsQuery::of(desired);
         match Surroundings::read(&*self.kernel, &self.query).await {
@@ -516,7 +516,6 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Makes a policy judge a public address of this host also by the address to which it is delivered.
     /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.
     fn must_ask_firewall(&self) -> bool {
         let mode = self.capture.as_ref().map_or(Ok(None), |setting| setting.delivery());

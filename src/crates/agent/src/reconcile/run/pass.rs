@@ -44,7 +44,7 @@ impl<S: Source> Reconcile<S> {
             self.reports.firewall.debug(&e.to_string());
         }
         let Outcome { applied, succeeded } = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
-        // The open flows follow the rules even if another part of the pass has failed, such as a service interface.
+        // The new rules are applied to open flows even if another part of the pass has failed, such as a service interface.
         if let Some(desired) = &applied {
             if let Ok(Some(drift)) = drift {
                 self.close_gap(drift).await;
@@ -150,8 +150,8 @@ impl<S: Source> Reconcile<S> {
         let mut outcome = Ok(());
         let is_same = (before.as_ref(), self.firewall.adaptation()) == (Some(&ruleset), &adaptation);
         let there = rewrite == Rewrite::IfChanged && intact && is_same;
-        // A new device needs its routes of the lock before the rules let its replies offload any flow. After an error, the lock
-        // is written again below.
+        // The routing lock must know a new tunnel device before the nftables rules do, or a reply through that device could get
+        // its flow offloaded with the plain route. An error is ignored, because the lock is written again below.
         if let Some(before) =
             before.as_ref().filter(|before| ruleset.tunnel.is_some() && before.tunnel != ruleset.tunnel)
         {
@@ -172,7 +172,7 @@ impl<S: Source> Reconcile<S> {
             }
         }
         let has_rules = outcome.is_ok();
-        // The locks are independent, so this one is written even if the tables were not.
+        // The routing lock works without the nftables tables, so it is written even if writing them failed.
         let locked = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
         if locked == Ok(true) && intact {
             self.reports.firewall.repaired(LOCK_CHANGED);
@@ -214,7 +214,7 @@ impl<S: Source> Reconcile<S> {
         Outcome { applied: has_rules.then_some(desired), succeeded }
     }
 
-    /// Returns whether other datagrams are captured than after the last pass.
+    /// Returns whether `compiled` captures different non-TCP traffic than the rules of the last pass.
     fn changes_datagrams(&self, compiled: &Compiled) -> bool {
         let (old, new) = (self.settings.status.borrow().ruleset.clone(), &compiled.ruleset);
         (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)

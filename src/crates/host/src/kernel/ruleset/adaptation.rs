@@ -12,12 +12,12 @@ use std::{collections::BTreeMap, net::IpAddr};
 const PRIORITY_BEFORE_MANGLE: i32 = -160;
 const PRIORITY_BEFORE_DSTNAT: i32 = -101;
 
-/// What the tables depend on besides the released [`Ruleset`].
+/// The further inputs of the nftables tables. They are separate because [`Ruleset`] is a released type that cannot gain fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Adaptation {
     pub entry: TcpEntry,
     pub exceptions: Exceptions,
-    /// The fwmark bits of mwan3, if it runs beside named uplinks.
+    /// The fwmark bits of mwan3, OpenWrt's multi-WAN balancer, if it runs on a host with named uplinks. Otherwise this is 0.
     pub balancer_mask: u32,
     /// The addresses of each named uplink, if another program routes by fwmarks.
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
@@ -25,11 +25,11 @@ pub struct Adaptation {
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
-    /// This is set if the host is a target peer whose forward and input chains judge what it delivers.
+    /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
     pub delivery: Option<DeliverySupport>,
     /// The highest mark number that a service has had in this process. Its connections may outlast the service.
     pub highest_mark: u32,
-    /// The tunnel's device, while it is gone and has no successor yet. Its traffic is still captured, and thus dropped.
+    /// The tunnel's device, if it has disappeared and is not recreated yet. Its rules stay, so its traffic is dropped.
     pub lost_device: Option<Tunnel>,
 }
 
@@ -126,7 +126,8 @@ impl Ruleset {
         rules
     }
 
-    /// Returns the rules for the proxy's connections, and those for the packets from the tunnel.
+    /// Returns the destination NAT rules that replace each public address of this host with its address behind the NAT. The first
+    /// list is for the proxy's connections, and the second for packets from the tunnel.
     fn translate(&self, addresses: &BTreeMap<IpAddr, IpAddr>) -> (Vec<Rule>, Vec<Rule>) {
         let (mut dialled, mut delivered) = (vec![], vec![]);
         let comment = "deliver the traffic for the public address of this host to the host itself";

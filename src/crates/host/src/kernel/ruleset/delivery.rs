@@ -1,4 +1,5 @@
-//! The rules by which a target peer's firewall judges what the tunnel delivers (dataplane.md §7).
+//! The rules that let a target peer's firewall filter what Arctic delivers (dataplane.md §7). For TCP, the agent first sends a
+//! probe through the firewall, which is a SYN that stands for the client's connection.
 //!
 //! ```text
 //! datagram  device ──> forward or input, with the client's address ──> masquerading ──> server
@@ -20,7 +21,7 @@ pub const VERDICTS_GROUP: u16 = 61_001;
 /// The IP protocol of an announcement, which is a packet from a client's address to its alias that tells the rules about the
 /// pair. The number is reserved for experiments (RFC 3692).
 pub const ANNOUNCEMENT_PROTOCOL: u8 = 253;
-/// How long the rules remember an announcement. An alias passes to another client only after minutes.
+/// How long the rules remember an announcement. That is safe, because an alias is reused for another client only after minutes.
 pub const ANNOUNCED_FOR: Duration = Duration::from_secs(4);
 /// The offset of the client's address in the TCP header of a probe.
 pub const PROBED_CLIENT_OFFSET: u8 = 28;
@@ -41,8 +42,8 @@ pub struct DeliverySupport {
     pub can_rewrite: bool,
 }
 
-/// Returns the source of the probes, which is the last alias in its half of the network and never belongs to a client.
-/// `is_onward` selects the half for traffic that continues through another service.
+/// Returns the source address of the probes, which is the last address in one half of the alias network and never belongs to a
+/// client. `is_onward` selects the half for traffic that continues through another service.
 pub fn probe_alias(family: Family, is_onward: bool) -> IpAddr {
     match onward_network(family) {
         onward if is_onward => onward.broadcast(),
@@ -112,7 +113,8 @@ impl Ruleset {
 fn show_client(family: Family) -> [Rule; 3] {
     let from_alias = || Match::Source(alias_network(family));
     [
-        // Only a tracked packet shows its client, because a rejection of any other could not be led back to the alias.
+        // The client's address is written only into tracked packets. If the firewall rejects the packet, the conntrack entry is
+        // needed to address the rejection back to the alias.
         Rule::new(
             [Match::Protocol(TCP), from_alias(), Match::Original],
             Action::SetSource(family, Origin::Probe),

@@ -62,7 +62,7 @@ impl Ruleset {
         }
         let (value, mask) = (self.mask.own(), self.mask.bits());
         let own = Match::SocketMark { value, mask };
-        // The fail-closed rules run after routing, where the socket cannot be read.
+        // The fail-closed rules run after routing, where the socket cannot be read, so its mark is copied to the connection here.
         let remember = Rule::new(
             [Match::ConnectionMark { value: 0, mask }, own.clone()],
             Action::MarkConnection { value, mask },

@@ -12,7 +12,8 @@ use super::{LOOPBACK, Ruleset, Tunnel};
 use crate::kernel::{Action, Chain, ChainKind, Family, Hook, Match, Rule, midstream};
 use arctic_core::wire::ip::TCP;
 
-/// The socket priority of the segments that the agent reinjects. A released version uses `0xa7c7_0000`.
+/// The socket priority that identifies the segments that the agent reinjects. It differs from `0xa7c7_0000`, which is taken by an
+/// earlier release.
 pub const REINJECTED_PRIORITY: u32 = 0xa7c8_0000;
 /// Precedes conntrack and the usual chains of other programs.
 const PRIORITY_FIRST: i32 = -350;
@@ -31,7 +32,7 @@ pub enum TcpEntry {
     Input,
     /// The SYN is first forwarded to the tunnel's device. If the ruleset has none, the SYN is dropped.
     Forward,
-    /// Like `Forward`, but the device serves only this purpose, because the IP tunnel lacks its license or its port.
+    /// Like `Forward`, but the device carries only those SYNs, because the IP tunnel is not licensed or cannot bind its UDP port.
     ForwardOnlyTcp,
 }
 
@@ -66,7 +67,7 @@ impl Ruleset {
         )
     }
 
-    /// Returns the chains of the table `arctic` that take a segment on its second pass, and not on its first.
+    /// Returns the chains of the table `arctic` that deliver a segment to the proxy after the agent has reinjected it.
     pub(super) fn reinjection_chains(&self) -> [Chain; 3] {
         let untrack = Rule::new(
             [Match::Priority(REINJECTED_PRIORITY)],
@@ -98,7 +99,7 @@ impl Ruleset {
         ]
     }
 
-    /// Returns the chains of the table `arctic_iptun` that handle a segment's first pass.
+    /// Returns the chains of the table `arctic_iptun` that handle a client's segment on its way to the tunnel's device.
     pub(super) fn forwarding_chains(&self, tunnel: &Tunnel) -> [Chain; 4] {
         let forwarded = Rule::new(
             [Match::Protocol(TCP), Match::LeavesBy(tunnel.device.clone())],
@@ -120,8 +121,8 @@ impl Ruleset {
         ]
     }
 
-    /// Returns the rules that let a segment go on to the routes only if it is a SYN, or if conntrack has lost its
-    /// connection. A stateful firewall judges both as new.
+    /// Returns the rules that let a segment reach the capture rules only if it is a SYN, or if conntrack has lost its connection.
+    /// A stateful firewall treats both as new connections.
     fn select_new_tcp(&self) -> Vec<Rule> {
         let diverted = |state| {
             let mark = Match::Mark { value: self.mask.established(), mask: self.mask.bits() };
@@ -149,8 +150,8 @@ impl Ruleset {
         rules
     }
 
-    /// Returns the rules that give a forwarded segment's connection the service's fwmark. That must wait until after
-    /// routing, because a marked segment may only cross a bridge, or take plain routing after the agent was killed.
+    /// Returns the rules that copy the service's fwmark to a forwarded segment's connection. They run after routing, because
+    /// until then a marked segment might turn out to be merely bridged, or to take plain routing because the agent was killed.
     fn record_service(&self) -> Vec<Rule> {
         let (mask, tunnel_bit) = (self.mask.bits(), self.mask.tunnel_bit());
         let mut rules = vec![

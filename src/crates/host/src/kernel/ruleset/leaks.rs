@@ -57,7 +57,7 @@ impl Ruleset {
                 Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded(adaptation));
             table.chains.extend([forward, Chain::regular(MISROUTED, self.misrouted())]);
             postrouting.push(self.add_overwritten(table));
-            // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
+            // Drop the host's own datagrams that routing leads to loopback, as it does while the tunnel's device is unusable.
             postrouting.extend(self.mark_blocks().into_iter().map(|(value, mask)| {
                 discard([
                     Match::Mark { value: value | self.mask.tunnel_bit(), mask },
@@ -167,8 +167,8 @@ impl Ruleset {
         let mut rules = vec![];
         if let Some(tunnel) = &self.tunnel {
             let leaves = || Match::LeavesBy(tunnel.device.clone());
-            // The kernel looks up the route of an offloaded flow's replies with the fwmark of the request. For IPv6, that
-            // would lead the replies back into the tunnel. A SYN still needs its mark.
+            // The kernel looks up the route of an offloaded flow's replies with the fwmark of the request. For IPv6, that would
+            // lead the replies back into the tunnel, so the mark is cleared. TCP is left out, because a SYN still needs its mark.
             rules.push(Rule::new(
                 [leaves(), Match::Family(Family::V6), Match::ProtocolIsNot(TCP)],
                 self.clear_mark(),
@@ -198,8 +198,9 @@ impl Ruleset {
     }
 
     fn misrouted(&self) -> Vec<Rule> {
-        // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed. The connection
-        // mark tells the agent that such a flow has not escaped. No policy rule matches it, in case a firewall restores it.
+        // With br_netfilter, the capture rules also mark frames that only cross a bridge and are never routed. These rules let
+        // them pass, and set a connection mark so that the agent does not take their flow for a leak. No policy rule matches that
+        // mark, so it is harmless if a firewall copies it to the fwmark.
         let exempt = Action::MarkConnection { value: self.mask.tunnel_bit(), mask: self.mask.bits() };
         let bridged = self.bridged.iter().flat_map(|family| {
             let matches = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];

@@ -69,7 +69,8 @@ impl Ruleset {
         Rule::new(matches, action, "fail closed: lead exempt traffic past the routing lock")
     }
 
-    /// Returns the rules that send a packet to the chain of the fail-closed routes, unless a policy rule takes it earlier.
+    /// Returns the rules that check a packet against the fail-closed routes. They skip the agent's packets and captured ones,
+    /// which an earlier policy rule routes before they reach the lock.
     fn uncaptured(&self, hook: Hook) -> Vec<Rule> {
         let (mask, top_bit) = (self.mask.bits(), self.mask.tunnel_bit());
         let own = (hook == Hook::Output).then(|| self.mask.own());
@@ -89,13 +90,15 @@ impl Ruleset {
 
     /// Returns the rules for a packet of a fail-closed route. They exempt the same packets as the chains named `guard`.
     fn lock_verdict(&self) -> Vec<Rule> {
-        // A new fwmark would make the kernel route these packets again, and forget the interface that their sender chose.
+        // These packets are accepted unmarked. A new fwmark would make the kernel route them again, and forget the interface that
+        // their sender chose.
         let unrouted = special_networks().map(|(net, _)| Match::Dest(net)).chain([Match::NeighbourDiscovery]);
         let mut rules: Vec<_> = unrouted
             .map(|is| Rule::new([is], Action::Accept, "skip a packet that the routing lock does not stop"))
             .collect();
         rules.push(self.exempt([Match::DestNotForwarded]));
-        // A firewall that saves and restores whole marks gives the agent's mark to the packets of its clients too.
+        // A firewall that saves and restores whole marks gives the agent's mark to the packets of its clients too. A packet from
+        // outside with that connection mark is therefore dropped before the agent's connections are exempted.
         let of_agent = Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() };
         let comment = "fail closed: discard a client's packet that only looks like one of the agent";
         rules.push(Rule::new([Match::EnteredFromOutside, of_agent.clone()], Action::Drop, comment));
@@ -111,8 +114,8 @@ impl Ruleset {
         rules
     }
 
-    /// Adds the chain that marks the packets which arrive from a locked destination. Reverse-path checks and flow offloading
-    /// look up the way back with the packet's fwmark, and would otherwise find the dead end.
+    /// Adds the chain that gives the exempt mark to packets that arrive from a locked destination. Reverse-path checks and flow
+    /// offloading look up the route back to the sender with the packet's fwmark, and would otherwise find the dead end.
     fn mark_from_locked(&self, table: &mut Table) {
         let mask = self.mask.bits();
         let mut skipped = vec![Match::Captured { mask }, Match::EnteredBy(LOOPBACK.to_owned())];

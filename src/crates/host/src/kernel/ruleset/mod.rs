@@ -1,5 +1,4 @@
-//! The desired behaviour of Arctic's two nftables tables, and the chains and rules that implement it (dataplane.md §7,
-//! §8).
+//! The desired behaviour of Arctic's two nftables tables, and the chains and rules that implement it (dataplane.md §7, §8).
 
 mod adaptation;
 mod delivery;
@@ -136,8 +135,7 @@ pub struct Capture {
     pub source: Option<IpNet>,
     pub dest: Option<IpNet>,
     pub ports: Ports,
-    /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is
-    /// captured.
+    /// The service interface to which the route is bound. If it is set, only traffic that arrives on that interface is captured.
     pub interface: Option<String>,
     /// The number that identifies the service within the fwmark. It is in the range `MarkMask::services`, or 0
     /// for a route that [blocks](Self::blocks) its traffic.
@@ -145,8 +143,8 @@ pub struct Capture {
 }
 
 impl Capture {
-    /// Returns whether this is a route of an inactive fail-closed service. It keeps its traffic from the less preferred
-    /// routes, and leaves it to the rules that drop it.
+    /// Returns whether this is a route of an inactive fail-closed service. Such a route marks nothing. It only stops less
+    /// preferred routes from capturing its traffic, which the fail-closed rules then drop.
     pub fn blocks(&self) -> bool {
         self.mark == 0
     }
@@ -170,8 +168,7 @@ impl Capture {
 }
 
 impl fmt::Display for Capture {
-    /// Formats the comment of the capture's rules as `<service id>/<route id>`, or as `<service id>` if it has no
-    /// route.
+    /// Formats the comment of the capture's rules as `<service id>/<route id>`, or as `<service id>` if it has no route.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.route {
             Some(route) => write!(f, "{}/{route}", self.service),
@@ -256,8 +253,8 @@ impl Ruleset {
         self.compile(&entry.into(), shape)
     }
 
-    /// Compiles the tables that the kernel gets. Unlike [`Self::program`], they include the rules against leaks, which the
-    /// released form of the tables cannot express.
+    /// Compiles the tables that are installed in the kernel. Unlike [`Self::program`], they include the rules against leaks,
+    /// which the public types in `compat` cannot express.
     #[doc(hidden)]
     pub fn adapted(&self, adaptation: &Adaptation) -> [Table; 2] {
         if let (None, Some(lost)) = (&self.tunnel, &adaptation.lost_device) {
@@ -393,8 +390,8 @@ impl Ruleset {
             Chain::base("input", ChainKind::Filter, Hook::Input, 0, input),
         ];
         if !captures.is_empty() && !self.lacks.contains(&Expression::SourceNat) {
-            // If other rules masqueraded a local connection before it reached the engine, its route might no longer
-            // match.
+            // If other rules masqueraded a local connection before it reached the TCP proxy, its route might no longer match.
+            // These rules prevent that by mapping the source address to itself first.
             let keeping = Family::BOTH.map(|family| {
                 let captured = Match::Captured { mask: self.mask.bits() };
                 let matches = [Match::Family(family), Match::LeavesBy(LOOPBACK.to_owned()), captured];
@@ -524,8 +521,7 @@ impl Ruleset {
 
     fn divert(&self) -> Rule {
         let action = Action::SetMark { value: self.mask.established(), mask: self.mask.bits() };
-        // Exclude a SYN that reuses the addresses and ports of an old socket, because tproxy must pass that SYN to the
-        // listener.
+        // Exclude a SYN that reuses the addresses and ports of an old socket, because tproxy must pass that SYN to the listener.
         Rule::new(
             [Match::NotOpening, Match::TransparentSocket],
             action,

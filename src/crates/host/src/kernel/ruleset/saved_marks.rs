@@ -15,7 +15,8 @@ pub(super) const PRIORITY_AFTER_CONNTRACK: i32 = -199;
 
 impl Ruleset {
     /// Adds the rules that restore the mark of a captured connection after another program has erased it in `input`, `output` or
-    /// `postrouting`, as a shaper does that saves its own fwmark. Only that mark keeps the host's own segments from plain routing.
+    /// `postrouting`, for example a traffic shaper that saves its own fwmark there. Without that mark, the segments of a client
+    /// on this host would take plain routing.
     pub(super) fn keep_connection_marks(&self, table: &mut Table) {
         if self.captures.is_empty() || self.tcp_lacks().is_some() {
             return;
@@ -40,8 +41,8 @@ impl Ruleset {
         if let Some(output) = table.chains.iter_mut().find(|chain| chain.name == "output") {
             output.rules.insert(1, request);
             // The rules cannot read the mark of a socket that the proxy has not accepted yet, so they would deliver its segments
-            // to this host. This rule recognises them as replies instead. That leaves out a reset that the kernel sends from the
-            // client's address, which must not get the agent's mark.
+            // to this host. This rule recognises them as replies instead, and gives them the agent's mark. It matches only
+            // replies, because a reset that the kernel sends from the client's address must not get that mark.
             let to_client = Rule::new(
                 [Match::ConnectionMark { value: self.mask.carried(), mask }, Match::Reply, Match::SourceNotLocal],
                 Action::SetMark { value: self.mask.own(), mask },
@@ -57,8 +58,8 @@ impl Ruleset {
             let restore = |matches: &[Match]| Rule { matches: matches.to_vec(), ..self.restore_erased_mark() };
             let tunnelled = self.tunnel.iter().flat_map(|tunnel| {
                 let into_tunnel = || Match::LeavesBy(tunnel.device.clone());
-                // On a target peer, the flow of an alias has no mark. Any other packet that enters the tunnel is carried, even
-                // if it counts as a reply because conntrack first saw its flow in a server's packet.
+                // On a target peer, a flow to an alias has no mark and is skipped. Any other packet that enters the tunnel gets
+                // the mark back, even if it counts as a reply because conntrack first saw its flow in a server's packet.
                 let to_alias = Family::BOTH.map(|family| Rule {
                     matches: vec![into_tunnel(), Match::Dest(alias_network(family))],
                     ..skip(into_tunnel())
@@ -85,8 +86,9 @@ impl Ruleset {
         };
         let [arriving, leaving]: [Vec<Rule>; 2] =
             [Match::EnteredBy, Match::LeavesBy].map(|by| restoring(by(LOOPBACK.to_owned())));
-        // The chain `saved_marks` does this too, but it is in the other table. If only that table were deleted, a client on
-        // this host would get the agent's mark from its connection, and pass both locks.
+        // This rule repeats a rule of the chain `saved_marks`, which is in the other table. If only that table were deleted, a
+        // local client would get the agent's mark from its connection, and bypass both the fail-closed rules and the routing
+        // lock.
         let of_proxy = Rule::new(
             [
                 Match::ConnectionMark { value: self.mask.own(), mask },
@@ -114,7 +116,8 @@ impl Ruleset {
         }
     }
 
-    /// Returns the chain that notes the connection mark in the packet, for [`Self::restore_erased_mark`].
+    /// Returns the chain that sets the priority `WAS_CAPTURED` on the packets of captured connections, so that
+    /// [`Self::restore_erased_mark`] can recognise them after another program has erased the connection mark.
     pub(super) fn note_captured(&self) -> Chain {
         let mask = self.mask.bits();
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
@@ -171,7 +174,8 @@ impl Ruleset {
         rule
     }
 
-    /// Returns the rule for the ACK of a SYN cookie on a repaired connection, which has no socket yet.
+    /// Returns the rule that passes the ACK of a SYN cookie to the proxy's listener if its connection mark had to be restored.
+    /// Such a connection has no socket yet, so the rules that look for one miss it.
     pub(super) fn accept_repaired_cookie(&self) -> Rule {
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
         Rule::new(
@@ -181,8 +185,8 @@ impl Ruleset {
         )
     }
 
-    /// Returns the chain that replaces a saved fwmark with the connection mark that no policy rule matches. It precedes
-    /// source NAT, which gives the replies of a port forward a local address.
+    /// Returns the chain that replaces an fwmark that a firewall has saved in the connection with the mark `carried`, which no
+    /// policy rule matches. It must run before source NAT, which makes the replies of a port forward look like this host's own.
     pub(super) fn repair_saved_marks(&self, tunnel: &Tunnel) -> Chain {
         let (mask, top) = (self.mask.bits(), self.mask.tunnel_bit());
         let carried = Action::MarkConnection { value: self.mask.carried(), mask };

@@ -85,8 +85,8 @@ impl Ruleset {
                     Action::Masquerade,
                     "give packets from the IP tunnel a source address of this host",
                 ));
-                // Another program's rule that masquerades all outgoing traffic would hide the client's address from its
-                // route.
+                // Another program's rule that masquerades all outgoing traffic would replace the client's address, and the packet
+                // would no longer match its route. Mapping the address to itself first prevents that.
                 let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
                 keeping.push(Rule::new(
                     matches,

@@ -31,8 +31,8 @@ pub(in crate::api) async fn targets(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let names: Vec<String> = peers.iter().map(PeerRow::display_name).collect();
     let target = |(PeerRow { peer_id: id, created_at, .. }, name): (&PeerRow, &String)| {
-        // Two targets with the same labels would write to the same series. The first keeps its name, and
-        // an administrator always comes before a restricted member.
+        // Two targets with the same labels would write to the same series. Of peers with one name, only the oldest keeps it as
+        // its `instance` label, with administrators before restricted members. The others are labelled with their ids.
         let precedes = |other: &PeerRow| {
             (other.peer_id.is_restricted(), other.created_at, other.peer_id) < (id.is_restricted(), *created_at, *id)
         };
@@ -90,8 +90,8 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
     }
 }
 
-/// Responds to an administrator. The page is compressed, because it may cross a metered uplink. It has only the metrics
-/// of the host and its uplinks while this host is reached through an uplink that has used up its allowance.
+/// Returns this host's metrics to an administrator peer, compressed because they may cross a metered uplink. While this host is
+/// reached through an uplink that has used up its allowance, only the metrics of the host and its uplinks are sent.
 pub(super) fn for_peer(r: &Request) -> ApiResult {
     let page = if r.node().reachability().is_on_reserve() {
         let mut page = Page::default();

@@ -14,7 +14,7 @@ pub(super) fn labels<'a>(((id, name), ..): &'a Row) -> Vec<(&'static str, &'a st
     vec![("service", id), ("name", name)]
 }
 
-/// A restricted member's services beyond the limit share one row, which has that member's id.
+/// Returns a row for each service of this host. A restricted member's services beyond the limit are summed in a row with its id.
 pub(super) fn rows(own: PeerId, services: &[Service], mut traffic: Traffic) -> Vec<Row<'_>> {
     let (mut rows, mut counts, mut sums) = (vec![], BTreeMap::new(), BTreeMap::<PeerId, Row>::new());
     for service in services.iter().filter(|service| service.body.has_end(own)) {

@@ -93,8 +93,8 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
     }
-    // If neither host has peers, only the caller knows which one joins the other and takes its policy. It says so with the
-    // preference `join`.
+    // If neither host has peers, the handshake cannot tell which one joins the other and adopts its cluster policy. The caller
+    // sends `Prefer: join` to say that this agent does.
     let _joining =
         (r.prefers("join") && r.caller.scopes().grants(Scope::Admin)).then(|| crate::node::joining(r.node()));
     let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;

@@ -50,7 +50,7 @@ impl Edit {
         Ok(Self { operation, if_version: if_match(r)? })
     }
 
-    /// Returns the new policy, what the caller expects of it, and a description of the change.
+    /// Applies the edit to `old`. Returns the new policy, the intent against which `?wait=applied` checks it, and a summary.
     pub fn apply(self, view: &View<'_>, old: Option<Policy>) -> Result<(Option<Policy>, Intent, String), Refused> {
         if self.if_version.is_some_and(|version| version != version_of(old.as_ref())) {
             return Err(Refused::new(Code::Conflict, "somebody else has changed the policy since it was read")
@@ -83,7 +83,8 @@ impl Edit {
         }
         let new = parse(view, &lines, &old)?;
         let digest = rule_digest(&if adds { &new } else { &old }.rules[place.unwrap_or(old.rules.len())]);
-        // The intent follows the result, because a policy file may have had the rule twice, and a deletion then leaves one.
+        // The intent says whether the rule is present afterwards, not which operation was requested. A policy file may have had
+        // the rule twice, and a deletion then leaves one copy.
         let intent =
             if Intent::Add(digest).is_met_by(Some(&new)) { Intent::Add(digest) } else { Intent::Delete(digest) };
         let summary = format!("{} the rule {}", if adds { "added" } else { "deleted" }, alone.text_of(rule));
@@ -105,8 +106,8 @@ fn parse(view: &View<'_>, lines: &[String], old: &Policy) -> Result<Policy, Refu
     Ok(policy)
 }
 
-/// Finds the peer that a rule names. An id that the old policy names keeps its key, even if the peer has gone, and the
-/// name of such a peer stands for it until a member has that name.
+/// Finds the peer that a rule names by id or by name. An id in the old policy keeps the public key recorded there, even if the
+/// peer has left. The name of a peer that has left still refers to that peer, unless a current member has the same name.
 fn find(word: &str, old: &Policy, peers: &BTreeMap<PeerId, PolicyPeer>) -> Result<(PeerId, PolicyPeer), String> {
     let id = word.parse::<PeerId>().ok();
     if let Some((id, known)) = id.and_then(|id| old.peers.get_key_value(&id)) {

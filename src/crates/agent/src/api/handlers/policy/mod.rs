@@ -40,7 +40,8 @@ pub(in crate::api) async fn get_of_cluster(r: Request) -> ApiResult {
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let (edit, author) = (Edit::read(&r)?, r.identity()?);
     let own = author.peer_id;
-    // Unlike other edits of recovered records, this one never waits, because root must be able to block access.
+    // Edits of other records that were recovered from peers wait until this host has caught up. This one only gets a notice,
+    // because root must always be able to block access.
     let notice = r.node().store().read(|v| v.recovered(own))?.contains(kind::POLICY).then(|| {
         "this host has recovered its policy from its peers, but has not caught up with all of them, so this change \
          may replace any newer rules that only they have; check `arctic policy list`"
@@ -117,7 +118,7 @@ fn not_stored(error: StoreError) -> Refused {
         .with_hint("the policy is unchanged; list several networks or peers in one rule, or use shorter prefixes")
 }
 
-/// Shows the policy of `host`, or that of the cluster. Either way, the refusals are those of this agent.
+/// Shows the policy of `host`, or that of the cluster if it is `None`. The counts of refused flows are always this agent's own.
 fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult {
     let version = version_of(policy.as_ref());
     let (enabled, policy, refusals) = (policy.is_some(), policy.unwrap_or_default(), r.node().policy_refusals());
@@ -144,8 +145,8 @@ fn notes_on(policy: &Policy, host: Option<PeerId>, members: &RuleContext) -> Vec
     rules.map(|(rule, warnings)| RuleNotesView { peer_ids: policy.source_peers(rule).collect(), warnings }).collect()
 }
 
-/// Adds the notes on its policy to each site in a response. The rules are examined outside the store's transaction,
-/// because that can take long. A site whose policy has changed meanwhile therefore gets its new rules too.
+/// Adds to each site in a response the notes on that site's policy. Computing them can take long, so it happens outside the
+/// transaction that read the sites. The rules are read again and replaced too, so that they match the notes.
 pub(super) fn annotate_sites(r: &Request, sites: &mut [Value]) -> Result<(), Refused> {
     let members = r.node().store().read(RuleContext::read)?;
     for site in sites {
