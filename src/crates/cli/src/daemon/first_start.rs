@@ -35,7 +35,7 @@ pub struct FirstStart {
     invitation: Invitation,
     name: Option<String>,
     site: SiteRecord,
-    /// Why the settings may not be what their author meant. They count only once, so that holds up the join.
+    /// A likely mistake in the settings. It prevents the join, because a correction after the first join would have no effect.
     fault: Option<String>,
 }
 

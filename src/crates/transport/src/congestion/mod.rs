@@ -131,7 +131,7 @@ impl CongestionController {
         self.update_pacer();
     }
 
-    /// Returns to Startup after an outage. Behind an overflowing queue, that would only add to the congestion.
+    /// Returns to Startup after an outage. It does nothing behind an overflowing queue, where Startup would add to the congestion.
     pub fn restart(&mut self, now: Mono) {
         if !self.bbr.is_bounded() {
             self.bbr.restart(now);
