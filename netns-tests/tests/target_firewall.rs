@@ -7,6 +7,7 @@ use std::thread;
 
 use anyhow::ensure;
 use netns_tests::agent::Cli;
+use netns_tests::company::Company;
 use netns_tests::datagram::ask_udp;
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from};
@@ -14,6 +15,7 @@ use netns_tests::topology::{CLIENT, CLIENT_V6, Profile, SERVER, SERVER_V6, TOKYO
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SetOnDrop, World, assert_carried, eventually, exit_towards, wait,
 };
+use serde_json::Value;
 use socket2::SockRef;
 
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_V6];
@@ -253,4 +255,26 @@ fn a_policy_that_allows_the_internet_keeps_the_public_addresses_of_the_host_clos
     assert!(is_open(other));
     allow("203.0.113.1");
     eventually("a rule that names the address opens it", DEADLINE, || is_open(own));
+}
+
+#[test]
+fn a_hub_needs_a_rule_from_the_tunnel_to_the_tunnel_and_doctor_names_it() {
+    require!(PRODUCT);
+    let mut company = Company::new("far-hub").unwrap();
+    let [hub, branch, far] = [1, 2, 3].map(|n| company.site(n, false).unwrap());
+    company.found(&hub).unwrap();
+    [&branch, &far].into_iter().for_each(|site| site.join(&hub, &[]).unwrap());
+    wait("the hub reaches both sites", DEADLINE, || hub.reaches(2).and(hub.reaches(3)).map(drop));
+    branch.cli.ok(&["routes", "add", "10.71.3.0/24", "--via", "site1", "--wait"]).unwrap();
+    let rules = r#"table inet fw { chain forward { type filter hook forward priority 0; policy drop
+        ct state established,related accept; iifname "to-host1" oifname "arctic-tun*" accept
+        iifname "arctic-tun*" oifname "to-host1" accept; }; }"#;
+    nft(&hub.gateway, rules);
+    assert!(branch.reaches(3).is_err());
+
+    let checks: Vec<Value> = serde_json::from_str(&hub.cli.run(&["doctor", "-j"]).unwrap().stdout).unwrap();
+    let found = checks.iter().find(|check| check["id"] == "fw.forward_drop").unwrap();
+    assert_eq!(found["status"], "fail", "{found}");
+    hub.gateway.sh(found["fix"].as_str().unwrap()).unwrap();
+    wait("the advised rule lets TCP and UDP pass", DEADLINE, || branch.seen_at(3).map(drop));
 }

@@ -180,7 +180,11 @@ impl Doctor {
             }));
         }
         for traffic in incoming.iter().filter(|_| has_tunnel) {
-            let [likely, other] = gateway.servers_of(traffic);
+            // A hub passes the traffic on through one of its own routes, so it leaves by the tunnel again.
+            let is_onward = gateway.towards(traffic.dest).is_none()
+                && outgoing.iter().any(|own| own.source.prefix_len() == 0 && own.dest.contains(&traffic.dest));
+            let [likely, other] =
+                if is_onward { [gateway.tunnel.clone(), vec![]] } else { gateway.servers_of(traffic) };
             expected.extend(Expectation::on([likely, other, vec![]], |to| {
                 let syn = gateway.delivery(traffic, TCP, to, delivery).into_iter().next();
                 let mut needs = Vec::from_iter(syn.filter(|_| delivery == DeliveryMode::Forward));
