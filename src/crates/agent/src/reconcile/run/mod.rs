@@ -270,10 +270,14 @@ impl<S: Source> Reconcile<S> {
                 compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }
-            tokio::select! {
-                biased;
-                () = stop.cancelled() => {}
-                _ = engines.wait_for(|state| *state != EngineState::Off) => {}
+            loop {
+                tokio::select! {
+                    biased;
+                    () = stop.cancelled() => break,
+                    _ = engines.wait_for(|state| *state != EngineState::Off) => break,
+                    () = sleep(self.settings.pace.liveness) => {}
+                }
+                self.renew_inherited_liveness().await;
             }
         }
         let mut hints = self.kernel.changes();
@@ -539,6 +543,10 @@ impl<S: Source> Reconcile<S> {
         let may_have_guards = self.apply_last_guards(engines).await;
         self.exceptions.send_replace(Exceptions::default());
         if self.settings.hands_over.is_cancelled() {
+            // The new process gets the whole lifetime of the liveness element for its start. A failure has been logged.
+            if self.kernel.leak_control().is_some() {
+                _ = self.feed_liveness().await;
+            }
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
         let is_guarded = self.firewall.applied().map_or(may_have_guards, |ruleset| !ruleset.guards.is_empty());
