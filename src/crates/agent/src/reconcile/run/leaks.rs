@@ -2,22 +2,39 @@
 
 use super::Reconcile;
 use crate::reconcile::{
-    Desired, Source, bindings, firewall::LOCK_CHANGED, pace::Rewrite, plain_flows::Coverage, tproxy::EngineState,
+    Desired, Source, bindings,
+    firewall::{LOCK_CHANGED, POLICY_CHANGED},
+    pace::Rewrite,
+    plain_flows::Coverage,
+    tproxy::EngineState,
 };
 use arctic_core::routing::{CompiledRoute, Forwarding};
 use arctic_host::kernel::{KernelError, LIVENESS_TIMEOUT, PolicyRouting, Ruleset};
-use std::sync::{Arc, atomic::Ordering};
-use tokio::{sync::watch, time::Instant};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep},
+};
+
+/// How long after a repair a server may still respond to what left in the gap. A delayed ACK takes up to 200 ms.
+const LATE_PACKETS_WITHIN: Duration = Duration::from_millis(300);
 
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
     pub(super) async fn close_gap(&mut self, drift: &str) {
         // A datagram flow that began while the rules were damaged is captured again, but may still have a NAT binding to delete.
         self.has_stale_bindings = true;
-        let ended = self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
-            self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
-            0
-        });
+        let mut ended = self.end_escaped().await;
+        // Conntrack stops while the ruleset is empty, so it does not know the connections that opened meanwhile. If a server's
+        // packet arrives next, conntrack takes the client's packets for replies, which no rule captures. A second search finds
+        // the entries of the packets that were still under way.
+        if drift != POLICY_CHANGED && self.kernel.leak_control().is_some() {
+            sleep(LATE_PACKETS_WITHIN).await;
+            ended += self.end_escaped().await;
+        }
         match ended {
             0 => self.reports.firewall.repaired(drift),
             _ => self
@@ -27,6 +44,13 @@ impl<S: Source> Reconcile<S> {
         }
         // The count changes while the status is locked, so that a reader sees it together with its repair.
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
+    }
+
+    async fn end_escaped(&mut self) -> usize {
+        self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
+            self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
+            0
+        })
     }
 
     /// Refreshes the liveness element in the rules that the previous process left. On a slow host, the element could otherwise
