@@ -82,7 +82,10 @@ fn a_client_is_not_accepted_until_the_target_peer_is_back() {
     wait_until_down(&world.cluster.operator);
     thread::scope(|scope| {
         let patient = SERVERS.map(|server| scope.spawn(move || post(client, server, DEADLINE)));
-        let impatient = SERVERS.map(|server| scope.spawn(move || post(client, server, TWO_SYNS)));
+        // The agent works on a SYN for a while after its client has given up, and may then reach the server. These clients
+        // therefore use another port, so that such an empty connection is not taken for a message.
+        let connect = |server| client.run(|| TcpStream::connect_timeout(&at(server, ORDERS_PORT), TWO_SYNS).map(drop));
+        let impatient = SERVERS.map(|server| scope.spawn(move || connect(server)));
         for ended in impatient {
             assert_eq!(ended.join().unwrap().map_err(|e| e.kind()), Err(ErrorKind::TimedOut));
         }
