@@ -381,17 +381,18 @@ pub mod os {
         pub use arctic_host::recent::{LEVELS, LevelGuard, Line, OneLine, Recent, layer, recent};
     }
     pub mod sockets {
+        pub use crate::released::sockets::connect_edge;
         pub use arctic_linux::sockets::{
             Bbr, BbrPhase, DataSegments, KEEPALIVE, Sending, SendingTime, WAN_BUFFER_BYTES, WAN_SEGMENT_BYTES,
             WAN_UNSENT_BYTES, abandon, acknowledged_bytes, allow_fragments, bound_arrivals, carried_bytes, congestion,
-            congestion_window_bytes, connect_edge, connect_wan, entered_by, find_rate_anew, finish_sending,
-            has_peer_ended, has_route, last_acknowledged, local_addresses, loopback_datagrams, memory_bytes,
-            offers_bbr, out_of_order_memory, path_mtu, probe_soon, restart_congestion_control, round_trip, segments,
-            send_plainly, set_keepalive_time, set_priority, set_rate_max, set_receive_buffer, set_reset_on_drop,
-            set_unsent_max, set_user_timeout, set_wan_keepalive, set_window, shortest_round_trip,
-            transparent_edge_socket, transparent_listener, try_read_wan, tune_edge, unacknowledged_bytes, unanswered,
-            undelivered_bytes, unread_bytes, usage_collector, wan_datagrams, wan_datagrams_after,
-            wan_datagrams_beside_tunnel, wan_listener, yield_to_loss,
+            congestion_window_bytes, connect_wan, entered_by, find_rate_anew, finish_sending, has_peer_ended,
+            has_route, last_acknowledged, local_addresses, loopback_datagrams, memory_bytes, offers_bbr,
+            out_of_order_memory, path_mtu, probe_soon, restart_congestion_control, round_trip, segments, send_plainly,
+            set_keepalive_time, set_priority, set_rate_max, set_receive_buffer, set_reset_on_drop, set_unsent_max,
+            set_user_timeout, set_wan_keepalive, set_window, shortest_round_trip, transparent_edge_socket,
+            transparent_listener, try_read_wan, tune_edge, unacknowledged_bytes, unanswered, undelivered_bytes,
+            unread_bytes, usage_collector, wan_datagrams, wan_datagrams_after, wan_datagrams_beside_tunnel,
+            wan_listener, yield_to_loss,
         };
     }
     pub mod tun {

@@ -11,6 +11,7 @@ pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod reconcile;
 pub(crate) mod responses;
+pub(crate) mod sockets;
 
 /// Converts between a released struct and the product's struct `own::$name`, which has these fields and further ones.
 macro_rules! conversions {
