@@ -6,7 +6,8 @@ use arctic::model::Rng;
 
 use super::drops::DROP;
 use super::plan::{
-    Address, CAMERA, FAMILIES, Family, GATEWAY_LAN, GUEST, LAPTOP, PRINTER, PROVIDER, REROUTED, SERVER, STRANGER, port,
+    Address, CAMERA, FAMILIES, Family, GATEWAY_LAN, GUEST, LAPTOP, PHONES, PRINTER, PROVIDER, REROUTED, SERVER,
+    STRANGER, port,
 };
 
 /// How many flows the rate limit admits. It refills so slowly that the speed of the machine does not matter.
@@ -167,8 +168,10 @@ fn far_end(dice: &mut Dice, table: &mut Table, is_masqueraded: bool) {
     table.rule_if(dice.one_in(2), "tcp flags syn tcp option maxseg size set 1200");
     table.rule_if(dice.one_in(2), ESTABLISHED);
     if !is_masqueraded && !dice.one_in(4) {
-        let (client, verdict) = (dice.pick(&[LAPTOP, CAMERA, GUEST]), dice.refusal());
-        table.rules(|family| format!("{} {PORT} {} {verdict}", address(family, "saddr", client), port::FILTERED[1]));
+        let (client, verdict) = (dice.pick(&[LAPTOP, PHONES[0]]), dice.refusal());
+        table.rules(|family| {
+            format!("{} {PORT} {} {verdict}", address(family, "saddr", client), port::FILTERED_AT_FAR_END)
+        });
     }
     table.chain("destination_nat", "nat hook prerouting priority dstnat");
     table.rules(|family| dnat(family, port::FORWARDED_AT_FAR_END, SERVER, port::OPEN));

@@ -77,7 +77,7 @@ pub const KNOWN: &[Known] = &[
     Known {
         row: "A TCP connection that the target peer's firewall stops can open first, or get another error.",
         explains: |d| {
-            [port::BLOCKED_AT_FAR_END, port::FILTERED[1]].contains(&d.probe.port)
+            [port::BLOCKED_AT_FAR_END, port::FILTERED_AT_FAR_END].contains(&d.probe.port)
                 && d.is_tcp()
                 && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)) | (Dropped, Opened))
         },

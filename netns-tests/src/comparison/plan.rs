@@ -87,7 +87,9 @@ pub mod port {
     pub const LOCAL: u16 = 7008;
     /// Both ends set a DSCP on the packets of this port, and discard those that arrive without it.
     pub const WITH_DSCP: u16 = 7009;
-    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=WITH_DSCP;
+    /// The far end may refuse this port to one client.
+    pub const FILTERED_AT_FAR_END: u16 = 7010;
+    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=FILTERED_AT_FAR_END;
     /// DNAT may lead this port of any address to the server.
     pub const FORWARDED: u16 = 7100;
     pub const CLOSED: u16 = 7101;

@@ -124,6 +124,8 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
     pair.compare("the host's routes", &laptop(REROUTED, port::OPEN))?;
     pair.compare("a rule for a mark", &laptop(SERVER, port::BLOCKED_BY_MARK))?;
     pair.compare("a rule at the far end", &laptop(SERVER, port::BLOCKED_AT_FAR_END))?;
+    let two_clients = probes(&[Tcp, Udp], &[LAPTOP, PHONES[0]], SERVER, port::FILTERED_AT_FAR_END);
+    pair.compare("a rule for one client at the far end", &two_clients)?;
     pair.compare("an input rule at the far end", &laptop(FAR_LAN, port::BLOCKED_AT_FAR_END))?;
     pair.compare("a port forward at the far end", &laptop(FAR_LAN, port::FORWARDED_AT_FAR_END))?;
     pair.compare("an output rule", &probes(&[Tcp], &[LAPTOP, GATEWAY_WAN], SERVER, port::BLOCKED_IN_OUTPUT))
