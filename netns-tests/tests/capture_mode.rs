@@ -216,7 +216,8 @@ fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
         ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
         assert!(seen_from_within(client, at(SERVER_DIRECT, MIRROR_PORT), DROPPED).is_err(), "{found}");
         for id in ["fw.forward_drop", "fw.uplink_open"] {
-            assert_eq!(check(operator, id)["status"], "pass", "{id} after {found}");
+            let checked = check(operator, id);
+            assert_eq!(checked["status"], "pass", "{checked} after {found}");
         }
     }
 }

@@ -158,6 +158,13 @@ fn clients_on_a_bridge_are_judged_and_carried_with_and_without_br_netfilter() {
             assert_rejected(&world);
         }
     }
+    nft(
+        &world,
+        "table inet fw { chain save { type filter hook postrouting priority mangle; ct mark set meta mark; }; }",
+    );
+    london.sh("sysctl -w net.ipv4.tcp_syncookies=2").unwrap();
+    assert_carried(&world.sites.client);
+    assert!(!has_counted(&world, "leaked"));
 }
 
 #[test]
@@ -353,4 +360,91 @@ fn rp_filter_drops_no_replies_on_a_host_without_a_route_to_the_server() {
     london.sh("ip route flush proto boot && sysctl -w net.ipv4.conf.all.rp_filter=2").unwrap();
     assert_eq!(london.ip(&format!("route show match {SERVER}")).unwrap().trim(), "");
     assert_eq!(ask_udp(&world.sites.client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap(), TOKYO_LAN);
+}
+
+/// Opens connections that have got past their first request, so that only the periodic check can stop them.
+fn long_open(client: &Host) -> [TcpStream; 2] {
+    let open = SERVERS.map(|server| connect(client, at(server, ECHO_PORT)).unwrap());
+    open.iter().for_each(|stream| (0..20).for_each(|_| echo(stream).unwrap()));
+    open
+}
+
+#[test]
+fn a_new_rule_ends_an_open_connection_unless_established_ones_are_accepted() {
+    require!(PRODUCT);
+    let world = guarded("rejudged");
+    let client = &world.sites.client;
+    let first = |rule: &str| {
+        nft(&world, "table inet fw { chain first { type filter hook forward priority -1; }; }");
+        nft(&world, &format!("flush chain inet fw first; add rule inet fw first {rule}"))
+    };
+    let [stalled, reset] = [(); 2].map(|()| long_open(client));
+    block(&world, "reject");
+    first("tcp dport 7 counter name dropped");
+    eventually("the forward chains see a later segment", DEADLINE, || {
+        stalled.iter().for_each(|stream| echo(stream).unwrap());
+        has_counted(&world, "dropped")
+    });
+
+    first("tcp dport 7 drop");
+    for stream in &stalled {
+        stream.set_read_timeout(Some(netns_tests::world::SHORT)).unwrap();
+        eventually("the connection stalls", DEADLINE, || echo(stream) == Err(ErrorKind::WouldBlock));
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    }
+    first("accept");
+    stalled.iter().for_each(|stream| assert_eq!(echo(stream), Ok(()), "it resumes without the rule"));
+
+    first("tcp dport 7 reject with tcp reset");
+    for stream in &reset {
+        eventually("the connection is reset", DEADLINE, || echo(stream) == Err(ErrorKind::ConnectionReset));
+    }
+    assert!(!has_counted(&world, "leaked"));
+}
+
+#[test]
+fn a_content_filter_sees_the_whole_first_request() {
+    require!(PRODUCT);
+    let world = guarded("filtered");
+    for tool in ["iptables-nft", "ip6tables-nft"] {
+        let filter = "-p tcp -m string --algo bm --string blocked.example -j REJECT --reject-with tcp-reset";
+        world.sites.london.sh(&format!("{tool} -A FORWARD {filter}")).unwrap();
+    }
+    for (server, padding) in SERVERS.into_iter().flat_map(|server| [(server, 0), (server, 4000)]) {
+        for (name, expected) in [("allowed.example", Ok(())), ("blocked.example", Err(ErrorKind::ConnectionReset))] {
+            let mut stream = connect(&world.sites.client, at(server, ECHO_PORT)).unwrap();
+            stream.set_nodelay(true).unwrap();
+            // The name comes in a later segment than the beginning of the request.
+            let parts = ["GET / HTTP/1.1\r\n".to_owned(), "x".repeat(padding), format!("Host: {name}\r\n")];
+            let sent = parts.iter().try_for_each(|part| stream.write_all(part.as_bytes()));
+            let echoed = sent.and_then(|()| stream.read_exact(&mut parts.concat().into_bytes()));
+            assert_eq!(echoed.map_err(|e| e.kind()), expected, "{name} after {padding} bytes to {server}");
+        }
+    }
+}
+
+#[test]
+fn an_open_connection_outlasts_the_loss_of_the_device_and_of_its_route() {
+    require!(PRODUCT);
+    let world = guarded("outlasting");
+    let (london, open) = (&world.sites.london, long_open(&world.sites.client));
+    let judged =
+        || ["judged4", "judged6"].map(|set| nft(&world, &format!("list set inet arctic_iptun {set}"))).concat();
+    let assert_open = || {
+        eventually("the verdicts have expired", DEADLINE, || !judged().contains("expires"));
+        open.iter().for_each(|stream| echo(stream).unwrap());
+    };
+    london.ip("link delete arctic-tun0").unwrap();
+    open.iter().for_each(|stream| echo(stream).unwrap());
+    world.wait_until_carried(DEADLINE);
+    assert_open();
+    for route in ["1", "2"] {
+        world
+            .cluster
+            .operator
+            .ok(&["routes", "delete", "--service", &world.tcp, "--route", route, "--yes", "--wait"])
+            .unwrap();
+    }
+    assert_open();
+    assert!(!has_counted(&world, "leaked"));
 }

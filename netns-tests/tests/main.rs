@@ -25,6 +25,7 @@ mod comparison;
 mod compose;
 mod containment;
 mod delivery;
+mod diagnosis;
 mod doctor;
 mod drift;
 mod durability;

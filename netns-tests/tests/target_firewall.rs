@@ -120,7 +120,7 @@ fn a_dropped_connection_never_reaches_its_server_and_test_blames_the_target() {
     set_rule(&world.sites.tokyo, "blocks", "tcp dport 7500 counter name dropped drop");
     let test = ["test", &at(SERVER, 7500).to_string(), "--src", &CLIENT.to_string()];
     let tested = world.cluster.operator.run(&test).unwrap();
-    assert!(tested.exit != 0 && format!("{tested:?}").contains("rules of its firewall"), "{tested:?}");
+    assert!(tested.exit != 0 && tested.stderr.contains("the firewall of tokyo drops"), "{tested:?}");
     assert!(has_counted(&world.sites.tokyo, "dropped"));
     assert_eq!(server.accept().err().map(|e| e.kind()), Some(ErrorKind::WouldBlock));
     nft(&world.sites.tokyo, "flush chain inet fw blocks");
@@ -277,4 +277,31 @@ fn a_hub_needs_a_rule_from_the_tunnel_to_the_tunnel_and_doctor_names_it() {
     assert_eq!(found["status"], "fail", "{found}");
     hub.gateway.sh(found["fix"].as_str().unwrap()).unwrap();
     wait("the advised rule lets TCP and UDP pass", DEADLINE, || branch.seen_at(3).map(drop));
+}
+
+#[test]
+fn in_a_flood_of_connections_each_gets_its_own_verdict() {
+    require!(PRODUCT);
+    let world = guarded("far-flood");
+    let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
+    let forbidden = world.sites.server.run(|| TcpListener::bind(at(SERVER, 81))).unwrap();
+    forbidden.set_nonblocking(true).unwrap();
+    set_rule(tokyo, "blocks", "tcp dport 81 counter name dropped drop");
+    set_rule(tokyo, "first", "tcp dport 82 reject with tcp reset");
+    // The probes of the dropped connections are repeated for as long as the others are judged.
+    let dropped: Vec<_> =
+        (0..300).map(|_| netns_tests::observer::open(client, (CLIENT, SERVER, 81)).unwrap()).collect();
+    eventually("the rule drops probes", DEADLINE, || has_counted(tokyo, "dropped"));
+    thread::scope(|scope| {
+        for _ in 0..20 {
+            scope.spawn(|| {
+                for _ in 0..25 {
+                    open(client, at(SERVER, ECHO_PORT)).unwrap();
+                    assert_rejected(client, at(SERVER, 82));
+                }
+            });
+        }
+    });
+    drop(dropped);
+    assert_eq!(forbidden.accept().map_err(|e| e.kind()).err(), Some(ErrorKind::WouldBlock));
 }

@@ -95,6 +95,7 @@ impl Configuration {
         far_forward(dice, &mut far_firewall);
         input(dice, &mut far_firewall);
         marks(dice, &mut far_firewall);
+        own_traffic(&mut Dice::new(seed, Purpose::OwnTraffic), &mut firewall, &mut far_firewall);
         follow_tftp(&mut firewall);
         if settings.has_mwan3 {
             mwan3_marks(&mut firewall);
@@ -175,6 +176,15 @@ fn far_end(dice: &mut Dice, table: &mut Table, is_masqueraded: bool) {
     }
     table.chain("destination_nat", "nat hook prerouting priority dstnat");
     table.rules(|family| dnat(family, port::FORWARDED_AT_FAR_END, SERVER, port::OPEN));
+}
+
+/// Adds rules that are meant for the gateways' own traffic, but come before any that accepts established connections.
+fn own_traffic(dice: &mut Dice, gateway: &mut Table, far: &mut Table) {
+    let (hook, packets) = dice.pick(&[("input", "iifname lan tcp dport"), ("output", "oifname lan tcp sport")]);
+    gateway.chain("own_traffic", &format!("filter hook {hook} priority filter - 2"));
+    gateway.rule_if(!dice.one_in(3), format!("{packets} {} {DROP}", port::BLOCKED_AT_PROXY));
+    far.chain("own_traffic", "filter hook output priority filter - 2");
+    far.rule_if(!dice.one_in(3), format!("oifname lan tcp dport {} jump refuse", port::BLOCKED_IN_FAR_OUTPUT));
 }
 
 fn far_forward(dice: &mut Dice, table: &mut Table) {
@@ -375,6 +385,7 @@ pub enum Purpose {
     Gateway,
     Scenario,
     FarEnd,
+    OwnTraffic,
 }
 
 impl Dice {

@@ -11,9 +11,8 @@ pub enum Situation {
     Ordinary,
     /// The running agent has not tried this destination yet.
     FirstAttempt,
-    /// A forward rule for the flow was added after it had opened. Conntrack still knows the flow, or has learned it again
-    /// from the server's data.
-    BlockedWhileOpen,
+    /// A forward rule drops the server's data of an open flow, from which conntrack would learn the flow again.
+    ReplyBlocked,
 }
 
 pub struct Difference<'a> {
@@ -67,9 +66,9 @@ pub const KNOWN: &[Known] = &[
         },
     },
     Known {
-        row: "The source peer's `forward` rules see only the first packet of a TCP connection.",
+        row: "The source peer's `forward` rules see only a few segments of a TCP connection.",
         explains: |d| {
-            (d.situation == Situation::BlockedWhileOpen || d.probe.port == port::WITH_QUOTA)
+            (d.situation == Situation::ReplyBlocked || d.probe.port == port::WITH_QUOTA)
                 && d.is_tcp()
                 && d.only_arctic_delivers()
         },
@@ -80,6 +79,15 @@ pub const KNOWN: &[Known] = &[
             [port::BLOCKED_AT_FAR_END, port::FILTERED_AT_FAR_END].contains(&d.probe.port)
                 && d.is_tcp()
                 && matches!((d.plain, d.arctic), (Failed(_), OpenedThenReset | Failed(_)) | (Dropped, Opened))
+        },
+    },
+    Known {
+        row: "TCP also passes the `input` and `output` rules of both peers.",
+        explains: |d| {
+            [port::BLOCKED_AT_PROXY, port::BLOCKED_IN_FAR_OUTPUT].contains(&d.probe.port)
+                && d.is_tcp()
+                && is_answered_by(d.plain, "servers")
+                && matches!(d.arctic, Dropped | Failed(_) | OpenedThenReset)
         },
     },
     Known {

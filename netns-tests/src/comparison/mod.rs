@@ -2,8 +2,9 @@
 //!
 //! A seed gives the configuration of a gateway (`generator`). Two copies of its `network` are built: one reaches the far
 //! site by a plain routed interface, and the other through Arctic. Both get the same `probes`, and each difference must be
-//! a `known` one. On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
+//! a `known` one, which Arctic's own `diagnosis` must notice if a probe fails. On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
 
+mod diagnosis;
 mod drops;
 mod flow;
 mod generator;
@@ -61,7 +62,14 @@ fn compare(seed: u64, configuration: &Configuration, findings: &mut Findings) ->
     let arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
     let mut agents = arctic.connect_with_arctic(settings)?;
     let taps = [Tap::open(&plain, &plain.gateway)?, Tap::open(&arctic, &arctic.gateway)?];
-    let mut pair = Pair { networks: [&plain, &arctic], settings, findings, phase: "at first".into(), dropped: vec![] };
+    let mut pair = Pair {
+        networks: [&plain, &arctic],
+        settings,
+        findings,
+        phase: "at first".into(),
+        dropped: vec![],
+        failed_with_arctic: vec![],
+    };
     probes::run(&mut pair, &mut agents).with_context(|| format!("stopped {}", pair.phase))?;
     findings.unlisted.extend(compare_uplinks(&taps)?);
     Ok(())

@@ -153,7 +153,11 @@ impl Network {
     pub fn start_agent(&self, host: &Host, address: Address) -> Result<(Agent, Cli)> {
         let mut settings = AgentSettings::new(self.scratch(), host.name());
         settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint(address));
-        Ok((Agent::start(host, settings)?, Cli::new(host, &self.scratch().join(format!("{host}-home")))?))
+        Ok((Agent::start(host, settings)?, self.operator(host)?))
+    }
+
+    pub fn operator(&self, host: &Host) -> Result<Cli> {
+        Cli::new(host, &self.scratch().join(format!("{host}-home")))
     }
 
     /// Turns the stranger into a second site that has the servers' addresses, and returns its server.

@@ -31,6 +31,8 @@ pub struct Pair<'a> {
     pub phase: String,
     /// The connection attempts that both firewalls have dropped. They keep retransmitting their SYNs.
     pub dropped: Vec<Twins<'a>>,
+    /// The probes that have had a response only by plain routing.
+    pub failed_with_arctic: Vec<Probe>,
 }
 
 impl<'a> Pair<'a> {
@@ -67,6 +69,9 @@ impl<'a> Pair<'a> {
         self.findings.probes += 1;
         if plain == arctic && *plain != Outcome::Lost {
             return;
+        }
+        if matches!(plain, Outcome::Answered { .. }) && !matches!(arctic, Outcome::Answered { .. }) {
+            self.failed_with_arctic.push(probe);
         }
         let difference = Difference { settings: self.settings, situation, probe, plain, arctic };
         if let Some(known) = KNOWN.iter().find(|known| (known.explains)(&difference)) {

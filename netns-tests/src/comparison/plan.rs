@@ -89,7 +89,11 @@ pub mod port {
     pub const WITH_DSCP: u16 = 7009;
     /// The far end may refuse this port to one client.
     pub const FILTERED_AT_FAR_END: u16 = 7010;
-    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=FILTERED_AT_FAR_END;
+    /// The gateway's input or output chain may drop the proxy's segments for this port.
+    pub const BLOCKED_AT_PROXY: u16 = 7011;
+    /// The far end's own programs may be unable to reach this port.
+    pub const BLOCKED_IN_FAR_OUTPUT: u16 = 7012;
+    pub const SERVED: std::ops::RangeInclusive<u16> = OPEN..=BLOCKED_IN_FAR_OUTPUT;
     /// DNAT may lead this port of any address to the server.
     pub const FORWARDED: u16 = 7100;
     pub const CLOSED: u16 = 7101;

@@ -7,11 +7,12 @@ use std::{slice, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::diagnosis::{agree_with_test, explain_failures};
 use super::drops::{DROP, reverse_path_drops};
 use super::flow::Kind::{self, Ping, Tcp, Udp, UnfragmentedUdp};
 use super::flow::{Flow, Outcome, Probe};
 use super::generator::RATE_LIMIT_BURST;
-use super::known::Situation::{BlockedWhileOpen, FirstAttempt, Ordinary};
+use super::known::Situation::{FirstAttempt, Ordinary, ReplyBlocked};
 use super::pair::{Pair, Twins, in_parallel};
 use super::plan::*;
 use super::tftp;
@@ -23,12 +24,14 @@ type Step = fn(&mut Pair) -> Result<()>;
 /// These steps run at the start, and again after each change of a host.
 const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_servers, dscp, reply_from_another_port];
 /// These steps run once, because they are costly or use up a limit.
-const ONCE: &[Step] = &[burst, limits, misplaced_source, later_block_rules, later_rule_at_far_end];
+const ONCE: &[Step] = &[diagnosis, burst, limits, misplaced_source, later_block_rules, later_rule_at_far_end];
 
 const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
 const LARGE_STREAM_BYTES: usize = 100_000;
 /// This exceeds every MTU, so the client fragments it whether or not it has learned the path's MTU.
 const LARGE_DATAGRAM_BYTES: usize = 10_000;
+/// So many requests take a connection past its first segments, which the forward chains always see.
+const REQUESTS_BEFORE_BLOCK: usize = 12;
 /// The pause between the probes of one client during a reload.
 const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -163,6 +166,17 @@ fn reply_from_another_port(pair: &mut Pair) -> Result<()> {
     Ok(())
 }
 
+/// This step must come before any rule changes, which makes `doctor` forget the drops that it has counted.
+fn diagnosis(pair: &mut Pair) -> Result<()> {
+    for port in [port::BLOCKED_AT_PROXY, port::BLOCKED_IN_FAR_OUTPUT] {
+        pair.compare("a rule for a gateway's own traffic", &probes(&[Tcp, Udp], &[LAPTOP], SERVER, port))?;
+    }
+    explain_failures(pair)?;
+    let at_gateway = probes(&[Tcp, Udp], &CLIENTS, PRINTER, port::FILTERED[1]);
+    let at_far_end = probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::FILTERED_AT_FAR_END);
+    agree_with_test(pair, &[at_gateway, at_far_end].concat())
+}
+
 /// Opens more connections at once than OpenWrt's SYN limit admits.
 fn burst(pair: &mut Pair) -> Result<()> {
     pair.compare("a burst", &probes(&[Tcp], &[LAPTOP; 50], SERVER, port::OPEN))
@@ -202,7 +216,8 @@ fn later_block_rules(pair: &mut Pair) -> Result<()> {
     // Once conntrack has forgotten a masqueraded flow, the server's packets are addressed to the gateway itself.
     let forward = ["forward th sport", "forward th dport", "input fib daddr type local th dport"];
     let mut flows = open_and_block(pair, &[Tcp, Udp], &forward)?;
-    pair.ask("a later block rule", BlockedWhileOpen, &mut flows)?;
+    ask_until_stopped(&mut flows)?;
+    pair.ask("a later block rule", Ordinary, &mut flows)?;
 
     for (what, server_sends_first) in [("a deleted flow", false), ("a deleted flow whose server sends first", true)] {
         let mut flows = open_and_block(pair, &[Tcp], &forward)?;
@@ -217,12 +232,11 @@ fn later_block_rules(pair: &mut Pair) -> Result<()> {
                 })?;
             }
         }
-        pair.ask(what, if server_sends_first { BlockedWhileOpen } else { Ordinary }, &mut flows)?;
+        pair.ask(what, if server_sends_first { ReplyBlocked } else { Ordinary }, &mut flows)?;
     }
     Ok(())
 }
 
-/// Blocks open flows at the far end. A TCP connection may still get responses until its verdict has expired.
 fn later_rule_at_far_end(pair: &mut Pair) -> Result<()> {
     let mut flows = pair.flows(&probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::OPEN))?;
     pair.ask("before a block rule at the far end", Ordinary, &mut flows)?;
@@ -230,19 +244,27 @@ fn later_rule_at_far_end(pair: &mut Pair) -> Result<()> {
         let rule = format!("meta l4proto {{ tcp, udp }} th sport {} {DROP}", flow.source_port);
         flow.network.far.sh(&format!("nft 'insert rule inet host forward {rule}'"))?;
     }
+    ask_until_stopped(&mut flows)?;
+    pair.ask("a later block rule at the far end", Ordinary, &mut flows).map(drop)
+}
+
+/// Waits until a new rule has stopped the TCP connections through Arctic, which get responses until their verdicts expire.
+fn ask_until_stopped(flows: &mut [Twins]) -> Result<()> {
     for [_, arctic] in flows.iter_mut().filter(|[_, arctic]| arctic.is_connected() && arctic.probe.kind == Tcp) {
         poll(DEADLINE, || match arctic.ask()? {
-            Outcome::Answered { .. } => bail!("{}: a later rule at the far end does not stop it", arctic.probe),
+            Outcome::Answered { .. } => bail!("{}: a later rule does not stop it", arctic.probe),
             _ => Ok(()),
         })?;
     }
-    pair.ask("a later block rule at the far end", Ordinary, &mut flows).map(drop)
+    Ok(())
 }
 
 /// Opens flows, and then drops their packets. Each of `places` is a chain and the field that has the client's port.
 fn open_and_block<'a>(pair: &mut Pair<'a>, kinds: &[Kind], places: &[&str]) -> Result<Vec<Twins<'a>>> {
     let mut flows = pair.flows(&probes(kinds, &[LAPTOP], SERVER, port::OPEN))?;
-    pair.ask("before a block rule", Ordinary, &mut flows)?;
+    for _ in 0..REQUESTS_BEFORE_BLOCK {
+        pair.ask("before a block rule", Ordinary, &mut flows)?;
+    }
     for (side, network) in pair.networks.into_iter().enumerate() {
         let ports: Vec<_> = flows.iter().map(|twins| twins[side].source_port.to_string()).collect();
         let ports = ports.join(", ");

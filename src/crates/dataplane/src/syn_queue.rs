@@ -2,14 +2,16 @@
 //!
 //! Queueing a SYN costs far less than answering it, so a flood does not hold up the datagrams behind it in the device.
 //! Clients take turns. A flood from forged addresses would get most of those turns, so the clients that have completed a
-//! handshake before get every second one.
+//! handshake before get every second one. Their later segments skip the queue, because the socket already exists, and
+//! the segments that go straight to it would overtake them.
 
 use arctic_core::model::lock;
+use arctic_linux::reinject::Reinjector;
 use arctic_transport::recent::Recent;
 use std::{
     collections::{BTreeMap, VecDeque},
     net::IpAddr,
-    sync::Mutex,
+    sync::{Arc, Mutex, Weak},
 };
 use tokio::sync::Notify;
 
@@ -21,7 +23,7 @@ const SEGMENT_OVERHEAD_BYTES: usize = 64;
 const CLIENT_OVERHEAD_BYTES: usize = 256;
 const PROVEN_MAX: usize = 8192;
 
-/// A SYN, or a later segment of a connection that conntrack has lost.
+/// A SYN, or a later segment that the forward chains have judged.
 pub(crate) struct Segment {
     pub dest: IpAddr,
     pub packet: Box<[u8]>,
@@ -37,6 +39,7 @@ struct State {
     /// The queues of clients that have never completed a handshake, followed by the queues of those that have.
     groups: [RoundRobin; 2],
     turn: usize,
+    reinjector: Weak<Reinjector>,
 }
 
 #[derive(Default)]
@@ -49,7 +52,8 @@ struct RoundRobin {
 
 impl Default for SynQueue {
     fn default() -> Self {
-        let state = State { proven: Recent::new(PROVEN_MAX), groups: Default::default(), turn: 0 };
+        let state =
+            State { proven: Recent::new(PROVEN_MAX), groups: Default::default(), turn: 0, reinjector: Weak::new() };
         Self { state: Mutex::new(state), arrived: Notify::new() }
     }
 }
@@ -63,6 +67,19 @@ impl SynQueue {
         drop(state);
         self.arrived.notify_one();
         is_queued
+    }
+
+    /// Lets [`Self::reinject_at_once`] use these sockets for as long as they are open.
+    pub fn attach(&self, reinjector: &Arc<Reinjector>) {
+        lock(&self.state).reinjector = Arc::downgrade(reinjector);
+    }
+
+    /// Passes a proven client's later segment to the proxy. Returns false if the segment must be queued instead.
+    pub fn reinject_at_once(&self, client: IpAddr, dest: IpAddr, packet: &[u8]) -> bool {
+        let state = lock(&self.state);
+        let reinjector = state.reinjector.upgrade().filter(|_| state.proven.contains(&client));
+        drop(state);
+        reinjector.is_some_and(|reinjector| reinjector.send(packet, dest).is_ok())
     }
 
     pub fn pop(&self) -> Option<Segment> {

@@ -1,6 +1,8 @@
 //! Reads and deletes entries of the connection tracking table. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_REQUEST, Netlink, Writer, attribute};
+use super::netlink::{
+    Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, Netlink, Writer, attribute,
+};
 use arctic_core::wire::ip;
 use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -249,13 +251,29 @@ pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: 
 
 /// Creates the entry of an established TCP connection, unless there is one.
 pub(crate) fn create_established(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
-    netlink.change(CHANGE, NLM_F_CREATE, "creating a tracked connection".to_owned(), |w| {
-        select_tcp(w, TUPLE_ORIGINAL, source, dest);
-        write_tcp_tuple(w, TUPLE_REPLY, dest, source);
-        w.be32(STATUS, STATUS_KEPT);
-        w.be32(TIMEOUT, 1);
-        w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));
-    })
+    netlink.change(CHANGE, NLM_F_CREATE, "creating a tracked connection".to_owned(), |w| write_entry(w, source, dest))
+}
+
+/// Like [`create_established`], with a connection mark. An existing entry stays as it is.
+pub(crate) fn create_marked(
+    netlink: &Netlink,
+    source: SocketAddr,
+    dest: SocketAddr,
+    mark: u32,
+) -> Result<(), KernelError> {
+    let created = netlink.change(CHANGE, NLM_F_CREATE | NLM_F_EXCL, "creating a tracked connection".to_owned(), |w| {
+        write_entry(w, source, dest);
+        w.be32(MARK, mark);
+    });
+    created.or_else(|e| if e.errno == Some(libc::EEXIST) { Ok(()) } else { Err(e) })
+}
+
+fn write_entry(w: &mut Writer, source: SocketAddr, dest: SocketAddr) {
+    select_tcp(w, TUPLE_ORIGINAL, source, dest);
+    write_tcp_tuple(w, TUPLE_REPLY, dest, source);
+    w.be32(STATUS, STATUS_KEPT);
+    w.be32(TIMEOUT, 1);
+    w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));
 }
 
 pub(crate) fn delete_tcp(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {

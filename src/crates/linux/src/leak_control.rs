@@ -2,8 +2,8 @@
 
 use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
-    BoxFuture, DeliverySupport, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark, OpenFlow,
-    RoutingLock,
+    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark,
+    OpenFlow, RoutingLock,
 };
 use std::{collections::BTreeSet, net::SocketAddr, sync::atomic::Ordering};
 
@@ -37,6 +37,10 @@ impl LeakControl for LinuxKernel {
             let known = s.delivery_support.filter(|known| known.can_log);
             Ok(*s.delivery_support.insert(known.map_or_else(|| nft::delivery_support(&s.netfilter), Ok)?))
         })
+    }
+
+    fn observer(&self) -> &dyn FirewallObserver {
+        self
     }
 
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {

@@ -10,8 +10,10 @@ mod dns;
 pub mod egress;
 pub mod heap;
 mod host_sockets;
+mod ingress;
 mod interface;
 mod leak_control;
+mod legacy_iptables;
 mod link;
 pub mod listener;
 mod monitor;
@@ -23,6 +25,7 @@ mod netlink;
 mod netlink_socket;
 mod nflog;
 mod nft;
+mod observer;
 mod packet;
 pub mod ports;
 pub mod reinject;
@@ -100,6 +103,7 @@ struct Sockets {
     /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
     has_all_expressions: bool,
     has_tftp_helper: Option<bool>,
+    can_count: bool,
     delivery_support: Option<DeliverySupport>,
 }
 
@@ -118,6 +122,7 @@ impl LinuxKernel {
             tables: nft::Written::default(),
             has_all_expressions: false,
             has_tftp_helper: None,
+            can_count: false,
             delivery_support: None,
         };
         let sockets = Arc::new(Mutex::new(sockets));

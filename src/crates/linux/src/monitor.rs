@@ -2,7 +2,7 @@
 //! then read the actual state. If Arctic's nftables tables were deleted, it restores them before it reports the change.
 
 use super::{
-    Sockets, lock,
+    Sockets, ingress, lock,
     netlink::{Message, Netlink, messages},
     nft::{self, NFNLGRP_NFTABLES},
     routing::host_routes,
@@ -31,6 +31,8 @@ use tokio::{
 pub struct Monitor {
     hints: watch::Sender<Hints>,
     routes: watch::Sender<()>,
+    /// The number of transactions in which other programs have changed their nftables rules.
+    foreign_changes: watch::Sender<u64>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -56,15 +58,26 @@ impl Monitor {
         // SAFETY: both sockets keep the same descriptor open until they are dropped, and `as_raw_fd` always returns it.
         let (netfilter, route) = unsafe { (AsyncFd::register(netfilter)?, AsyncFd::register(route)?) };
         let routes = watch::Sender::new(());
+        let foreign_changes = watch::Sender::new(0);
         let tasks = [
-            tokio::spawn(watch_tables(netfilter, netfilter_port, hints.clone(), sockets.clone())),
+            tokio::spawn(watch_tables(
+                netfilter,
+                netfilter_port,
+                hints.clone(),
+                foreign_changes.clone(),
+                sockets.clone(),
+            )),
             tokio::spawn(watch_routing(route, route_port, hints.clone(), routes.clone())),
         ];
-        Ok(Self { hints, routes, tasks })
+        Ok(Self { hints, routes, foreign_changes, tasks })
     }
 
     pub fn route_changes(&self) -> watch::Receiver<()> {
         self.routes.subscribe()
+    }
+
+    pub fn foreign_changes(&self) -> watch::Receiver<u64> {
+        self.foreign_changes.subscribe()
     }
 
     pub fn hints(&self) -> watch::Receiver<Hints> {
@@ -82,6 +95,7 @@ async fn watch_tables(
     netlink: AsyncFd<Netlink>,
     own_port: u32,
     hints: watch::Sender<Hints>,
+    foreign_changes: watch::Sender<u64>,
     sockets: Arc<Mutex<Sockets>>,
 ) {
     // True while the tables have been restored but the queued notifications predate the restore.
@@ -96,6 +110,9 @@ async fn watch_tables(
                     continue;
                 }
                 let messages: Vec<_> = messages(&datagram).collect();
+                if messages.iter().any(nft::changes_foreign_rules) {
+                    foreign_changes.send_modify(|count| *count += 1);
+                }
                 let is_gone = !is_late && messages.iter().any(nft::is_deletion_of_our_table);
                 let put_back = is_gone && put_back(sockets.clone()).await;
                 is_late |= put_back;
@@ -107,6 +124,7 @@ async fn watch_tables(
             Ok(None) => ready.clear_ready(),
             Err(_) => {
                 is_late = false;
+                foreign_changes.send_modify(|count| *count += 1);
                 hints.send_modify(note_loss);
             }
         }
@@ -186,6 +204,7 @@ fn note_routing(message: &NetlinkMessage<RouteNetlinkMessage>, hints: &mut Hints
         NewRoute(route) | DelRoute(route) if table_of(route).is_some_and(|t| POLICY_TABLES.contains(&t)) => {
             hints.policy += 1;
         }
+        NewLink(link) | DelLink(link) if ingress::is_own_device(link) => return false,
         NewLink(_) | DelLink(_) | NewAddress(_) | DelAddress(_) => hints.links += 1,
         _ => return false,
     }

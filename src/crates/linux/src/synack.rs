@@ -3,7 +3,7 @@
 //! had connected to the destination directly.
 
 use super::{netlink::Netlink, nflog, nft, sockets};
-use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, checksum};
+use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, UDP, checksum};
 use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
@@ -16,9 +16,9 @@ use tokio::io::unix::AsyncFd;
 const HOP_LIMIT: u8 = 64;
 const V4_HEADER_BYTES: u16 = 20;
 const TCP_HEADER_BYTES: usize = 20;
-const TCP_SYN: u8 = 0x02;
+pub(crate) const TCP_SYN: u8 = 0x02;
 const TCP_RST: u8 = 0x04;
-const TCP_ACK: u8 = 0x10;
+pub(crate) const TCP_ACK: u8 = 0x10;
 
 /// A SYN-ACK from the kernel to a client that has been intercepted and not yet sent.
 #[derive(Debug, Clone)]
@@ -221,14 +221,18 @@ impl Sender {
     }
 }
 
-/// Builds the IP packet for a payload, and computes the checksums. The payload must be a TCP segment, or have its checksum
-/// where an ICMP message has it.
+/// Builds the IP packet for a payload, and computes the checksums. The payload must be TCP or UDP, or have its checksum where an
+/// ICMP message has it.
 pub fn packet(from: IpAddr, to: IpAddr, protocol: u8, mut payload: Vec<u8>) -> io::Result<Vec<u8>> {
     let length = u16::try_from(payload.len()).map_err(io::Error::other)?;
     let addresses = [ip::octets(from), ip::octets(to)].concat();
     let pseudo_header =
         if protocol == ICMP { vec![] } else { [&addresses[..], &[0, protocol], &length.to_be_bytes()].concat() };
-    let field = if protocol == TCP { 16..18 } else { 2..4 };
+    let field = match protocol {
+        TCP => 16..18,
+        UDP => 6..8,
+        _ => 2..4,
+    };
     payload[field.clone()].fill(0);
     let sum = checksum(&[&pseudo_header[..], &payload].concat());
     payload[field].copy_from_slice(&sum.to_be_bytes());

@@ -26,6 +26,7 @@ const NAME_PATTERN: &str = "arctic-tun%d";
 pub const NAME_START: &str = "arctic-tun";
 /// The length of the device's queue of packets that wait to be read. The default of 500 holds only one burst.
 const QUEUE_PACKETS: u32 = 4096;
+const TUN_FLAGS: libc::c_int = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 
 /// A TUN device in the network namespace of the thread that created it.
 pub struct Tun {
@@ -41,8 +42,8 @@ impl Tun {
     /// Creates the TUN device, or takes over a parked one, and brings it up. It needs CAP_NET_ADMIN.
     pub fn create(mtu: u16) -> io::Result<Self> {
         let file = open_clone_device()?;
-        let parked = sysctl::tunnel_devices().find_map(|name| attach_device(&file, &name).ok());
-        let name = parked.map_or_else(|| attach_device(&file, NAME_PATTERN), Ok)?;
+        let parked = sysctl::tunnel_devices().find_map(|name| attach_device(&file, &name, TUN_FLAGS).ok());
+        let name = parked.map_or_else(|| attach_device(&file, NAME_PATTERN, TUN_FLAGS), Ok)?;
         set_persistent(&file, false)?;
         let rtnl = Rtnl::open_strict()?;
         let index = read_link(&rtnl, &name)?.index;
@@ -229,14 +230,14 @@ fn os_error(error: KernelError) -> io::Error {
 }
 
 /// Attaches `file` to a new or parked device, and returns its name. Netlink cannot create TUN devices.
-fn attach_device(file: &File, name: &str) -> io::Result<String> {
+pub(crate) fn attach_device(file: &File, name: &str, flags: libc::c_int) -> io::Result<String> {
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         // `c_char` is signed on amd64 and unsigned on arm64.
         *to = libc::c_char::from_ne_bytes(from.to_ne_bytes());
     }
-    request.ifr_ifru.ifru_flags = (libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
+    request.ifr_ifru.ifru_flags = flags as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call; the descriptor is open.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {
         return Err(io::Error::last_os_error());

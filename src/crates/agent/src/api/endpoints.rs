@@ -14,12 +14,13 @@ use super::{
         bootstrap, capture, cluster, confirm, connectivity, credentials, events, explain, flows, gossip, health, hosts,
         invitations, license, lock, logs, metrics, notifications, oauth,
         peers::{self, approval},
-        perf, policy, replace, routes, services, sites, ui, uplinks, usage,
+        perf, policy, replace, routes, services, sites, test_connection, ui, uplinks, usage,
     },
     openapi,
     rate::RateClass,
     request::{Handler, Request},
 };
+use crate::node::probe::WATCH_PATH;
 use crate::node::{Notifier, Reports};
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
@@ -256,6 +257,9 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/gossip/applied", Gossip, Peer, applied::serve_peer;
                 gossipApplied "Wait until this agent's reconcilers have applied a service." [200 Json("Anything")]
                 deadline: WAITING_DEADLINE, cancel_on_disconnect: true;
+            POST WATCH_PATH, Gossip, Peer, test_connection::serve_peer;
+                gossipWatch "Watch what this host's firewall does to the calling peer's test connection." [200 Json("Anything")]
+                cancel_on_disconnect: true;
         }
         "peers" {
             GET "/v1/peers", Read, Scoped(PeersRead), peers::list;
@@ -411,10 +415,10 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
                 [200 Json("Explanation")] is_read_only: true, cancel_on_disconnect: true, request: Some("Packet"),
                 failover: Always;
             // This needs the admin scope because it makes the target peer open a connection for the caller.
-            POST "/v1/test", Read, Scoped(Admin), connectivity::test;
+            POST "/v1/test", Read, Scoped(Admin), test_connection::test;
                 testConnection "Open a test connection as a client would, and report where it is refused, if anywhere."
                 [200 Json("Tested")]
-                is_read_only: true, cancel_on_disconnect: true, request: Some("Test");
+                is_read_only: true, cancel_on_disconnect: true, request: Some("Test"), deadline: LONG_DEADLINE;
         }
         "sites" {
             GET "/v1/sites", Read, Scoped(ServicesRead), sites::list;

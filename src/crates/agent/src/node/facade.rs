@@ -459,7 +459,11 @@ impl Node {
     }
 
     pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        self.doctor().firewall_against(service, client, dest).await
+        self.probes().firewall_against(service, client, dest).await
+    }
+
+    pub(crate) fn probes(&self) -> &std::sync::Arc<super::diagnostics::probe::ProbeRunner> {
+        &self.inner.diagnostics.probes
     }
 
     pub(crate) fn doctor(&self) -> &super::diagnostics::doctor::Doctor {

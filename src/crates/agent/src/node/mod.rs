@@ -10,7 +10,7 @@
 //! | `uplinks` | The state of the host's uplinks, and the choice of the preferred one |
 //! | `apply` | The reconcilers and the engines |
 //! | `events` | The event log and the audit log |
-//! | `diagnostics` | `ping`, `perf`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
+//! | `diagnostics` | `ping`, `perf`, `test`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
 //! | `usage` | The record of who used the links |
 //! | `reports` | The problems and uplinks that each host reports to the administrators |
 //! | `notifications` | The webhooks, and the messages that are posted to them |
@@ -58,6 +58,7 @@ pub use cluster::{
 pub(crate) use diagnostics::doctor::certificate::validity as certificate_validity;
 pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};
 pub(crate) use diagnostics::perf::{Load, MeasuredCall};
+pub(crate) use diagnostics::probe;
 pub use diagnostics::{
     perf::{Measured, PathPerf, PerfOptions},
     ping::Plane,

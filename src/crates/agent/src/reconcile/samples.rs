@@ -6,7 +6,7 @@ use arctic_core::{
     wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{
-    BarrierHook, Family, Kernel, KernelError, LOOPBACK, MarkMask, Sample, SamplePacket, SampleStage, UplinkFacts,
+    BarrierHook, Family, Kernel, KernelError, LOOPBACK, Leg, MarkMask, Sample, SamplePacket, SampleStage, UplinkFacts,
     alias_network,
 };
 use ipnet::IpNet;
@@ -144,19 +144,6 @@ pub fn stranger(family: Family) -> IpNet {
         Family::V4 => IpAddr::V4(Ipv4Addr::new(198, 51, 100, 77)).into(),
         Family::V6 => IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x77, 0, 0, 0, 0, 0x77)).into(),
     }
-}
-
-/// A part of a flow's way through this host that may need an accept rule of its own.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Leg {
-    /// A SYN that goes straight to the proxy.
-    ToProxy,
-    Loopback,
-    Established,
-    IntoTunnel,
-    ReplyFromTunnel,
-    OutOfTunnel,
-    ReplyIntoTunnel,
 }
 
 /// A sample that must pass the firewall.

@@ -4,7 +4,7 @@ use arctic_core::{
     model::Family,
     wire::ip::{TCP, octets},
 };
-use arctic_host::kernel::{ANNOUNCEMENT_PROTOCOL, PROBED_CLIENT_OFFSET, probe_alias};
+use arctic_host::kernel::{ANNOUNCEMENT_PROTOCOL, PROBED_CLIENT_OFFSET, TEST_PORT, probe_alias};
 use arctic_linux::synack::packet;
 use arctic_transport::iptun::packet::{Header, Role};
 use serde::{Deserialize, Serialize};
@@ -21,8 +21,6 @@ const OPTION_MSS: u8 = 2;
 const OPTION_MD5: u8 = 19;
 const OPTIONS_OFFSET: usize = 20;
 const HEADER_BYTES: usize = 44;
-/// The source port of the probe for a test connection, which has none.
-const TEST_PORT: u16 = 54_317;
 /// The type and code of "port unreachable" in ICMP and ICMPv6.
 const PORT_UNREACHABLE_V4: [u8; 2] = [3, 3];
 const PORT_UNREACHABLE_V6: [u8; 2] = [1, 4];

@@ -64,6 +64,8 @@ const PARKED_POLL: Duration = Duration::from_millis(20);
 const BATCH_PACKETS: usize = 64;
 /// The size of the largest packet that the TUN device delivers.
 const PACKET_MAX_BYTES: usize = 65_535;
+const TCP_FLAGS_OFFSET: usize = 13;
+const TCP_SYN: u8 = 0x02;
 
 thread_local! {
     /// The frames that this thread is about to write to the device. The write holds no lock, so peers do it in parallel.
@@ -208,8 +210,12 @@ impl Tunnel {
         });
     }
 
-    /// Queues a client's TCP segment for the proxy.
-    fn queue_tcp(&self, packet: &[u8], Header { source, dest, len, .. }: Header) {
+    /// Passes a client's TCP segment to the proxy, or queues it.
+    fn queue_tcp(&self, packet: &[u8], Header { source, dest, len, transport, .. }: Header) {
+        let is_later = packet.get(transport + TCP_FLAGS_OFFSET).is_some_and(|flags| flags & TCP_SYN == 0);
+        if is_later && self.proxy.syns.reinject_at_once(source, dest, &packet[..len]) {
+            return;
+        }
         if !self.proxy.syns.push(source, dest, &packet[..len]) {
             self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
         }

@@ -190,6 +190,14 @@ fn condition(condition: program::Match) -> Match {
         | Own::Related
         | Own::DestForwarded
         | Own::OpenedFrom(_)
+        | Own::OpenedFromPort(_)
+        | Own::SourcePort(_)
+        | Own::OriginalPackets(_)
+        | Own::OriginalBytesTo(_)
+        | Own::LongerThan(_)
+        | Own::Pushed
+        | Own::DestTranslated
+        | Own::NotJudged(_)
         | Own::Unconfirmed => {
             unreachable!("`TcpEntry::Input` has no such rule")
         }
@@ -216,6 +224,8 @@ fn action(action: program::Action) -> Action {
         | Own::Return
         | Own::Untrack
         | Own::SetPriority(_)
+        | Own::Count(_)
+        | Own::NoteJudged(_)
         | Own::Report { .. }
         | Own::LearnClient(_)
         | Own::SetSource(..)

@@ -1,6 +1,8 @@
 //! The kernel operations that keep routed traffic from leaving unencrypted when the firewall rules cannot.
 
-use super::{BoxFuture, DeliverySupport, FlowFilter, Kernel, KernelError, MarkMask, RoutingLock, TrackedFlow};
+use super::{
+    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, Kernel, KernelError, MarkMask, RoutingLock, TrackedFlow,
+};
 use std::{collections::BTreeSet, net::SocketAddr};
 
 /// Returns the connection mark that a tracked flow should get, or `None` to leave the flow alone.
@@ -24,6 +26,8 @@ pub trait LeakControl: Send + Sync {
     /// Returns the ports on which TCP servers of this host listen for other hosts. An ephemeral port counts only if its
     /// server belongs to root, because a client may get that port as soon as a short-lived server has gone.
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
+
+    fn observer(&self) -> &dyn FirewallObserver;
 
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;

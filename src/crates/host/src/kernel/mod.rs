@@ -16,6 +16,7 @@ mod leak_control;
 mod mark;
 mod midstream;
 mod neighbours;
+mod observation;
 mod own;
 mod policy;
 mod program;
@@ -27,19 +28,22 @@ mod setting;
 pub mod testing;
 #[cfg(test)]
 mod tests;
+mod trace;
 mod uplinks;
 
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
 pub use leak_control::{LeakControl, NewMark, OpenFlow, delivery_support};
+pub use observation::{Counts, FirewallObserver, ForeignChain, GaugeReading, Leg, ProbePacket, Tracer};
 pub use routing_lock::{
     DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_EMPTY, TABLE_INTO_TUNNEL,
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, PROBED_CLIENT_OFFSET,
-    REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
+    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
 };
+pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
 pub use captures::Shape;

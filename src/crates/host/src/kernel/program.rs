@@ -2,7 +2,10 @@
 
 use super::{Family, PeerSocket};
 use ipnet::IpNet;
-use std::net::{IpAddr, SocketAddr};
+use std::{
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Table {
@@ -114,13 +117,28 @@ pub enum ChainKind {
     Nat,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Hook {
     Prerouting,
     Input,
     Forward,
     Output,
     Postrouting,
+}
+
+impl Hook {
+    /// Every hook, in the order of the kernel's numbers.
+    pub const ALL: [Self; 5] = [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
+
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Prerouting => "prerouting",
+            Self::Input => "input",
+            Self::Forward => "forward",
+            Self::Output => "output",
+            Self::Postrouting => "postrouting",
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -193,6 +211,7 @@ pub enum Match {
     /// The source is not an address of this host, as in the packets that the proxy sends for a server or a client.
     SourceNotLocal,
     Dest(IpNet),
+    SourcePort(u16),
     SourcePortBelow(u16),
     DestPort(u16),
     DestPortIsNot(u16),
@@ -222,6 +241,21 @@ pub enum Match {
     Original,
     /// The first packet of the packet's connection came from this network, according to conntrack.
     OpenedFrom(IpNet),
+    /// Destination NAT applies to the packet's connection.
+    DestTranslated,
+    /// The first packet of the packet's connection came from this port.
+    OpenedFromPort(u16),
+    /// The number of packets that the connection has had in its original direction, including this one. It is 0 for a connection
+    /// that is older than the first such rule, which turns on conntrack's accounting.
+    OriginalPackets(RangeInclusive<u64>),
+    /// The connection has had at most this many bytes in its original direction.
+    OriginalBytesTo(u64),
+    /// The IP packet has more bytes than this.
+    LongerThan(u32),
+    /// The TCP segment has the PSH flag.
+    Pushed,
+    /// No segment of this connection has recently reached [`Action::NoteJudged`].
+    NotJudged(Family),
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
@@ -277,7 +311,8 @@ pub enum Origin {
     Connection,
 }
 
-/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority` and the jumps.
+/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority`, `Count`,
+/// `NoteJudged` and the jumps.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
@@ -288,6 +323,10 @@ pub enum Action {
     /// Exempts the packet from connection tracking.
     Untrack,
     SetPriority(u32),
+    /// Adds the packet to the table's counter with this name.
+    Count(String),
+    /// Adds the segment's addresses and ports to the set `sets::judged`.
+    NoteJudged(Family),
     /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
     FollowTftp,
     /// Applies destination NAT.

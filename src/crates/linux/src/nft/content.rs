@@ -1,8 +1,8 @@
 //! Reads and fingerprints the contents of Arctic's nftables tables, so that they can be compared with what was written.
 
 use super::{
-    Batch, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM, GETTABLE, NEWCHAIN,
-    NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
+    Batch, DELRULE, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM, GETTABLE,
+    NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
 };
 use crate::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute, attributes, messages, text};
 use arctic_host::kernel::{Family, Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
@@ -12,8 +12,15 @@ use std::hash::{Hash, Hasher};
 const READING: &str = "reading tables arctic and arctic_iptun";
 /// The nftables sets whose elements expire on their own, and are therefore left out of the hash (fingerprint) of
 /// Arctic's tables.
-const EXPIRING: [&str; 5] =
-    [sets::LIVENESS, sets::VOUCHED_V4, sets::VOUCHED_V6, sets::clients(Family::V4), sets::clients(Family::V6)];
+const EXPIRING: [&str; 7] = [
+    sets::LIVENESS,
+    sets::VOUCHED_V4,
+    sets::VOUCHED_V6,
+    sets::clients(Family::V4),
+    sets::clients(Family::V6),
+    sets::judged(Family::V4),
+    sets::judged(Family::V6),
+];
 
 /// Computes the hash (fingerprint) that `read` will return once the given nftables tables have been written to the
 /// kernel.
@@ -33,7 +40,7 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
         }
     }
     let mut elements = vec![];
-    for set in listed.iter().filter(|message| message.kind & 0xff == NEWSET) {
+    for set in listed.iter().filter(|message| message.kind & 0xff == NEWSET && !is_expiring(message)) {
         let named =
             |w: &mut Writer| [1, 2].into_iter().for_each(|kind| w.bytes(kind, field(set, kind).unwrap_or_default()));
         elements.extend(dump(netlink, GETSETELEM, FAMILY_INET, named)?);
@@ -48,9 +55,20 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
 pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
     /// Returns the values of the given netlink attributes, treating zero as absent. The kernel lists some zero
     /// attributes that were not sent, and omits others that were.
-    fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<Option<&'a [u8]>> {
-        let value = |kind: &u16| attribute(of, *kind).filter(|value| value.iter().any(|byte| *byte != 0));
-        kinds.iter().map(value).collect()
+    fn values<'a>(of: &'a [u8], kinds: &[u16]) -> Vec<(u16, &'a [u8])> {
+        let value = |&kind| Some((kind, attribute(of, kind).filter(|value| value.iter().any(|byte| *byte != 0))?));
+        kinds.iter().filter_map(value).collect()
+    }
+    /// Returns a rule's comment, and the name and attributes of each expression. Kernels differ in the order of the attributes.
+    fn content(rule: &[u8]) -> Vec<(u16, &[u8])> {
+        let mut found = values(rule, &[7]);
+        for (_, expression) in attributes(attribute(rule, 4).unwrap_or_default()) {
+            found.push((0, attribute(expression, 1).unwrap_or_default()));
+            let first = found.len();
+            found.extend(attributes(attribute(expression, 2).unwrap_or_default()));
+            found[first..].sort_unstable();
+        }
+        found
     }
     let mut listed_values = vec![];
     for message in messages {
@@ -58,9 +76,9 @@ pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
         match kind {
             NEWTABLE => listed_values.push((kind, values(all, &[1]), values(all, &[2]))),
             NEWCHAIN => listed_values.push((kind, values(all, &[1, 3]), values(all, &[4, 5, 7]))),
-            NEWRULE => listed_values.push((kind, values(all, &[1, 2]), values(all, &[4, 7]))),
+            NEWRULE => listed_values.push((kind, values(all, &[1, 2]), content(all))),
             NEWSET => listed_values.push((kind, values(all, &[1, 2]), values(all, &[3, 4, 5, 6, 11]))),
-            NEWSETELEM if !field(message, 2).is_some_and(|set| EXPIRING.contains(&text(set).as_str())) => {
+            NEWSETELEM if !is_expiring(message) => {
                 for (_, element) in attributes(attribute(all, 3).unwrap_or_default()) {
                     let element = values(element, &[1, 2, 3, 6, 10]);
                     listed_values.push((kind, [values(all, &[1, 2]), element].concat(), vec![]));
@@ -73,6 +91,10 @@ pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
     let mut digest = Digest(Sha256::new());
     listed_values.hash(&mut digest);
     Fingerprint(digest.0.finalize().into())
+}
+
+fn is_expiring(set: &Message) -> bool {
+    field(set, 2).is_some_and(|name| EXPIRING.contains(&text(name).as_str()))
 }
 
 struct Digest(Sha256);
@@ -111,6 +133,18 @@ pub(super) fn dump(
 pub fn concerns_us(message: &Message) -> bool {
     let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
     message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours)
+}
+
+/// Returns whether a netlink notification is about a table, chain or rule of another program. Set elements do not count, because
+/// a resolver or a block list may change them all the time.
+pub fn changes_foreign_rules(message: &Message) -> bool {
+    let is_foreign = field(message, 1).is_some_and(|table| !is_own_table(&text(table)));
+    message.kind >> 8 == SUBSYSTEM && message.kind & 0xff <= DELRULE && is_foreign
+}
+
+/// Returns whether a table is one of Arctic's two, or one of its temporary ones.
+pub(super) fn is_own_table(name: &str) -> bool {
+    [TABLE_TCP, TABLE_TUNNEL, super::support::TABLE].contains(&name) || super::counters::TRACE_TABLES.contains(&name)
 }
 
 pub fn is_deletion_of_our_table(message: &Message) -> bool {

@@ -7,7 +7,7 @@ use super::{
 use crate::netlink::Writer;
 use arctic_core::wire::ip::octets;
 use arctic_host::kernel::{
-    ANNOUNCED_FOR, Covers, Elements, Family, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
+    ANNOUNCED_FOR, Covers, Elements, Family, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
 };
 use ipnet::IpNet;
 
@@ -50,6 +50,14 @@ impl SetShape {
         let (key_type, key_bytes) = address_type(family);
         let (flags, timeout_ms) = (SET_MAP | SET_TIMEOUT | SET_DYNAMIC, ANNOUNCED_FOR.as_secs() * 1000);
         Self { key_type, key_bytes, flags, timeout_ms, ..Self::default() }
+    }
+
+    /// Returns the shape of the set of recently judged connections, whose key has the address and port of each end.
+    pub fn of_judged(family: Family) -> Self {
+        let (address, bytes) = address_type(family);
+        let end = (address << 6) | TYPE_INET_SERVICE;
+        let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, JUDGED_FOR.as_millis() as u64);
+        Self { key_type: (end << 12) | end, key_bytes: 2 * (bytes + 4), flags, timeout_ms, ..Self::default() }
     }
 
     pub fn of(elements: &Elements) -> Self {
@@ -95,7 +103,7 @@ impl SetShape {
         w.be32(3, self.flags);
         w.be32(4, self.key_type);
         w.be32(5, self.key_bytes);
-        if self.flags & SET_DYNAMIC != 0 {
+        if self.flags & (SET_MAP | SET_DYNAMIC) == SET_MAP | SET_DYNAMIC {
             // The only dynamic map leads from one address to another.
             w.be32(6, self.key_type);
             w.be32(7, self.key_bytes);

@@ -5,6 +5,7 @@
 
 mod compat;
 mod content;
+mod counters;
 mod element;
 mod expression;
 mod firewall_check;
@@ -15,9 +16,10 @@ mod written;
 
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
-pub use content::{concerns_us, expected, is_deletion_of_our_table};
-pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, has_ufw};
-pub use support::{delivery_support, has_flowtable, has_tftp_helper, lacks};
+pub use content::{changes_foreign_rules, concerns_us, expected, is_deletion_of_our_table};
+pub use counters::{TraceTable, read_counters, read_handle};
+pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
+pub use support::{can_count, delivery_support, has_flowtable, has_tftp_helper, lacks};
 pub use written::Written;
 
 use super::failed;
@@ -28,6 +30,7 @@ use arctic_host::kernel::{
 use content::generation;
 use element::{Element, SetShape};
 use expression::{comment, expressions};
+use std::collections::BTreeSet;
 
 pub const NFNLGRP_NFTABLES: u32 = 7;
 const SUBSYSTEM: u16 = 10;
@@ -40,6 +43,7 @@ const NEWCHAIN: u16 = 3;
 const GETCHAIN: u16 = 4;
 const NEWRULE: u16 = 6;
 const GETRULE: u16 = 7;
+const DELRULE: u16 = 8;
 const NEWSET: u16 = 9;
 const GETSET: u16 = 10;
 const NEWSETELEM: u16 = 12;
@@ -47,6 +51,8 @@ const GETSETELEM: u16 = 13;
 const DELSETELEM: u16 = 14;
 const GETGEN: u16 = 16;
 const NEWOBJ: u16 = 18;
+const GETOBJ: u16 = 19;
+const OBJECT_COUNTER: u32 = 1;
 const OBJECT_CT_HELPER: u32 = 3;
 const TFTP_HELPER: &str = "tftp";
 
@@ -169,7 +175,18 @@ fn remove_table(batch: &mut Batch, name: &str) {
 fn add_table(batch: &mut Batch, table: &Table) {
     let name = table.name;
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
-    let has_action = |action| table.chains.iter().flat_map(|chain| &chain.rules).any(|rule| rule.action == action);
+    let actions = || table.chains.iter().flat_map(|chain| &chain.rules).map(|rule| &rule.action);
+    let has_action = |wanted| actions().any(|action| *action == wanted);
+    let counters =
+        actions().filter_map(|action| if let Action::Count(counter) = action { Some(counter) } else { None });
+    for counter in BTreeSet::from_iter(counters) {
+        batch.add(NEWOBJ, NLM_F_CREATE, format!("counter {name} {counter}"), |w| {
+            w.string(1, name);
+            w.string(2, counter);
+            w.be32(3, OBJECT_COUNTER);
+            w.nested(4, |_| {});
+        });
+    }
     if has_action(Action::FollowTftp) {
         batch.add(NEWOBJ, NLM_F_CREATE, "the conntrack helper for TFTP", |w| {
             w.string(1, name);
@@ -183,8 +200,10 @@ fn add_table(batch: &mut Batch, table: &Table) {
     }
     let learned = Family::BOTH.into_iter().filter(|family| has_action(Action::LearnClient(*family)));
     let learned = learned.map(|family| (sets::clients(family), SetShape::of_clients(family)));
+    let judged = Family::BOTH.into_iter().filter(|family| has_action(Action::NoteJudged(*family)));
+    let judged = judged.map(|family| (sets::judged(family), SetShape::of_judged(family)));
     let declared = table.sets.iter().map(|set| (set.name.as_str(), SetShape::of(&set.elements)));
-    for (id, (set, shape)) in (1..).zip(declared.chain(learned)) {
+    for (id, (set, shape)) in (1..).zip(declared.chain(learned).chain(judged)) {
         batch.add(NEWSET, NLM_F_CREATE, format!("set {name} {set}"), |w| shape.write(w, name, set, id));
     }
     for chain in &table.chains {

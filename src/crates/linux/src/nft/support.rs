@@ -9,7 +9,7 @@ use arctic_host::kernel::{
 };
 use std::collections::BTreeSet;
 
-const TABLE: &str = "arctic_probe";
+pub(super) const TABLE: &str = "arctic_probe";
 
 /// Returns the nftables expressions that Arctic needs and the kernel does not support, even after trying to load their
 /// modules.
@@ -60,6 +60,10 @@ pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelErro
         can_log: has(Action::Report { group: VERDICTS_GROUP })?,
         can_rewrite: has(Action::SetSource(Family::V4, Origin::Probe))?,
     })
+}
+
+pub fn can_count(netlink: &Netlink) -> Result<bool, KernelError> {
+    accepts(netlink, vec![Rule::new([], Action::Count("probe".to_owned()), "")])
 }
 
 /// Returns whether any table has a flowtable.

@@ -28,6 +28,7 @@ pub(super) mod replace;
 pub(super) mod routes;
 pub(super) mod services;
 pub(super) mod sites;
+pub(super) mod test_connection;
 pub(super) mod ui;
 pub(super) mod uplinks;
 pub(super) mod usage;

@@ -231,8 +231,8 @@ fn routes() -> Schemas {
             iface: nullable(json!({"type": "string", "minLength": 1, "maxLength": 15})),
         }),
         Explanation: extended::<DecisionsView>(ExplanationView::schema()),
-        Test: request(&["dest"], fields! { dest: text(), src: text() }),
-        Tested: ConnectionTestView::schema(),
+        Test: request(&["dest"], fields! { dest: text(), src: text(), protocol: json!({"enum": ["tcp", "udp"]}) }),
+        Tested: extended::<ProbeReportView>(ConnectionTestView::schema()),
     })
 }
 

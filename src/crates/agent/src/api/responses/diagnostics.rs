@@ -132,7 +132,7 @@ view! {
     pub struct ConnectionTestView => ConnectionTest {
         source: IpAddr,
         dest: SocketAddr,
-        result: &'static str = one_of(["open", "refused", "not_carried"]),
+        result: &'static str = one_of(["open", "refused", "not_carried", "unanswered"]),
         refused_by: Option<&'static str> = nullable(one_of(["route", "firewall", "agent", "path", "target", "server"])),
         reason: Option<&'static str>,
         message: String,
@@ -143,6 +143,21 @@ view! {
         transport: Option<Transport>,
         took_ms: Option<f64>,
         peer_rtt_ms: Option<f64>,
+    }
+
+    /// Further fields of a connection test.
+    pub struct ProbeReportView => ProbeReport {
+        protocol: &'static str = one_of(["tcp", "udp"]),
+        /// Name of the host whose firewall has dropped the probe
+        firewall_host: Option<String>,
+        /// Netfilter hook in which the probe was dropped
+        firewall_hook: Option<String>,
+        /// Chains of which one has dropped the probe, if they are known
+        firewall_chains: Vec<String>,
+        /// Command to run on that host, or a sentence that says what to do there
+        fix: Option<String>,
+        /// Parts of the way that could not be tested, and why
+        warnings: Vec<String>,
     }
 }
 

@@ -1,4 +1,4 @@
-//! The agent's side of `arctic ping`, `arctic perf` and `arctic doctor`, the figures of each peer, and the
+//! The agent's side of `arctic ping`, `arctic perf`, `arctic test` and `arctic doctor`, the figures of each peer, and the
 //! measurements by which `auto` detects throttled UDP.
 
 pub mod doctor;
@@ -6,6 +6,7 @@ pub mod figures;
 mod liveness;
 pub mod perf;
 pub mod ping;
+pub mod probe;
 mod throttling;
 
 use super::{cluster::view::HealthView, reachability::Reachability, state::Shared};
@@ -14,6 +15,7 @@ use figures::Figures;
 use liveness::Liveness;
 use perf::PerfRunner;
 use ping::Pinger;
+use probe::ProbeRunner;
 use std::sync::Arc;
 use throttling::ThrottleWatcher;
 
@@ -21,6 +23,7 @@ pub struct Diagnostics {
     pub pinger: Arc<Pinger>,
     pub perf: Arc<PerfRunner>,
     pub doctor: Arc<Doctor>,
+    pub probes: Arc<ProbeRunner>,
     pub figures: Arc<Figures>,
     pub liveness: Liveness,
     pub throttling: Arc<ThrottleWatcher>,
@@ -34,9 +37,11 @@ impl Diagnostics {
         uplinks: &Arc<super::Uplinks>,
     ) -> Self {
         let perf = PerfRunner::new(shared, reachability, health);
+        let doctor = Doctor::new(shared, health);
         Self {
+            probes: ProbeRunner::new(shared, reachability, &doctor),
             throttling: ThrottleWatcher::new(shared, reachability, &perf),
-            doctor: Doctor::new(shared, health),
+            doctor,
             figures: Figures::new(shared, reachability, uplinks),
             liveness: Liveness::new(shared, reachability),
             pinger: Pinger::new(shared, reachability),

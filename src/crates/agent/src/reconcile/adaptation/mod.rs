@@ -44,6 +44,7 @@ pub(super) struct Surroundings {
     uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     has_flowtable: bool,
+    can_count: bool,
 }
 
 /// The parts of the desired state that decide which [`Surroundings`] matter.
@@ -66,6 +67,7 @@ impl Surroundings {
         let mut found = Self::default();
         if let Some(control) = kernel.leak_control() {
             found.has_flowtable = control.has_flowtable().await?;
+            found.can_count = control.observer().can_count().await?;
         }
         if query.has_default_routes {
             found.routing = kernel.read_host_routing().await?;
@@ -150,6 +152,7 @@ impl Adapter<'_> {
             public_addresses,
             has_tftp_helper,
             has_flowtable: self.surroundings.has_flowtable,
+            can_count: self.surroundings.can_count,
             ..Adaptation::default()
         };
         (adaptation, findings)

@@ -47,6 +47,9 @@ pub struct TestArgs {
     /// host]
     #[arg(long, value_name = "IP")]
     pub src: Option<std::net::IpAddr>,
+    /// Send a UDP datagram instead of opening a TCP connection
+    #[arg(long)]
+    pub(crate) udp: bool,
 }
 
 #[derive(Subcommand, Clone)]

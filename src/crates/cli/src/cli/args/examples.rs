@@ -119,7 +119,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("doctor", &["", "--all", "-j | jq -r '.[] | select(.status == \"fail\").fix'"]),
     ("ping", &["tokyo", "tokyo --count 50"]),
     ("perf", &["tokyo", "tokyo --compare", "tokyo --compare --reverse", "tokyo --call"]),
-    ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10"]),
+    ("test", &["10.71.2.10:443", "10.71.2.10:443 --src 10.71.1.10", "10.71.2.10:53 --src 10.71.1.10 --udp"]),
     ("usage", &["", "--uplink lte0 --day tuesday", "--since 30d --by day,uplink --peer tokyo"]),
     ("flows", &["", "lon-tyo --state refused", "-f"]),
     ("dashboard", &["", "--no-open --url http://tokyo:8080"]),

@@ -159,6 +159,10 @@ pub enum Command {
     /// Measure the throughput from or to a peer, or the quality of a call
     Perf(PerfArgs),
     /// Open a test connection as a client would, and show where it fails
+    ///
+    /// A probe passes the firewalls of this host and of the target peer as the client's packets would. If one of them drops it,
+    /// the result names the host, the hook and the chain. With --udp, the exit code is also 0 if the datagram passes every
+    /// gateway and the server does not respond.
     Test(TestArgs),
     /// List open, ended and refused flows with their traffic
     Flows(FlowsArgs),

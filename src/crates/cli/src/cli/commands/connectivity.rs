@@ -7,15 +7,16 @@ use crate::cli::{
     output::{self, Column, Noun, View, amounts::ms, cell_plain, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::responses::{ConnectionTest, Ping, Plane, PlaneView, key};
+use arctic_agent::api::responses::{ConnectionTest, FromJson, Ping, Plane, PlaneView, ProbeReport, key};
+use arctic_core::model::Finding;
 use serde_json::json;
 use std::time::Duration;
 
 /// How long `arctic ping` waits for the agent's API response. It exceeds the 20 s for which the agent may send probes.
 const PING_TIMEOUT: Duration = Duration::from_secs(30);
-/// The request timeout for `test`. The agent waits 10 s for an unresponsive server and 20 s for an unresponsive target
-/// peer.
-const TEST_TIMEOUT: Duration = Duration::from_secs(30);
+/// The request timeout for `test`. The agent waits 10 s for an unresponsive server, once more behind a hub, and 24 s for an
+/// unresponsive target peer.
+const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 const PLANE: Noun<Plane> = Noun {
     keys: PlaneView::KEYS,
@@ -66,28 +67,37 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     }
 }
 
-/// Runs `arctic test`. Exits with 0 if the server accepts the connection, 4 if the target peer is unreachable, and 1
+/// Runs `arctic test`. Exits with 0 if the server accepts the connection or gets the datagram, 4 if the target peer is unreachable, and 1
 /// otherwise.
 pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let body = json!({ "dest": args.dest, "src": args.src });
+    let mut body = json!({ "dest": args.dest, "src": args.src });
+    if args.udp {
+        body["protocol"] = json!("udp");
+    }
     let request = ApiRequest::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
     let response: ConnectionTest = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
     session.print_result(&hops_text(&response), response.json.clone())?;
+    // An agent of an earlier release does not send these fields.
+    let report = ProbeReport::read(&response.json).ok();
+    session.log.warn_all(report.iter().flat_map(|report| &report.warnings));
+    let stop = report.and_then(|report| report.firewall_host.zip(report.fix));
     let ConnectionTest { source, dest, message, .. } = &response;
     let target = or_empty(&response.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
+    if let Some((host, fix)) = stop {
+        let failed = error(Exit::General, format!("the firewall of {host} drops traffic from {source} to {dest}"));
+        return Err(failed.with_hint(if Finding::is_command(&fix) { format!("on {host}, run: {fix}") } else { fix }));
+    }
     Err(match (response.result.as_str(), response.refused_by.as_deref()) {
-        ("open", _) => return Ok(()),
+        ("open" | "unanswered", _) => return Ok(()),
         ("not_carried", _) => {
             let hint = format!("arctic routes explain --src {source} --dst {}", host_of(dest));
             error(Exit::General, format!("no service carries this connection: {message}")).with_hint(hint)
         }
         (_, Some("firewall")) => {
             error(Exit::General, format!("the firewall on the agent's host drops connections from {source} to {dest}"))
-                .with_hint(
-                    "allow these connections in the firewall chain named above; `arctic doctor` checks the whole route",
-                )
+                .with_hint("arctic doctor")
         }
         (_, Some("path")) => error(Exit::Unreachable, format!("the target peer {target} is unreachable")),
         (_, Some("server")) if response.reason.as_deref() == Some("exit_connection_timed_out") => {
@@ -119,14 +129,15 @@ fn hops_text(response: &ConnectionTest) -> String {
         let beyond = response.took_ms.zip(response.peer_rtt_ms).map(|(took, peer)| (took - peer).max(0.0));
         rows.push(row("Server", &response.dest, beyond));
     }
-    rows.push(row("Result", &response.message, response.took_ms));
-    output::lines(&[], &rows)
+    // The result is no row of the table, because a long message would push the times off the screen.
+    let took = response.took_ms.map(|time| format!(" ({time:.1} ms)")).unwrap_or_default();
+    let label = if response.service_id.is_some() { "Result " } else { "Result" };
+    output::lines(&[], &rows) + &output::lines(&[], &[vec![label.to_owned(), format!("{}{took}", response.message)]])
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn aligns_the_hops_of_a_test_in_columns() {
@@ -136,11 +147,12 @@ mod tests {
         let lines: Vec<String> =
             hops_text(&ConnectionTest::read(&response).unwrap()).lines().map(str::to_owned).collect();
         assert_eq!(
-            lines[1..4],
+            lines[1..],
             [
                 "Service  lon-tyo (tcp)",
-                "Target   tokyo                                        150.0 ms",
-                "Server   10.71.2.10:443                               13.5 ms",
+                "Target   tokyo           150.0 ms",
+                "Server   10.71.2.10:443  13.5 ms",
+                "Result   destination refused the connection (peer_1) (163.5 ms)",
             ]
         );
         assert_eq!(host_of("[fd71::9]:443"), "fd71::9");

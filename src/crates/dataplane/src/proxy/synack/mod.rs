@@ -192,7 +192,8 @@ impl SynAckGate {
                 // CAP_NET_RAW.
                 self.syns.arrival().await;
             }
-            let reinjector = Reinjector::open(mask)?;
+            let reinjector = Arc::new(Reinjector::open(mask)?);
+            self.syns.attach(&reinjector);
             match &queue {
                 Some(queue) => self.decide_all(queue, &reinjector, mask).await,
                 None => loop {

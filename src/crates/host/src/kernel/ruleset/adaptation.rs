@@ -25,6 +25,8 @@ pub struct Adaptation {
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// Whether the kernel supports named counters.
+    pub can_count: bool,
     /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
     pub delivery: Option<DeliverySupport>,
     /// The highest mark number that a service has had in this process. Its connections may outlast the service.

@@ -6,10 +6,11 @@
 //! ```
 //!
 //! The SYN is marked by the same rules as a datagram, and conntrack records its connection on that first pass. The second
-//! pass is untracked, because after destination NAT conntrack would take it for another connection.
+//! pass is untracked, because after destination NAT conntrack would take it for another connection. `rejudge.rs` sends a few
+//! later segments the same way.
 
 use super::{LOOPBACK, Ruleset, Tunnel};
-use crate::kernel::{Action, Chain, ChainKind, Family, Hook, Match, Rule, midstream};
+use crate::kernel::{Action, Chain, ChainKind, Family, Hook, MarkMask, Match, Rule, midstream};
 use arctic_core::wire::ip::TCP;
 
 /// The socket priority that identifies the segments that the agent reinjects. It differs from `0xa7c7_0000`, which is taken by an
@@ -21,7 +22,7 @@ const PRIORITY_LAST: i32 = 350;
 
 pub(super) const REINJECTED: &str = "reinjected";
 const FROM_CLIENT: &str = "from_client";
-const NEW_TCP: &str = "new_tcp";
+pub(super) const NEW_TCP: &str = "new_tcp";
 const FORWARDED_TCP: &str = "forwarded_tcp";
 
 /// How the TCP connections of other hosts reach the proxy.
@@ -124,15 +125,17 @@ impl Ruleset {
     /// Returns the rules that let a segment reach the capture rules only if it is a SYN, or if conntrack has lost its connection.
     /// A stateful firewall treats both as new connections.
     fn select_new_tcp(&self) -> Vec<Rule> {
-        let diverted = |state| {
-            let mark = Match::Mark { value: self.mask.established(), mask: self.mask.bits() };
-            Rule::new([mark, state, Match::NotOpening], Action::Accept, "skip a segment that has found its socket")
-        };
         let mut rules = vec![
-            diverted(Match::Established),
-            diverted(Match::Invalid),
+            skip_diverted(self.mask, Match::Established),
+            skip_diverted(self.mask, Match::Invalid),
             Rule::new([Match::EnteredBy(LOOPBACK.to_owned())], Action::Accept, "skip the segments of this host"),
         ];
+        // The ACK of a SYN cookie has no socket yet, and its connection looks uncaptured if its mark had to be restored.
+        let restored = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
+        rules.extend(self.bridged.iter().map(|family| {
+            let matches = [Match::Family(*family), Match::EnteredByBridge, restored.clone(), Match::Original];
+            Rule::new(matches, Action::Return, "forward a segment from a bridge whose connection has a restored mark")
+        }));
         rules.extend(midstream::uncaptured(self.mask));
         for family in Family::BOTH {
             if self.intercept.of(family).is_none() {
@@ -172,6 +175,11 @@ impl Ruleset {
         }));
         rules
     }
+}
+
+pub(super) fn skip_diverted(mask: MarkMask, state: Match) -> Rule {
+    let mark = Match::Mark { value: mask.established(), mask: mask.bits() };
+    Rule::new([mark, state, Match::NotOpening], Action::Accept, "skip a segment that has found its socket")
 }
 
 pub(super) fn take_reinjected() -> Rule {

@@ -4,8 +4,10 @@ mod adaptation;
 mod delivery;
 mod exclusions;
 mod forward;
+mod gauges;
 mod leaks;
 mod lock_marks;
+mod rejudge;
 mod saved_marks;
 mod tunnel;
 
@@ -14,6 +16,9 @@ pub use delivery::{
     ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP, probe_alias,
 };
 pub use forward::{REINJECTED_PRIORITY, TcpEntry};
+pub use gauges::Gauge;
+pub(super) use gauges::PRIORITY_BEFORE_SRCNAT;
+pub use rejudge::JUDGED_FOR;
 
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES,
@@ -77,6 +82,14 @@ pub mod sets {
         match family {
             super::Family::V4 => "clients4",
             super::Family::V6 => "clients6",
+        }
+    }
+
+    /// Returns the name of the set of the clients' connections that have recently passed the forward chains.
+    pub const fn judged(family: super::Family) -> &'static str {
+        match family {
+            super::Family::V4 => "judged4",
+            super::Family::V6 => "judged6",
         }
     }
 
@@ -267,6 +280,7 @@ impl Ruleset {
             let of_marks = tcp.sets.iter_mut().chain(&mut tunnel.sets).filter(|set| set.name == sets::MARKS);
             of_marks.for_each(|set| set.elements = marks.clone());
         }
+        self.rejudge_connections(&mut tunnel, adaptation);
         self.keep_connection_marks(&mut tcp);
         self.route_vouching_answers(&mut tunnel);
         self.capture_related_errors(&mut tunnel, shape);
@@ -275,6 +289,9 @@ impl Ruleset {
         tcp.prepend("prerouting", self.pass_bridged_replies());
         if let Some(support) = adaptation.delivery {
             self.judge_deliveries([&mut tcp, &mut tunnel], support);
+        }
+        if adaptation.can_count {
+            self.add_gauges(&mut tcp, adaptation.entry);
         }
         tcp.group_rare_rules();
         tunnel.group_rare_rules();
@@ -359,7 +376,7 @@ impl Ruleset {
                 "do not capture bridged frames, because the proxy cannot receive them",
             )
         }));
-        prerouting.extend(is_forwarded.then(|| self.accept_repaired_cookie()));
+        prerouting.extend(is_forwarded.then(|| self.accept_repaired_cookie()).into_iter().flatten());
         // These rules follow the divert rule, because replies to a transparent connection are also in the reply
         // direction, and belong to the engine's socket.
         for chain in [&mut prerouting, &mut output] {

@@ -11,6 +11,9 @@ use arctic_core::wire::ip::TCP;
 
 /// The packet priority of an arriving segment whose connection was marked as captured before the firewall saw it.
 pub(super) const WAS_CAPTURED: u32 = 0xa7c9_0000;
+/// The packet priority of a segment that TProxy has given to the listener, after which the kernel refuses to forward it.
+pub(super) const HAS_LISTENER: u32 = 0xa7cb_0000;
+pub(super) const SAVED_MARKS: &str = "saved_marks";
 pub(super) const PRIORITY_AFTER_CONNTRACK: i32 = -199;
 
 impl Ruleset {
@@ -174,15 +177,13 @@ impl Ruleset {
         rule
     }
 
-    /// Returns the rule that passes the ACK of a SYN cookie to the proxy's listener if its connection mark had to be restored.
+    /// Returns the rules that pass the ACK of a SYN cookie to the proxy's listener if its connection mark had to be restored.
     /// Such a connection has no socket yet, so the rules that look for one miss it.
-    pub(super) fn accept_repaired_cookie(&self) -> Rule {
+    pub(super) fn accept_repaired_cookie(&self) -> [Rule; 2] {
         let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
-        Rule::new(
-            [carried, Match::Established, Match::NotOpening, Match::Alive],
-            Action::Jump(REINJECTED.into()),
-            "pass a segment without a socket to the listener",
-        )
+        let matches = [carried, Match::Established, Match::NotOpening, Match::Alive];
+        [Action::SetPriority(HAS_LISTENER), Action::Jump(REINJECTED.into())]
+            .map(|action| Rule::new(matches.clone(), action, "pass a segment without a socket to the listener"))
     }
 
     /// Returns the chain that replaces an fwmark that a firewall has saved in the connection with the mark `carried`, which no
@@ -207,6 +208,6 @@ impl Ruleset {
             Rule::new([saved(self.mask.established())], carried.clone(), comment),
             Rule::new([saved(self.mask.own()), Match::SourceNotLocal], carried, comment),
         ]);
-        Chain::base("saved_marks", ChainKind::Filter, Hook::Postrouting, PRIORITY_SRCNAT - 2, rules)
+        Chain::base(SAVED_MARKS, ChainKind::Filter, Hook::Postrouting, PRIORITY_SRCNAT - 2, rules)
     }
 }

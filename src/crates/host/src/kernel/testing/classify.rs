@@ -137,6 +137,8 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
         | Action::FollowTftp
         | Action::Untrack
         | Action::SetPriority(_)
+        | Action::Count(_)
+        | Action::NoteJudged(_)
         | Action::Return => None,
         Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
         Action::Drop | Action::HandOver { .. } | Action::Report { .. } | Action::LearnClient(_) => {
@@ -173,6 +175,9 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
         // These packets come from clients, and conntrack has followed their connections from the start.
         Match::SourcePortBelow(_) | Match::Invalid | Match::Related => false,
+        // These match only a probe, or the few later segments that pass the forward chains.
+        Match::DestTranslated | Match::SourcePort(_) | Match::OpenedFromPort(_) | Match::NotJudged(_) => false,
+        Match::OriginalPackets(_) | Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
         Match::MarkOfService { mask } => captured(table, packet.mark & mask),
         Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
         Match::Established => packet.connection_mark.is_some() && !packet.opening,

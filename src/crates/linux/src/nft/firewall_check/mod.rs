@@ -10,11 +10,15 @@ mod ruleset;
 mod values;
 
 use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6, content};
-use crate::netlink::{Message, Netlink};
-use arctic_host::kernel::{Barrier, BarrierHook, KernelError, Obstacle, Sample, SampleStage, Taken};
+use crate::{
+    legacy_iptables,
+    netlink::{Message, Netlink},
+};
+use arctic_host::kernel::{
+    Barrier, BarrierHook, Family, ForeignChain, Hook, KernelError, Obstacle, Sample, SampleStage, Taken,
+};
 use evaluate::Evaluation;
 use ruleset::{Base, ForeignRules, Id};
-use std::fs;
 
 const HOOK_PREROUTING: u32 = 0;
 const HOOK_INPUT: u32 = 1;
@@ -37,7 +41,7 @@ pub fn find(netlink: &Netlink, taken: &Taken) -> Result<Vec<Barrier>, KernelErro
 }
 
 pub fn check_readable() -> Result<(), KernelError> {
-    if has_legacy_filter() {
+    if legacy_iptables::has_filter_table() {
         return Err(KernelError::new("checking the firewall", "the rules of iptables-legacy cannot be read"));
     }
     Ok(())
@@ -48,6 +52,22 @@ pub fn find_obstacles(netlink: &Netlink, samples: &[Sample]) -> Result<Vec<Obsta
         return Ok(vec![]);
     }
     obstacles_in(&|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter)), samples)
+}
+
+/// Returns the base chains in which other programs can drop IP packets.
+pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelError> {
+    let dump: Dump<'_> = &|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter));
+    let chain = |(Id { family, table, name }, base): (Id, Base)| {
+        let family = match family {
+            NFPROTO_IPV4 => Some(Family::V4),
+            NFPROTO_IPV6 => Some(Family::V6),
+            FAMILY_INET => None,
+            _ => return None,
+        };
+        let hook = *Hook::ALL.get(base.hook as usize)?;
+        Some(ForeignChain { family, table, name, hook, priority: base.priority, is_legacy: false })
+    };
+    Ok(ruleset::read_bases(dump, &["filter", "route"])?.into_iter().filter_map(chain).collect())
 }
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.
@@ -106,11 +126,4 @@ fn hook_for(sample: &Sample, family: u8, base: Base) -> Option<BarrierHook> {
 /// interface if the list is empty.
 fn choices(interfaces: &[(u32, String)]) -> impl Iterator<Item = Option<&(u32, String)>> {
     interfaces.iter().map(Some).chain(interfaces.is_empty().then_some(None))
-}
-
-fn has_legacy_filter() -> bool {
-    ["ip_tables_names", "ip6_tables_names"].iter().any(|file| {
-        let tables = fs::read_to_string(format!("/proc/thread-self/net/{file}")).unwrap_or_default();
-        tables.lines().any(|table| table == "filter")
-    })
 }

@@ -5,10 +5,10 @@ use crate::{
     netlink::{Message, Writer, attribute, attributes, text},
     nft::{
         FAMILY_ALL, GETCHAIN, GETRULE, GETSET, GETSETELEM, GETTABLE,
-        content::{be32, field, number},
+        content::{be32, field, is_own_table, number},
     },
 };
-use arctic_host::kernel::{KernelError, TABLE_TCP, TABLE_TUNNEL};
+use arctic_host::kernel::KernelError;
 use std::{
     cell::OnceCell,
     collections::{BTreeMap, BTreeSet},
@@ -85,28 +85,34 @@ pub(super) struct ForeignRules<'a> {
     sets: BTreeMap<Id, Set>,
 }
 
+/// Returns the base chains of the given types in the active tables of other programs.
+pub(super) fn read_bases(dump: Dump<'_>, kinds: &[&str]) -> Result<BTreeMap<Id, Base>, KernelError> {
+    let list = |kind| dump(kind, FAMILY_ALL, &[]);
+    let is_active = |table: &Message| number(table, 2) & TABLE_DORMANT == 0;
+    let tables: BTreeSet<Id> = list(GETTABLE)?.iter().filter(|t| is_active(t)).map(|t| Id::of(t, 1)).collect();
+    let counts = |id: &Id| !is_own_table(&id.table) && tables.contains(&id.sibling(id.table.clone()));
+    let mut bases = BTreeMap::new();
+    for chain in list(GETCHAIN)? {
+        let is_wanted = field(&chain, 7).is_some_and(|kind| kinds.contains(&text(kind).as_str()));
+        let id = Id::of(&chain, 3);
+        let Some(hook) = field(&chain, 4).filter(|_| is_wanted && counts(&id)) else { continue };
+        let [hook, priority] = [1, 2].map(|kind| attribute(hook, kind).map_or(0, be32));
+        bases.insert(id, Base { hook, priority: priority.cast_signed(), policy: number(&chain, 5) });
+    }
+    Ok(bases)
+}
+
 impl<'a> ForeignRules<'a> {
     pub fn read(dump: Dump<'a>) -> Result<Self, KernelError> {
         let list = |kind| dump(kind, FAMILY_ALL, &[]);
-        let is_active = |table: &Message| number(table, 2) & TABLE_DORMANT == 0;
-        let tables: BTreeSet<Id> = list(GETTABLE)?.iter().filter(|t| is_active(t)).map(|t| Id::of(t, 1)).collect();
-        let counts = |id: &Id| {
-            ![TABLE_TCP, TABLE_TUNNEL].contains(&id.table.as_str()) && tables.contains(&id.sibling(id.table.clone()))
-        };
-        let mut found = Self { dump, bases: BTreeMap::new(), rules: BTreeMap::new(), sets: BTreeMap::new() };
-        for chain in list(GETCHAIN)? {
-            let is_filter = field(&chain, 7).map(text).as_deref() == Some("filter");
-            let id = Id::of(&chain, 3);
-            let Some(hook) = field(&chain, 4).filter(|_| is_filter && counts(&id)) else { continue };
-            let [hook, priority] = [1, 2].map(|kind| attribute(hook, kind).map_or(0, be32));
-            found.bases.insert(id, Base { hook, priority: priority.cast_signed(), policy: number(&chain, 5) });
-        }
+        let bases = read_bases(dump, &["filter"])?;
+        let mut found = Self { dump, bases, rules: BTreeMap::new(), sets: BTreeMap::new() };
         if found.bases.is_empty() {
             return Ok(found);
         }
         for rule in list(GETRULE)? {
             let id = Id::of(&rule, 2);
-            if counts(&id) {
+            if !is_own_table(&id.table) {
                 let handle = field(&rule, 3).and_then(|bytes| bytes.try_into().ok()).map_or(0, u64::from_be_bytes);
                 let expressions = field(&rule, 4).unwrap_or_default().to_vec();
                 found.rules.entry(id).or_default().push(Rule { handle, expressions });

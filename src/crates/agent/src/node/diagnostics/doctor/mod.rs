@@ -8,6 +8,8 @@ mod exposure;
 mod firewall;
 mod paths;
 
+pub use firewall::describe_drop;
+
 use crate::{
     node::{
         cluster::view::HealthView,
@@ -35,7 +37,7 @@ use arctic_host::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::Arc,
+    sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::{
@@ -81,6 +83,7 @@ pub struct Doctor {
     status: Arc<watch::Sender<Status>>,
     events: Arc<Events>,
     health: Arc<HealthView>,
+    drops: Mutex<firewall::DropLedger>,
 }
 
 impl Doctor {
@@ -102,6 +105,7 @@ impl Doctor {
             status: shared.status.clone(),
             events: shared.events.clone(),
             health: health.clone(),
+            drops: Mutex::default(),
         })
     }
 

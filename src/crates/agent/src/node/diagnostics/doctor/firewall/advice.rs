@@ -1,13 +1,13 @@
 //! Says how to let Arctic's traffic through a firewall, in the terms of the program that manages it. firewalld, ufw and
 //! OpenWrt's fw4 discard other rules at a reload. A new rule goes as late as it can, so that rules that block stay in force.
 
-use crate::reconcile::samples::{Gateway, Leg, Need, Role};
+use crate::reconcile::samples::{Gateway, Need, Role};
 use arctic_core::{
     model::{Check, Finding, Verdict, shell_word},
     routing::overlap,
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Barrier, BarrierHook, DropPoint, LOOPBACK, Obstacle};
+use arctic_host::kernel::{Barrier, BarrierHook, DropPoint, ForeignChain, Hook, LOOPBACK, Leg, MarkMask, Obstacle};
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +46,7 @@ impl<'a> Accept<'a> {
             Leg::OutOfTunnel => each(&packet.leaves_by).map(|to| rule(Some(TUNNEL), to)).collect(),
             Leg::Loopback if dropped.obstacle.is_output => vec![rule(None, Some(LOOPBACK))],
             Leg::Loopback => vec![rule(Some(LOOPBACK), None)],
-            Leg::Established => vec![rule(None, None)],
+            Leg::Established | Leg::ReplyToClient | Leg::ToServer | Leg::ReplyFromServer => vec![rule(None, None)],
             Leg::ReplyFromTunnel => vec![rule(Some(TUNNEL), None)],
             Leg::ReplyIntoTunnel => vec![rule(None, Some(TUNNEL))],
         }
@@ -57,7 +57,7 @@ impl<'a> Accept<'a> {
     }
 
     fn is_for_established(&self) -> bool {
-        matches!(self.leg, Leg::Established | Leg::ReplyFromTunnel | Leg::ReplyIntoTunnel)
+        matches!(self.leg, Leg::Established | Leg::ReplyFromServer | Leg::ReplyFromTunnel | Leg::ReplyIntoTunnel)
     }
 
     fn interfaces(&self, keywords: [&str; 2], quote: impl Fn(&str) -> String) -> String {
@@ -70,6 +70,8 @@ impl<'a> Accept<'a> {
         let interfaces = self.interfaces(["iifname", "oifname"], quote);
         match self.leg {
             Leg::ToProxy => format!("{interfaces}meta mark and {mask:#x} != 0 accept"),
+            Leg::ReplyToClient => format!("meta mark and {mask:#x} != 0 ct state established,related accept"),
+            Leg::ToServer => format!("meta l4proto tcp meta mark and {mask:#x} == {mask:#x} accept"),
             _ if self.is_for_established() => format!("{interfaces}ct state established,related accept"),
             _ => format!("{interfaces}accept"),
         }
@@ -79,6 +81,10 @@ impl<'a> Accept<'a> {
         let interfaces = self.interfaces(["-i", "-o"], shell_word);
         match self.leg {
             Leg::ToProxy => format!("{interfaces}-m mark ! --mark 0/{mask:#x} -j ACCEPT"),
+            Leg::ReplyToClient => {
+                format!("-m mark ! --mark 0/{mask:#x} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
+            }
+            Leg::ToServer => format!("-p tcp -m mark --mark {mask:#x}/{mask:#x} -j ACCEPT"),
             _ if self.is_for_established() => {
                 format!("{interfaces}-m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
             }
@@ -203,6 +209,55 @@ impl Advisor<'_> {
             Some(uplink) => format!("{fix} # only if the machines on {} are your clients", uplink.id.1),
             None => fix,
         }
+    }
+}
+
+/// Returns the fix for packets that were seen to be dropped in `hook`. `chains` are the chains that may have done that, and those
+/// of the other hooks in the same tables.
+pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMask) -> String {
+    let rule = |leg, from, to| Accept { leg, from, to };
+    let established = |hook| (hook, rule(Leg::Established, None, None));
+    // A firewall that drops one direction of the proxy's connection usually drops the other too.
+    let rules = match leg {
+        Leg::Loopback if matches!(hook, Hook::Prerouting | Hook::Input) => {
+            vec![(hook, rule(leg, Some(LOOPBACK), None))]
+        }
+        Leg::Loopback => vec![(hook, rule(leg, None, Some(LOOPBACK)))],
+        Leg::ToServer => vec![(hook, rule(leg, None, None)), established(Hook::Input)],
+        // This rule admits only what has Arctic's marks, so that bans for the host's own ports stay in force.
+        Leg::Established | Leg::ReplyToClient => {
+            let hooks = BTreeSet::from([hook, Hook::Input, Hook::Output]);
+            hooks.into_iter().map(|hook| (hook, rule(Leg::ReplyToClient, None, None))).collect()
+        }
+        Leg::ToProxy => vec![(hook, rule(leg, Some("INTERFACE"), None))],
+        Leg::IntoTunnel => vec![(hook, rule(leg, Some("INTERFACE"), (hook == Hook::Forward).then_some(TUNNEL)))],
+        Leg::OutOfTunnel | Leg::ReplyFromTunnel => vec![(hook, rule(leg, Some(TUNNEL), None))],
+        Leg::ReplyIntoTunnel | Leg::ReplyFromServer => vec![established(hook)],
+    };
+    let mut commands = vec![];
+    for (hook, rule) in &rules {
+        commands.extend(chains.iter().filter(|chain| chain.hook == *hook).map(|chain| match chain.iptables() {
+            Some(tool) if chain.table == "filter" => format!("{tool} -I {} {}", chain.name, rule.iptables(mask.bits())),
+            Some(tool) => format!("{tool} -t {} -I {} {}", chain.table, chain.name, rule.iptables(mask.bits())),
+            None => {
+                let place = format!("{} {} {}", chain.nft_family(), chain.table, chain.name);
+                format!("nft {}", shell_word(&format!("insert rule {place} {}", rule.nft(mask.bits()))))
+            }
+        }));
+    }
+    if leg.is_detour() && !commands.is_empty() {
+        return format!("{} # then add these rules to your firewall's configuration", commands.join(" && "));
+    }
+    let uses_iptables = chains.iter().any(|chain| chain.hook == hook && chain.iptables().is_some());
+    let wanted = if uses_iptables { rules[0].1.iptables(mask.bits()) } else { rules[0].1.nft(mask.bits()) };
+    match hook {
+        Hook::Output | Hook::Postrouting if leg == Leg::IntoTunnel => {
+            format!("If this traffic should pass, accept it in the hook {}.", hook.name())
+        }
+        _ => format!(
+            "If this traffic should pass, add `{wanted}` in the hook {}, after your rules that block clients.",
+            hook.name()
+        ),
     }
 }
 

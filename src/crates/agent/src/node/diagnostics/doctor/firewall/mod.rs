@@ -1,20 +1,25 @@
-//! Checks whether the host's firewall drops Arctic's traffic. `openings` checks whether it lets too much through.
+//! Checks whether the host's firewall drops Arctic's traffic. `drops` reports what the kernel has counted. This module reads the
+//! rules for the routes that no client may have tried yet, and `advice` words both. `openings` checks whether the firewall lets
+//! too much through.
 
 mod advice;
+mod drops;
 mod openings;
+
+pub use drops::{DropLedger, describe_drop};
 
 use super::Doctor;
 use crate::reconcile::{
     Status,
-    samples::{Gateway, Interfaces, Leg, Need, Role, Traffic, passing},
+    samples::{Gateway, Interfaces, Need, Role, Traffic, passing},
 };
 use advice::{Advisor, Dropped};
 use arctic_cluster::membership::site_record;
 use arctic_core::{
-    model::{Check, Code, DeliveryMode, Finding, Refused, Service, ServiceId, TcpCapture, Verdict},
+    model::{Check, Code, DeliveryMode, Finding, Refused, Service, TcpCapture, Verdict},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::kernel::{BarrierHook, Family, KernelError, Sample};
+use arctic_host::kernel::{BarrierHook, Family, KernelError, Leg, Sample};
 use std::{
     collections::BTreeSet,
     net::{IpAddr, SocketAddr},
@@ -59,6 +64,10 @@ impl Doctor {
             Ok(checks) => checks,
             Err(e) => DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into(),
         };
+        // The rules give the better advice, because they tell where a new rule belongs.
+        let counted = self.counted_checks(is_target && delivery == DeliveryMode::Forward).await;
+        let is_explained = |id| found.iter().any(|check: &Check| check.id == id && check.status == Verdict::Fail);
+        found.extend(Vec::from_iter(counted.into_iter().filter(|check| !is_explained(check.id))));
         found.extend(self.opening_checks(&outgoing, capture).await?);
         if is_target {
             found.extend(self.delivery_check(delivery).await);
@@ -66,9 +75,8 @@ impl Doctor {
         Ok(found)
     }
 
-    /// Returns a finding if the host's firewall would drop a connection from `client` to `dest` that `service` captures.
-    pub async fn firewall_against(&self, service: ServiceId, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
-        self.status.borrow().fwmarks.get(&service)?;
+    /// Returns a finding if this host cannot capture the TCP connections from `client` to `dest`, whatever its firewall says.
+    pub async fn capture_obstacle(&self, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
         let (gateway, capture) = (self.gateway().await.ok()?, self.capture.get().ok()?);
         let traffic = Traffic::between(client.into(), dest.ip().into());
         if !gateway.is_own(traffic.source) {
@@ -82,18 +90,12 @@ impl Doctor {
                 return Some(Finding::new("service.state", cause, "arctic doctor"));
             }
         }
-        let expected = Expectation::on(client_interfaces(&gateway, &traffic), |from| {
-            let mut needs = gateway.connection(&traffic, from, capture);
-            needs.iter_mut().for_each(|need| need.sample.packet.dest_port = dest.port());
-            needs
-        });
-        let Check { id, cause, fix, .. } = self.unmet(&gateway, &expected).await.ok()?.pop()?;
-        Some(Finding::new(id, cause?, fix?))
+        None
     }
 
     /// Returns a warning for each rule that the firewall lacks for the routes of `service`, which need not be applied yet.
     pub async fn missing_rules_for(&self, service: &Service) -> Result<Vec<String>, Refused> {
-        Ok(warnings(self.drop_checks(&Traffic::of([service]), &[], self.capture.get()?, self.delivery_mode()?).await))
+        Ok(self.warnings(&Traffic::of([service]), &[], self.capture.get()?, self.delivery_mode()?).await)
     }
 
     pub fn tcp_capture(&self) -> Result<TcpCapture, Refused> {
@@ -136,7 +138,7 @@ impl Doctor {
         if outgoing.is_empty() && (site.accept_routes || has_lan && incoming.is_empty()) {
             outgoing.push(Traffic::to(Family::V4.everything()));
         }
-        let mut found = warnings(self.drop_checks(&outgoing, &incoming, capture, delivery).await);
+        let mut found = self.warnings(&outgoing, &incoming, capture, delivery).await;
         let hidden = self.hidden_bridges(capture).await.map_err(Refused::internal)?;
         found.extend(hidden.iter().map(|(_, bridge)| bypass_warning(bridge)));
         Ok(found)
@@ -193,11 +195,28 @@ impl Doctor {
                 needs
             }));
         }
-        let found = self.unmet(&gateway, &expected).await?;
-        if found.is_empty() {
-            self.kernel.check_firewall_is_readable().await?;
+        self.unmet(&gateway, &expected).await
+    }
+
+    /// Returns a warning for each rule that the firewall lacks for this traffic, or one that its rules cannot be read.
+    async fn warnings(
+        &self,
+        outgoing: &[Traffic],
+        incoming: &[Traffic],
+        capture: TcpCapture,
+        delivery: DeliveryMode,
+    ) -> Vec<String> {
+        let checked = match self.drop_checks(outgoing, incoming, capture, delivery).await {
+            Ok(checks) if checks.is_empty() && outgoing.len() + incoming.len() > 0 => {
+                self.kernel.check_firewall_is_readable().await.map(|()| checks)
+            }
+            checked => checked,
+        };
+        let warning = |check: Check| Some(format!("{}. {}", check.cause?, Finding::labelled(&check.fix?)));
+        match checked {
+            Ok(checks) => checks.into_iter().filter_map(warning).collect(),
+            Err(e) => vec![format!("{e}; make sure that the firewall forwards between the clients and arctic-tun*")],
         }
-        Ok(found)
     }
 
     async fn unmet(&self, gateway: &Gateway, expected: &[Expectation]) -> Result<Vec<Check>, KernelError> {
@@ -249,12 +268,4 @@ fn client_interfaces(gateway: &Gateway, traffic: &Traffic) -> [Interfaces; 3] {
 
 fn bypass_warning(bridge: &str) -> String {
     format!("in the capture mode input, TCP from the bridge {bridge} bypasses Arctic, because br_netfilter is on")
-}
-
-fn warnings(checked: Result<Vec<Check>, KernelError>) -> Vec<String> {
-    let warning = |check: Check| Some(format!("{}. {}", check.cause?, Finding::labelled(&check.fix?)));
-    match checked {
-        Ok(checks) => checks.into_iter().filter_map(warning).collect(),
-        Err(e) => vec![format!("{e}; make sure that the firewall forwards between the clients and arctic-tun*")],
-    }
 }

@@ -3,7 +3,7 @@
 use super::Doctor;
 use crate::{
     node::is_public_address,
-    reconcile::samples::{Leg, NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
+    reconcile::samples::{NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
 };
 use arctic_cluster::membership::site_record;
 use arctic_core::{
@@ -11,7 +11,7 @@ use arctic_core::{
     routing::{is_default_route, overlap},
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Family, HostSetting, KernelError, Taken};
+use arctic_host::kernel::{Family, HostSetting, KernelError, Leg, Taken};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 

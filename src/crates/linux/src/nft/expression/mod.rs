@@ -1,6 +1,11 @@
 //! Encodes the expressions of nftables rules, in exactly the bytes that the kernel returns in a dump.
 
-use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_CT_HELPER, TFTP_HELPER};
+mod connections;
+mod repeating;
+
+pub use repeating::repeating;
+
+use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HELPER, TFTP_HELPER};
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
@@ -45,7 +50,6 @@ const SOCKET_MARK: u32 = 1;
 const TCP_FLAGS_OFFSET: u32 = 13;
 const TCP_SYN: u8 = 0x02;
 const TCP_SYN_ACK: u8 = 0x12;
-const TCP_PSH: u8 = 0x08;
 const TCP_FIN_SYN_RST_ACK: u8 = 0x17;
 const CMP_EQ: u32 = 0;
 const CMP_NEQ: u32 = 1;
@@ -67,7 +71,6 @@ const NAT_DEST: u32 = 1;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
 const IPV4_CHECKSUM_OFFSET: u32 = 10;
-const IPV6_HEADER_BYTES: u16 = 40;
 /// The type number that marks a comment in the user data of an nftables rule or set element.
 const USERDATA_COMMENT: u8 = 0;
 
@@ -143,32 +146,6 @@ pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     e.writer.bytes
 }
 
-/// Encodes a rule that duplicates small TCP segments from sockets with this priority. It matches packets of at most
-/// `largest` bytes that end a write (PSH is set), up to `per_second` packets per second.
-pub fn repeating(family: Family, priority: u32, largest: u16, per_second: u32) -> Vec<u8> {
-    let mut e = Expressions::default();
-    e.add_match(&Match::Priority(priority));
-    let (length, headers) = match family {
-        Family::V4 => (2, 0),
-        Family::V6 => (4, IPV6_HEADER_BYTES),
-    };
-    e.payload(REG_1, NETWORK_HEADER, length, 2);
-    // The length field is zero in packets larger than 64 KiB.
-    e.compare(CMP_GTE, &1u16.to_be_bytes());
-    e.compare(CMP_LTE, &(largest - headers).to_be_bytes());
-    e.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
-    e.mask(&[TCP_PSH], &[0]);
-    e.compare(CMP_EQ, &[TCP_PSH]);
-    e.expression("limit", |w| {
-        w.be64(1, per_second.into());
-        w.be64(2, 1 /* second */);
-        w.be32(3, per_second / 10);
-    });
-    e.address(REG_1, family, DEST);
-    e.expression("dup", |w| w.be32(1, REG_1));
-    e.writer.bytes
-}
-
 impl Expressions {
     /// Replaces the source address with the address at `from` in the same packet.
     fn source_nat(&mut self, family: Family, from: Offsets, flags: u32) {
@@ -199,6 +176,13 @@ impl Expressions {
         self.writer.nested(1, |w| {
             w.string(1, name);
             w.nested(2, body);
+        });
+    }
+
+    fn object(&mut self, kind: u32, name: &str) {
+        self.expression("objref", |w| {
+            w.string(2, name);
+            w.be32(1, kind);
         });
     }
 
@@ -319,11 +303,7 @@ impl Expressions {
 
     /// Loads the source of the connection's first packet into register 1.
     fn opener(&mut self, family: Family) {
-        self.expression("ct", |w| {
-            w.be32(1, REG_1);
-            w.be32(2, if family == Family::V4 { CT_SOURCE_V4 } else { CT_SOURCE_V6 });
-            w.bytes(3, &[0 /* the original direction */]);
-        });
+        self.original(if family == Family::V4 { CT_SOURCE_V4 } else { CT_SOURCE_V6 });
     }
 
     /// Replaces an address of the packet, updates the checksums, and accepts the packet.
@@ -431,6 +411,14 @@ impl Expressions {
                 self.compare(CMP_NEQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
             }
             Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
+            Match::OpenedFromPort(port) => self.opened_from_port(*port),
+            Match::OriginalPackets(range) => self.original_packets(range),
+            Match::OriginalBytesTo(bytes) => self.original_bytes_to(*bytes),
+            Match::LongerThan(bytes) => self.longer_than(*bytes),
+            Match::DestTranslated => self.dest_translated(),
+            Match::Pushed => self.pushed(),
+            Match::NotJudged(family) => self.not_judged(*family),
+            Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
             Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
             Match::DestPort(port) => self.port(2, CMP_EQ, *port),
             Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
@@ -604,10 +592,9 @@ impl Expressions {
                 w.be32(1, REG_VERDICT);
                 w.nested(2, |w| jump_verdict(w, chain));
             }),
-            Action::FollowTftp => self.expression("objref", |w| {
-                w.string(2, TFTP_HELPER);
-                w.be32(1, OBJECT_CT_HELPER);
-            }),
+            Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
+            Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
+            Action::NoteJudged(family) => self.note_judged(*family),
             Action::TranslateTo(address) => {
                 self.immediate(REG_1, &octets(*address));
                 self.nat(NAT_DEST, Family::of(*address), 0);

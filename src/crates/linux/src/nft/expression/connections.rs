@@ -1,0 +1,93 @@
+//! The expressions that look at how far a connection has got.
+
+use super::{
+    CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_FLAGS_OFFSET, TRANSPORT_HEADER,
+};
+use arctic_host::kernel::{Family, sets};
+use std::ops::RangeInclusive;
+
+const CMP_GT: u32 = 4;
+const META_LENGTH: u32 = 0;
+const CT_SOURCE_PORT: u32 = 11;
+const CT_PACKETS: u32 = 14;
+const CT_BYTES: u32 = 15;
+const CT_DEST_NAT: u32 = 0x20;
+const TCP_PSH: u8 = 0x08;
+
+impl Expressions {
+    pub(super) fn opened_from_port(&mut self, port: u16) {
+        self.original(CT_SOURCE_PORT);
+        self.compare(CMP_EQ, &port.to_be_bytes());
+    }
+
+    pub(super) fn dest_translated(&mut self) {
+        self.connection(CT_STATUS, REG_1);
+        self.mask(&CT_DEST_NAT.to_ne_bytes(), &[0; 4]);
+        self.compare(CMP_EQ, &CT_DEST_NAT.to_ne_bytes());
+    }
+
+    pub(super) fn original_packets(&mut self, range: &RangeInclusive<u64>) {
+        self.original(CT_PACKETS);
+        if range.start() == range.end() {
+            return self.compare(CMP_EQ, &range.start().to_ne_bytes());
+        }
+        self.make_big_endian(8);
+        self.compare(CMP_GTE, &range.start().to_be_bytes());
+        self.compare(CMP_LTE, &range.end().to_be_bytes());
+    }
+
+    pub(super) fn original_bytes_to(&mut self, bytes: u64) {
+        self.original(CT_BYTES);
+        self.make_big_endian(8);
+        self.compare(CMP_LTE, &bytes.to_be_bytes());
+    }
+
+    pub(super) fn longer_than(&mut self, bytes: u32) {
+        self.meta(META_LENGTH, REG_1);
+        self.make_big_endian(4);
+        self.compare(CMP_GT, &bytes.to_be_bytes());
+    }
+
+    pub(super) fn pushed(&mut self) {
+        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.mask(&[TCP_PSH], &[0]);
+        self.compare(CMP_EQ, &[TCP_PSH]);
+    }
+
+    pub(super) fn not_judged(&mut self, family: Family) {
+        self.both_ends(family);
+        self.lookup(sets::judged(family), true);
+    }
+
+    pub(super) fn note_judged(&mut self, family: Family) {
+        self.both_ends(family);
+        self.update_set(sets::judged(family), None);
+    }
+
+    /// Loads a property of the connection's original direction into register 1.
+    pub(super) fn original(&mut self, key: u32) {
+        self.expression("ct", |w| {
+            w.be32(1, REG_1);
+            w.be32(2, key);
+            w.bytes(3, &[0]);
+        });
+    }
+
+    /// Converts the number in register 1, because the kernel orders values byte by byte.
+    fn make_big_endian(&mut self, bytes: u32) {
+        self.expression("byteorder", |w| {
+            [REG_1, REG_1, 1 /* from host order */, bytes, bytes]
+                .into_iter()
+                .zip(1..)
+                .for_each(|(n, kind)| w.be32(kind, n));
+        });
+    }
+
+    /// Loads the address and port of the source and then of the destination, as the key of a set.
+    fn both_ends(&mut self, family: Family) {
+        let [source_port, dest] = self.key_address(family, SOURCE);
+        self.payload(source_port, TRANSPORT_HEADER, 0, 2);
+        self.address(dest, family, DEST);
+        self.payload(dest + DEST.place(family).1 / 4, TRANSPORT_HEADER, 2, 2);
+    }
+}
