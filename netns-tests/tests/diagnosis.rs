@@ -94,6 +94,7 @@ fn test_names_the_hook_and_the_chain_at_the_source_peer() {
         ("tcp", "input", "iif lo tcp dport 7000"),
         ("tcp", "output", "oifname to-client tcp sport 7000"),
         ("tcp", "input", "iifname to-client tcp dport 7000"),
+        ("tcp", "forward", "iifname to-client ct state established"),
         ("udp", "forward", "iifname to-client udp dport 53"),
         ("udp", "prerouting", "iifname \"arctic-tun0\""),
         ("udp", "forward", "oifname to-client udp sport 53"),
@@ -166,7 +167,8 @@ fn counters_show_what_iptables_legacy_drops_and_the_printed_fix_works() {
             "{status:?}"
         );
         let tested = test_client(operator, SERVER, "tcp");
-        assert_eq!((&tested["firewall_host"], &tested["fix"]), (&json!(gateway.name()), &found["fix"]));
+        assert_eq!(tested["firewall_host"], peer);
+        assert_eq!(tested["fix"] == found["fix"], peer == "london", "only this host's own command is shown: {tested}");
 
         gateway.sh(found["fix"].as_str().unwrap()).unwrap();
         wait("the advised rules let TCP pass", DEADLINE, || seen_from(client, server).map(drop));
@@ -201,6 +203,23 @@ fn a_deliberate_rule_is_no_finding_while_other_traffic_of_its_kind_passes() {
     ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
     assert!(ask_udp(client, at(SERVER, 514), b"who asks", DROPPED).is_err());
     assert_eq!(drop_findings(operator, peer), Vec::<Value>::new());
+}
+
+#[test]
+fn no_command_is_advised_against_the_output_rules_that_filter_in_the_delivery_mode_output() {
+    require!(PRODUCT);
+    let world = carrying("by-output");
+    let operator = &world.cluster.operator;
+    operator.ok(&["capture", "set", "--delivery", "output", "--wait", "--peer", "tokyo"]).unwrap();
+    let rule = "tcp dport 7000 reject";
+    nft(
+        &world.sites.tokyo,
+        &format!("table inet fw {{ chain out {{ type filter hook output priority 0; {rule}; }}; }}"),
+    );
+    assert_eq!(drop_findings(operator, "tokyo"), Vec::<Value>::new());
+    assert_eq!(test_client(operator, SERVER, "tcp")["firewall_hook"], "output");
+    let found = wait_for_finding(operator, "tokyo");
+    assert!(found["status"] == "warn" && found["fix"].as_str().unwrap().starts_with("If "), "{found}");
 }
 
 #[test]

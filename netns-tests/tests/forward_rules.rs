@@ -448,3 +448,17 @@ fn an_open_connection_outlasts_the_loss_of_the_device_and_of_its_route() {
     assert_open();
     assert!(!has_counted(&world, "leaked"));
 }
+
+#[test]
+fn a_client_with_jumbo_frames_needs_no_icmp_error() {
+    require!(PRODUCT);
+    let world = guarded("jumbo");
+    let client = &world.sites.client;
+    world.sites.london.ip("link set to-client mtu 9000").unwrap();
+    let deaf = "icmp type destination-unreachable drop; icmpv6 type packet-too-big drop";
+    client
+        .sh(&format!("nft 'table inet deaf {{ chain in {{ type filter hook input priority 0; {deaf}; }}; }}'"))
+        .unwrap();
+    client.ip("link set to-london mtu 9000").unwrap();
+    long_open(client);
+}

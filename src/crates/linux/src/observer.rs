@@ -27,6 +27,7 @@ use tokio::sync::watch;
 const PAYLOAD: &[u8] = b"arctic test\n";
 /// The option for an MSS of 1,440 bytes. Some firewalls drop a SYN that has none.
 const MSS_OPTION: [u8; 4] = [2, 4, 0x05, 0xa0];
+const TCP_PSH: u8 = 0x08;
 const CLIENT_SEQUENCE: u32 = 1_000;
 const SERVER_SEQUENCE: u32 = 5_000;
 const SENDING: &str = "sending a probe";
@@ -175,6 +176,7 @@ fn build(kind: ProbePacket, client: SocketAddr, dest: SocketAddr) -> io::Result<
         ProbePacket::Syn => (CLIENT_SEQUENCE, 0, TCP_SYN, &MSS_OPTION[..]),
         ProbePacket::SynAck => (SERVER_SEQUENCE, CLIENT_SEQUENCE + 1, TCP_SYN | TCP_ACK, &MSS_OPTION[..]),
         ProbePacket::Ack => (CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1, TCP_ACK, &[][..]),
+        ProbePacket::Request => (CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1, TCP_PSH | TCP_ACK, &[][..]),
         ProbePacket::Datagram => {
             let length = (8 + PAYLOAD.len() as u16).to_be_bytes();
             return packet(from.ip(), to.ip(), UDP, [&ports[..], &length, &[0; 2], PAYLOAD].concat());

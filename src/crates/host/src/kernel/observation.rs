@@ -17,6 +17,8 @@ pub enum Leg {
     /// A client's segments to the proxy after the SYN.
     Established,
     IntoTunnel,
+    /// The few later segments of a client that pass the forward chains like its SYN.
+    Rejudged,
     ReplyFromTunnel,
     OutOfTunnel,
     ReplyIntoTunnel,
@@ -98,6 +100,8 @@ pub enum ProbePacket {
     /// The proxy's response to the SYN.
     SynAck,
     Ack,
+    /// A segment that stands for the first request.
+    Request,
     Datagram,
 }
 

@@ -4,8 +4,8 @@
 //! chains of that priority have dropped it. Linux runs a new chain before older ones of the same priority.
 
 use super::{
-    Action, Chain, ChainKind, Counts, Family, ForeignChain, Hook, LOOPBACK, Leg, Match, Rule, Table,
-    ruleset::PRIORITY_BEFORE_SRCNAT,
+    Action, Chain, ChainKind, Counts, Family, ForeignChain, Hook, LOOPBACK, Leg, MarkMask, Match, Rule, Table,
+    ruleset::{PRIORITY_BEFORE_SRCNAT, PRIORITY_TCP},
 };
 use arctic_core::wire::ip::TCP;
 use std::{collections::BTreeSet, net::SocketAddr};
@@ -35,6 +35,8 @@ pub enum Milestone {
     IntoTunnel,
     /// The request has passed all hooks, and leaves by another interface.
     Forwarded,
+    /// A request for the watched destination has passed all hooks of a target peer, and goes into the tunnel again.
+    Onward,
     /// The request has passed the input hook.
     Delivered,
     /// Destination NAT has changed where the request goes.
@@ -59,8 +61,8 @@ pub struct Trace {
     watched: Vec<(Watched, Vec<Match>)>,
     /// The rules that follow the last count of a hook.
     endings: Vec<(Hook, Rule)>,
-    /// The rules that drop replies at the very end of postrouting, after Arctic has repaired the connection's mark there.
-    last_rules: Vec<Rule>,
+    /// The chains that steer or end the probe between the counts.
+    steering: Vec<Chain>,
 }
 
 impl Trace {
@@ -88,10 +90,27 @@ impl Trace {
         }
         trace.note_ends(device, &request, &reply);
         let ending = |matches| Rule { matches, action: Action::Drop, comment: "end the probe".to_owned() };
-        trace.last_rules = vec![ending(to_client), ending(error)];
-        trace.endings.extend(trace.last_rules.iter().map(|rule| (Hook::Input, rule.clone())));
+        let for_client = [ending(to_client), ending(error)];
+        trace.endings.extend(for_client.clone().map(|rule| (Hook::Input, rule)));
+        // Replies are dropped only after Arctic has repaired the connection's mark at the end of postrouting.
+        trace.steering.push(Chain::base("end", ChainKind::Filter, Hook::Postrouting, i32::MAX, for_client.into()));
         trace.endings.extend([Hook::Input, Hook::Postrouting].map(|hook| (hook, ending(request.clone()))));
         trace
+    }
+
+    /// Leads the probe's first request through the forward chains with the fwmark of the service `number`. Arctic's rules do that
+    /// for a real one, but would give this one to the listener, because it has no socket. The agent's own mark keeps them off.
+    pub fn forwarding_request(mut self, client: SocketAddr, mask: MarkMask, number: u32) -> Self {
+        let (source, port) = (Match::Source(client.ip().into()), Match::SourcePort(client.port()));
+        let request = [Match::Protocol(TCP), source, port, Match::Pushed, Match::EnteredFromOutside];
+        for (name, priority, value) in
+            [("hide", PRIORITY_TCP - 1, mask.own()), ("steer", PRIORITY_TCP + 2, mask.tunnel(number))]
+        {
+            let rule =
+                Rule::new(request.clone(), Action::SetMark { value, mask: mask.bits() }, "forward the first request");
+            self.steering.push(Chain::base(name, ChainKind::Filter, Hook::Prerouting, priority, vec![rule]));
+        }
+        self
     }
 
     /// Returns the trace for a target peer, which only counts. `client_port` is the source port of the probe's datagrams.
@@ -114,15 +133,17 @@ impl Trace {
         };
         let mut watched = vec![(Watched::Request, request.clone()), (Watched::Reply, reply.clone())];
         let dial = and(&of_protocol, [Match::Dest(dest.ip().into()), Match::DestPort(dest.port())]);
+        let onward = device.map(|device| and(&[&dial[..], &request].concat(), [Match::LeavesBy(device.to_owned())]));
         watched.extend((protocol == TCP).then_some((Watched::Dial, dial)));
         let mut trace = Self::new(chains, dest, watched);
+        onward.inspect(|onward| trace.note(Hook::Postrouting, Milestone::Onward, onward));
         trace.note_ends(device, &request, &reply);
         trace
     }
 
     fn new(mut chains: Vec<ForeignChain>, dest: SocketAddr, watched: Vec<(Watched, Vec<Match>)>) -> Self {
         chains.retain(|chain| chain.family.is_none_or(|family| family == Family::of(dest.ip())));
-        Self { chains, watched, endings: vec![], last_rules: vec![] }
+        Self { chains, watched, endings: vec![], steering: vec![] }
     }
 
     fn note_ends(&mut self, device: Option<&str>, request: &[Match], reply: &[Match]) {
@@ -174,7 +195,7 @@ impl Trace {
                 chains.push(Chain::base(&format!("{}{place}", hook.name()), ChainKind::Filter, hook, priority, rules));
             }
         }
-        chains.push(Chain::base("end", ChainKind::Filter, Hook::Postrouting, i32::MAX, self.last_rules.clone()));
+        chains.extend_from_slice(&self.steering);
         Table { name: "", sets: vec![], chains }
     }
 

@@ -95,6 +95,8 @@ pub fn transparent_listener(addr: SocketAddr, mark: u32) -> io::Result<TcpListen
         }
     }
     tune_edge(&socket)?;
+    // Some of a client's segments pass the tunnel's device, so they must fit its MTU of 1,500 bytes even on a LAN with jumbo frames.
+    set_option(&socket, libc::SOL_TCP, libc::TCP_MAXSEG, if addr.is_ipv4() { 1460 } else { 1440 })?;
     listen(socket, addr)
 }
 

@@ -9,11 +9,11 @@ use crate::{
         request::Request,
         responses::{ConnectionTestView, ExplanationView, ProbeReportView, sorted},
     },
-    node::probe::{Fate, Passage, Stop, WatchRequest, Watching},
+    node::probe::{Fate, Passage, Stop, Unwatched, WatchRequest, Watching},
     reconcile::FirstPacket,
 };
 use arctic_core::{
-    model::{Endpoint, Refused},
+    model::{Endpoint, Refused, ServiceId},
     wire::{
         ip::{TCP, UDP},
         stream::StreamRefusal,
@@ -131,7 +131,11 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
         protocol: protocol_name,
         firewall_host: stop.as_ref().map(|stop| stop.host.clone()),
         firewall_hook: stop.as_ref().map(|stop| stop.hook.clone()),
-        fix: stop.as_ref().map(|stop| stop.fix.clone()),
+        fix: stop.as_ref().map(|Stop { host, fix, .. }| {
+            fix.clone().unwrap_or(format!(
+                "If this traffic should pass, change that chain. `arctic doctor` on {host} names a missing rule."
+            ))
+        }),
         firewall_chains: stop.map(|stop| stop.chains).unwrap_or_default(),
         warnings,
     })))
@@ -214,14 +218,14 @@ impl<'a> Test<'a> {
             return Ok(test);
         };
         if protocol == TCP {
-            test.outcome.refusal = test.shake_hands().await?;
+            test.outcome.refusal = test.shake_hands(service).await?;
             if test.outcome.refusal.is_some() {
                 return Ok(test);
             }
         }
         let begun =
             probes.ask::<Outcome>(target, WatchRequest::Begin(Watching { service, protocol, client, dest })).await;
-        let near = if protocol == TCP { test.dial().await } else { test.send_datagrams().await? };
+        let near = if protocol == TCP { test.dial().await } else { test.send_datagrams(service).await? };
         let passage = match &near {
             None => Passage::Answered,
             Some(refusal) if refusal.is_because(StreamRefusal::ForbiddenSource) => Passage::Forbidden,
@@ -236,11 +240,15 @@ impl<'a> Test<'a> {
     }
 
     /// Combines what this host has seen with what the target peer reports.
-    fn conclude(&mut self, near: Option<Refusal>, far: Result<Outcome, String>) {
+    fn conclude(&mut self, near: Option<Refusal>, far: Result<Outcome, Unwatched>) {
         let target = self.route.target_peer_name.as_deref().unwrap_or("the target peer");
         let is_silent = |near: &Refusal| self.protocol == UDP && near.is_because(StreamRefusal::ConnectionTimedOut);
         let far = match far {
             Ok(far) => far,
+            Err(Unwatched::Unreachable(why)) if near.as_ref().is_some_and(is_silent) => {
+                self.outcome.refusal = Some(Refusal::new("path", None, format!("cannot reach {target}: {why}")));
+                return;
+            }
             Err(why) => {
                 if near
                     .as_ref()
@@ -269,10 +277,10 @@ impl<'a> Test<'a> {
         };
     }
 
-    /// Sends the probe through this host. Returns its fate, unless that ends the test, or the probe could not be sent.
-    async fn probe(&mut self) -> Result<Result<Fate, Refusal>, Refused> {
+    /// Sends the probe through this host. Returns its fate, or the refusal if that ends the test.
+    async fn probe(&mut self, service: ServiceId) -> Result<Result<Fate, Refusal>, Refused> {
         let probes = self.r.node().probes();
-        Ok(match probes.send(self.protocol, self.client, self.dest).await {
+        Ok(match probes.send(service, self.protocol, self.client, self.dest).await {
             Ok(Fate::Dropped(blockage)) => {
                 Err(Refusal::at("firewall", probes.stop_at(&own_name(self.r)?, self.protocol, &blockage).await))
             }
@@ -288,17 +296,24 @@ impl<'a> Test<'a> {
             Ok(fate) => Ok(fate),
             Err(e) if self.protocol == UDP => Err(Refusal::new("agent", None, format!("cannot send a datagram: {e}"))),
             Err(e) => {
-                self.outcome.warnings.push(format!("the firewall of {} was not tested: {e}", own_name(self.r)?));
-                Ok(Fate::Passed)
+                self.outcome.warnings.push(format!(
+                    "no probe has tested {}'s firewall, so only its nftables rules were read: {e}",
+                    own_name(self.r)?
+                ));
+                let predicted = self.r.node().doctor().predict_drop(self.client.ip(), self.dest).await;
+                match predicted {
+                    Some(finding) => Err(Refusal::new("firewall", Some(BY_FIREWALL), finding.cause)),
+                    None => Ok(Fate::Passed),
+                }
             }
         })
     }
 
-    async fn shake_hands(&mut self) -> Result<Option<Refusal>, Refused> {
+    async fn shake_hands(&mut self, service: ServiceId) -> Result<Option<Refusal>, Refused> {
         if let Some(finding) = self.r.node().doctor().capture_obstacle(self.client.ip(), self.dest).await {
             return Ok(Some(Refusal::new("firewall", Some(BY_FIREWALL), finding.cause)));
         }
-        let fate = self.probe().await?;
+        let fate = self.probe(service).await?;
         if matches!(fate, Ok(Fate::Translated)) {
             let warning =
                 "this host's destination NAT sends the client's connection elsewhere, so test that address too";
@@ -321,9 +336,9 @@ impl<'a> Test<'a> {
         Some(Refusal::new(refused.by, Some(refused.reason), message))
     }
 
-    async fn send_datagrams(&mut self) -> Result<Option<Refusal>, Refused> {
+    async fn send_datagrams(&mut self, service: ServiceId) -> Result<Option<Refusal>, Refused> {
         let by_server = |refusal: StreamRefusal, message| Some(Refusal::new("server", Some(refusal.label()), message));
-        Ok(match (self.probe().await?, self.route.policy_refusal.clone()) {
+        Ok(match (self.probe(service).await?, self.route.policy_refusal.clone()) {
             (Err(refusal), _) => Some(refusal),
             (Ok(Fate::Passed), _) => None,
             (Ok(_), Some(rule)) => Some(Refusal::new("target", Some(StreamRefusal::Policy.label()), rule)),

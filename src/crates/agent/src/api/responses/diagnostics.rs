@@ -154,7 +154,7 @@ view! {
         firewall_hook: Option<String>,
         /// Chains of which one has dropped the probe, if they are known
         firewall_chains: Vec<String>,
-        /// Command to run on that host, or a sentence that says what to do there
+        /// Command to run on the agent's host, or a sentence that says what to do
         fix: Option<String>,
         /// Parts of the way that could not be tested, and why
         warnings: Vec<String>,

@@ -8,7 +8,6 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{ConnectionTest, FromJson, Ping, Plane, PlaneView, ProbeReport, key};
-use arctic_core::model::Finding;
 use serde_json::json;
 use std::time::Duration;
 
@@ -77,17 +76,16 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     }
     let request = ApiRequest::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
     let response: ConnectionTest = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    session.print_result(&hops_text(&response), response.json.clone())?;
     // An agent of an earlier release does not send these fields.
     let report = ProbeReport::read(&response.json).ok();
+    let fix = report.as_ref().and_then(|report| report.fix.as_deref());
+    session.print_result(&hops_text(&response, fix), response.json.clone())?;
     session.log.warn_all(report.iter().flat_map(|report| &report.warnings));
-    let stop = report.and_then(|report| report.firewall_host.zip(report.fix));
     let ConnectionTest { source, dest, message, .. } = &response;
     let target = or_empty(&response.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
-    if let Some((host, fix)) = stop {
-        let failed = error(Exit::General, format!("the firewall of {host} drops traffic from {source} to {dest}"));
-        return Err(failed.with_hint(if Finding::is_command(&fix) { format!("on {host}, run: {fix}") } else { fix }));
+    if let Some(host) = report.and_then(|report| report.firewall_host) {
+        return Err(error(Exit::General, format!("the firewall of {host} drops traffic from {source} to {dest}")));
     }
     Err(match (response.result.as_str(), response.refused_by.as_deref()) {
         ("open" | "unanswered", _) => return Ok(()),
@@ -117,7 +115,7 @@ fn host_of(address: &str) -> &str {
 }
 
 /// Formats each hop of the connection that `arctic test` opened, with its latency if that is known.
-fn hops_text(response: &ConnectionTest) -> String {
+fn hops_text(response: &ConnectionTest, fix: Option<&str>) -> String {
     let row = |label: &str, what: &str, time: Option<f64>| {
         vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]
     };
@@ -132,7 +130,8 @@ fn hops_text(response: &ConnectionTest) -> String {
     // The result is no row of the table, because a long message would push the times off the screen.
     let took = response.took_ms.map(|time| format!(" ({time:.1} ms)")).unwrap_or_default();
     let label = if response.service_id.is_some() { "Result " } else { "Result" };
-    output::lines(&[], &rows) + &output::lines(&[], &[vec![label.to_owned(), format!("{}{took}", response.message)]])
+    let result = [(label, format!("{}{took}", response.message))];
+    output::lines(&[], &rows) + &output::labelled(result.into_iter().chain(fix.map(|fix| ("Fix", fix.to_owned()))))
 }
 
 #[cfg(test)]
@@ -145,7 +144,7 @@ mod tests {
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});
         let lines: Vec<String> =
-            hops_text(&ConnectionTest::read(&response).unwrap()).lines().map(str::to_owned).collect();
+            hops_text(&ConnectionTest::read(&response).unwrap(), None).lines().map(str::to_owned).collect();
         assert_eq!(
             lines[1..],
             [

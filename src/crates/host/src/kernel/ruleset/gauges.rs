@@ -23,10 +23,11 @@ impl Gauge {
     /// Returns every gauge. Those with the same interface are adjacent, so that a packet fails that condition only once.
     pub fn all() -> impl Iterator<Item = Self> {
         use Hook::{Forward, Input, Output, Postrouting, Prerouting};
-        let all: [(Leg, &[Hook], &[u8]); 10] = [
+        let all: [(Leg, &[Hook], &[u8]); 11] = [
             (Leg::ReplyFromTunnel, &[Forward], &[UDP]),
             (Leg::OutOfTunnel, &[Prerouting, Forward, Input, Postrouting], &[TCP, UDP]),
             (Leg::IntoTunnel, &[Forward, Postrouting], &[TCP, UDP]),
+            (Leg::Rejudged, &[Forward], &[TCP]),
             (Leg::ReplyIntoTunnel, &[Forward], &[UDP]),
             (Leg::Loopback, &[Output, Postrouting, Prerouting, Input], &[TCP]),
             (Leg::ToProxy, &[Input], &[TCP]),
@@ -91,6 +92,10 @@ impl Ruleset {
             Leg::OutOfTunnel if hook == Hook::Prerouting => vec![Match::EnteredBy(device?), protocol],
             Leg::OutOfTunnel => vec![Match::EnteredBy(device?), protocol, Match::Unconfirmed],
             Leg::IntoTunnel => vec![Match::LeavesBy(captures.and(device)?), protocol, Match::Unconfirmed],
+            Leg::Rejudged => {
+                let leaves = Match::LeavesBy(self.device_for_tcp(entry)?.device.clone());
+                vec![leaves, protocol, Match::Original, Match::Established]
+            }
             Leg::ReplyFromTunnel => vec![Match::EnteredBy(captures.and(device)?), protocol, Match::Reply],
             Leg::ReplyIntoTunnel => vec![Match::LeavesBy(device?), protocol, Match::Reply],
             Leg::Loopback => {

@@ -60,7 +60,7 @@ pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 /// The hook priority of Arctic's chains, which run after the standard priorities. They must see the destination after
 /// NAT has changed it (at -100), and they must set the fwmark after the rules of other software, which often overwrite
 /// the whole mark.
-const PRIORITY_TCP: i32 = 200;
+pub(super) const PRIORITY_TCP: i32 = 200;
 const PRIORITY_TUNNEL: i32 = 201;
 const PRIORITY_SRCNAT: i32 = 100;
 pub const LOOPBACK: &str = "lo";

@@ -70,7 +70,12 @@ impl Ruleset {
             let (packets, bytes) = (Match::OriginalPackets(1..=FIRST_PACKETS), Match::OriginalBytesTo(FIRST_BYTES));
             Rule::new([packets, bytes, Match::Protocol(TCP), has_data], Action::Return, "forward the first request")
         }));
-        rules.push(Rule::new([Match::OriginalPackets(2..=2)], Action::Accept, "skip the end of the handshake"));
+        // The SYN's verdict is noted only now, so that a flood of SYNs cannot fill the set.
+        let ending = [Match::OriginalPackets(2..=2), Match::Protocol(TCP)];
+        let actions = Family::BOTH.map(Action::NoteJudged).into_iter().chain([Action::Accept]);
+        rules.extend(
+            actions.map(|action| Rule::new(ending.clone(), action, "the forward chains have just accepted the SYN")),
+        );
         rules.extend(Family::BOTH.map(|family| {
             let matches = [Match::Protocol(TCP), Match::NotJudged(family)];
             Rule::new(matches, Action::Return, "forward a segment whose connection has no recent verdict")

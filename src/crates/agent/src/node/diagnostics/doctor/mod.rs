@@ -8,8 +8,6 @@ mod exposure;
 mod firewall;
 mod paths;
 
-pub use firewall::describe_drop;
-
 use crate::{
     node::{
         cluster::view::HealthView,

@@ -3,9 +3,9 @@
 
 mod watch;
 
-pub use watch::{Passage, WATCH_PATH, WatchRequest, Watching};
+pub use watch::{Passage, Unwatched, WATCH_PATH, WatchRequest, Watching};
 
-use super::doctor::{Doctor, describe_drop};
+use super::doctor::Doctor;
 use crate::{
     node::{
         reachability::Reachability,
@@ -14,7 +14,7 @@ use crate::{
     reconcile::{Status, samples::TUNNEL_PREFIX},
 };
 use arctic_core::{
-    model::{Finding, PeerId, ServiceId},
+    model::{Finding, PeerId, ServiceId, TcpCapture},
     wire::ip::TCP,
 };
 use arctic_host::{
@@ -35,7 +35,10 @@ use std::{
     },
     time::Duration,
 };
-use tokio::time::{Instant, sleep};
+use tokio::{
+    sync::Semaphore,
+    time::{Instant, sleep},
+};
 
 /// The source ports of probes. Servers rarely listen here, and Linux gives these ports to no client.
 const PORTS: Range<u16> = 61_100..65_100;
@@ -54,7 +57,9 @@ pub struct Stop {
     pub hook: String,
     pub chains: Vec<String>,
     pub cause: String,
-    pub fix: String,
+    /// This is never taken from a peer, which could otherwise have the operator run any command.
+    #[serde(skip)]
+    pub fix: Option<String>,
 }
 
 /// What has become of a probe at the source peer.
@@ -86,6 +91,7 @@ pub struct ProbeRunner {
     probes_sent: AtomicU64,
     /// The traces that peers have asked for, by peer and source port.
     watches: Mutex<BTreeMap<(PeerId, u16), Arc<watch::Watch>>>,
+    watch_slots: Arc<Semaphore>,
 }
 
 /// A trace whose table is in the kernel.
@@ -106,6 +112,7 @@ impl ProbeRunner {
             doctor: doctor.clone(),
             probes_sent: AtomicU64::new(0),
             watches: Mutex::default(),
+            watch_slots: Arc::new(Semaphore::new(watch::WATCHES_MAX)),
         })
     }
 
@@ -128,12 +135,27 @@ impl ProbeRunner {
     }
 
     /// Sends a probe from `client` to `dest`. A TCP handshake ends on this host, whereas a datagram goes on to the server.
-    pub async fn send(&self, protocol: u8, client: SocketAddr, dest: SocketAddr) -> Result<Fate, KernelError> {
+    pub async fn send(
+        &self,
+        service: ServiceId,
+        protocol: u8,
+        client: SocketAddr,
+        dest: SocketAddr,
+    ) -> Result<Fate, KernelError> {
         let is_own = self.kernel.read_host().await?.addresses().any(|own| own == client.ip());
-        let starting = self.start(|chains, device| Trace::at_source(chains, device, protocol, [client, dest]));
+        let is_forwarded = self.doctor.tcp_capture().is_ok_and(|capture| capture == TcpCapture::Forward);
+        let mark = self.status.borrow().fwmarks.get(&service).copied().filter(|_| is_forwarded);
+        let starting = self.start(|chains, device| {
+            let trace = Trace::at_source(chains, device, protocol, [client, dest]);
+            if let Some(mark) = mark {
+                trace.forwarding_request(client, self.mask, self.mask.number(mark))
+            } else {
+                trace
+            }
+        });
         let Some(running) = starting.await? else { return Ok(Fate::Passed) };
         let fate = match protocol {
-            TCP => running.shake_hands([client, dest], is_own).await,
+            TCP => running.shake_hands([client, dest], is_own, mark.is_some()).await,
             _ => running.send_datagrams([client, dest]).await,
         };
         running.tracer.close().await;
@@ -144,7 +166,7 @@ impl ProbeRunner {
     pub async fn stop_at(&self, host: &str, protocol: u8, blockage: &Blockage) -> Stop {
         let Finding { cause, fix, .. } = self.finding(&format!("{host}'s firewall"), protocol, blockage).await;
         let chains = blockage.chains.iter().map(ForeignChain::to_string).collect();
-        Stop { host: host.to_owned(), hook: blockage.hook.name().to_owned(), chains, cause, fix }
+        Stop { host: host.to_owned(), hook: blockage.hook.name().to_owned(), chains, cause, fix: Some(fix) }
     }
 
     async fn finding(&self, firewall: &str, protocol: u8, blockage: &Blockage) -> Finding {
@@ -153,7 +175,7 @@ impl ProbeRunner {
             // Without the list, the advice covers only the hook that has dropped the probe.
             all = control.observer().read_chains().await.unwrap_or_default();
         }
-        describe_drop(firewall, protocol, blockage, &all, self.mask)
+        self.doctor.describe_drop(firewall, protocol, blockage, &all)
     }
 
     /// Returns a finding if this host stops a connection from `client` to `dest` that `service` captures.
@@ -162,15 +184,16 @@ impl ProbeRunner {
         if let Some(finding) = self.doctor.capture_obstacle(client, dest).await {
             return Some(finding);
         }
-        let Ok(Fate::Dropped(blockage)) = self.send(TCP, (client, self.next_port()).into(), dest).await else {
-            return None;
-        };
-        Some(self.finding("the host's firewall", TCP, &blockage).await)
+        match self.send(service, TCP, (client, self.next_port()).into(), dest).await {
+            Ok(Fate::Dropped(blockage)) => Some(self.finding("the host's firewall", TCP, &blockage).await),
+            Ok(_) => None,
+            Err(_) => self.doctor.predict_drop(client, dest).await,
+        }
     }
 }
 
 impl Running {
-    async fn shake_hands(&self, ends: [SocketAddr; 2], is_own: bool) -> Result<Fate, KernelError> {
+    async fn shake_hands(&self, ends: [SocketAddr; 2], is_own: bool, is_forwarded: bool) -> Result<Fate, KernelError> {
         use Hook::{Forward, Input, Output, Postrouting, Prerouting};
         let arriving = if is_own { Leg::Loopback } else { Leg::ToProxy };
         let of_syn: [Step<'_>; 4] = [
@@ -181,13 +204,17 @@ impl Running {
         ];
         let of_answer: [Step<'_>; 1] = [(Watched::Reply, &[Output, Postrouting], Leg::ReplyToClient)];
         let of_ack: [Step<'_>; 1] = [(Watched::Request, &[Prerouting, Forward, Input], Leg::Established)];
+        let of_request: [Step<'_>; 2] = [of_syn[0], (Watched::Request, &Hook::ALL, Leg::Rejudged)];
         let handshake = [
             (ProbePacket::Syn, &of_syn[..], Milestone::Delivered, 1),
             (ProbePacket::SynAck, &of_answer, Milestone::Replied, 1),
             (ProbePacket::Ack, &of_ack, Milestone::Delivered, 2),
+            (ProbePacket::Request, &of_request, Milestone::Delivered, 3),
         ];
         // The rest of this host's own connection passes the same loopback rules as its SYN.
-        for (packet, steps, goal, times) in handshake.into_iter().take(if is_own { 1 } else { 3 }) {
+        for (packet, steps, goal, times) in
+            handshake.into_iter().take(if is_own { 1 } else { 3 + usize::from(is_forwarded) })
+        {
             self.tracer.send(packet, ends[0], ends[1]).await?;
             let has_arrived =
                 |counts: &Counts| diversion(counts).or((Trace::reached(counts, goal) >= times).then_some(Fate::Passed));

@@ -7,17 +7,18 @@ use super::{ProbeRunner, Running, Step};
 use crate::node::reachability::peer_client::PeerRequest;
 use arctic_core::{
     model::{Code, Destination, PeerId, Refused, ServiceId, lock},
-    wire::ip::TCP,
+    wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{Blockage, Hook, Leg, Milestone, Trace, Watched};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::{net::SocketAddr, sync::Arc, time::Duration};
-use tokio::time::sleep;
+use tokio::{sync::OwnedSemaphorePermit, time::sleep};
 
 pub const WATCH_PATH: &str = "/v1/gossip/watch";
 /// How long a watch waits for the request for its result. It outlasts the test of an unresponsive server.
 const WATCH_MAX: Duration = Duration::from_secs(25);
-/// The most watches of one peer, which leaves tables for the tests of others.
+/// The most watches of all peers and of one. They leave tables for the tests of this host, and of other peers.
+pub(super) const WATCHES_MAX: usize = 6;
 const WATCHES_PER_PEER: usize = 4;
 const BEGIN_WITHIN: Duration = Duration::from_secs(4);
 /// A hub tests the rest of the way before it responds.
@@ -57,6 +58,16 @@ pub enum Passage {
 pub(super) struct Watch {
     of: Watching,
     running: Running,
+    _slot: OwnedSemaphorePermit,
+}
+
+/// Why a target peer has not watched a probe.
+#[derive(Debug, thiserror::Error)]
+pub enum Unwatched {
+    #[error("{0}")]
+    Unreachable(String),
+    #[error("{0}")]
+    Refused(String),
 }
 
 /// What a target peer has seen of a probe.
@@ -71,20 +82,22 @@ pub struct Sighting {
 
 impl ProbeRunner {
     /// Sends a request about a watch to a target peer.
-    pub async fn ask<T: DeserializeOwned>(&self, target: PeerId, request: WatchRequest) -> Result<T, String> {
+    pub async fn ask<T: DeserializeOwned>(&self, target: PeerId, request: WatchRequest) -> Result<T, Unwatched> {
         let answer_timeout = if matches!(request, WatchRequest::Begin(_)) { BEGIN_WITHIN } else { END_WITHIN };
         let outgoing =
             PeerRequest { answer_timeout, ..PeerRequest::post(WATCH_PATH, serde_json::json!(request).to_string()) };
         let sending = tokio::time::timeout(answer_timeout, self.reachability.send_request(target, &outgoing, None));
-        let answer = sending.await.map_err(|_| "it has not responded in time")?.map_err(|refused| refused.text)?;
+        let answer = sending.await.map_err(|_| Unwatched::Unreachable("it has not responded in time".to_owned()))?;
+        let answer = answer.map_err(|refused| Unwatched::Unreachable(refused.text))?;
         let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-        match answer.status {
+        let read = match answer.status {
             200 => serde_json::from_value(body).map_err(|e| format!("its response is malformed: {e}")),
             404 | 405 => Err("it runs an earlier release".to_owned()),
             status => {
                 Err(body["error"].as_str().map_or(format!("it has responded with HTTP status {status}"), str::to_owned))
             }
-        }
+        };
+        read.map_err(Unwatched::Refused)
     }
 
     /// Begins to watch a peer's probe, unless this host would not deliver it anyway.
@@ -92,20 +105,21 @@ impl ProbeRunner {
         let Watching { service, protocol, client, dest } = of;
         let forwarding = self.engines.forwarding.borrow().clone();
         let to = Destination { protocol, ..Destination::tcp(dest) };
-        if forwarding.services.get(&service).is_none_or(|known| known.source != peer)
+        if ![TCP, UDP].contains(&protocol)
+            || forwarding.services.get(&service).is_none_or(|known| known.source != peer)
             || forwarding.check_delivery(peer, Some(client.ip()), to).is_err()
         {
             return Ok(());
         }
-        if lock(&self.watches).keys().filter(|(of, _)| *of == peer).count() >= WATCHES_PER_PEER {
-            return Err(Refused::new(Code::Conflict, "too many tests are running at once"));
-        }
+        let has_room = lock(&self.watches).keys().filter(|(of, _)| *of == peer).count() < WATCHES_PER_PEER;
+        let slot = self.watch_slots.clone().try_acquire_owned().ok().filter(|_| has_room);
+        let slot = slot.ok_or_else(|| Refused::new(Code::Conflict, "too many tests are running at once"))?;
         let starting = self.start(|chains, device| Trace::at_target(chains, device, protocol, client.port(), dest));
         let Some(running) = starting.await.map_err(|e| Refused::new(Code::Conflict, e.to_string()))? else {
             return Ok(());
         };
         let (key, runner) = ((peer, client.port()), self.clone());
-        drop(lock(&self.watches).insert(key, Arc::new(Watch { of, running })));
+        drop(lock(&self.watches).insert(key, Arc::new(Watch { of, running, _slot: slot })));
         tokio::spawn(async move {
             sleep(WATCH_MAX).await;
             let forgotten = lock(&runner.watches).remove(&key);
@@ -120,7 +134,7 @@ impl ProbeRunner {
     pub async fn end_watch(&self, peer: PeerId, port: u16, passage: Passage) -> Result<Option<Sighting>, Refused> {
         use Hook::{Input, Output, Postrouting, Prerouting};
         let Some(watch) = lock(&self.watches).remove(&(peer, port)) else { return Ok(None) };
-        let Watch { of, running } = &*watch;
+        let Watch { of, running, .. } = &*watch;
         let counts = running.tracer.read().await;
         running.tracer.close().await;
         let counts = counts.map_err(|e| Refused::new(Code::Conflict, e.to_string()))?;
@@ -135,11 +149,13 @@ impl ProbeRunner {
             (Passage::Failed, _) => &[request, (Watched::Reply, &Hook::ALL, Leg::ReplyIntoTunnel)],
         };
         let has_reached = |milestone| Trace::reached(&counts, milestone) > 0;
-        let is_hub = self.engines.forwarding.borrow().passes_on(peer, of.dest.ip());
+        let forwarding = self.engines.forwarding.borrow().clone();
+        let is_hub = forwarding.passes_on(peer, of.dest.ip());
         // A hub's own SYN-ACK may have come early, so only a datagram's reply shows that the server was reached.
         let went_on = match of.protocol {
-            TCP => passage != Passage::Forbidden && Trace::has_entered(&counts, Watched::Dial, Output),
-            _ => passage != Passage::Answered && has_reached(Milestone::IntoTunnel),
+            TCP if !forwarding.asks_firewall => Trace::has_entered(&counts, Watched::Dial, Output),
+            TCP => has_reached(Milestone::Onward),
+            _ => passage != Passage::Answered && has_reached(Milestone::Onward),
         };
         Ok(Some(Sighting {
             of: *of,

@@ -42,7 +42,7 @@ impl<'a> Accept<'a> {
         };
         match leg {
             Leg::ToProxy => each(&packet.enters_by).map(|from| rule(from, None)).collect(),
-            Leg::IntoTunnel => each(&packet.enters_by).map(|from| rule(from, Some(TUNNEL))).collect(),
+            Leg::IntoTunnel | Leg::Rejudged => each(&packet.enters_by).map(|from| rule(from, Some(TUNNEL))).collect(),
             Leg::OutOfTunnel => each(&packet.leaves_by).map(|to| rule(Some(TUNNEL), to)).collect(),
             Leg::Loopback if dropped.obstacle.is_output => vec![rule(None, Some(LOOPBACK))],
             Leg::Loopback => vec![rule(Some(LOOPBACK), None)],
@@ -57,7 +57,7 @@ impl<'a> Accept<'a> {
     }
 
     fn is_for_established(&self) -> bool {
-        matches!(self.leg, Leg::Established | Leg::ReplyFromServer | Leg::ReplyFromTunnel | Leg::ReplyIntoTunnel)
+        matches!(self.leg, Leg::Established | Leg::ReplyFromTunnel | Leg::ReplyIntoTunnel)
     }
 
     fn interfaces(&self, keywords: [&str; 2], quote: impl Fn(&str) -> String) -> String {
@@ -71,6 +71,7 @@ impl<'a> Accept<'a> {
         match self.leg {
             Leg::ToProxy => format!("{interfaces}meta mark and {mask:#x} != 0 accept"),
             Leg::ReplyToClient => format!("meta mark and {mask:#x} != 0 ct state established,related accept"),
+            Leg::ReplyFromServer => "ct direction reply ct state established,related accept".to_owned(),
             Leg::ToServer => format!("meta l4proto tcp meta mark and {mask:#x} == {mask:#x} accept"),
             _ if self.is_for_established() => format!("{interfaces}ct state established,related accept"),
             _ => format!("{interfaces}accept"),
@@ -84,6 +85,7 @@ impl<'a> Accept<'a> {
             Leg::ReplyToClient => {
                 format!("-m mark ! --mark 0/{mask:#x} -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
             }
+            Leg::ReplyFromServer => "-m conntrack --ctdir REPLY --ctstate ESTABLISHED,RELATED -j ACCEPT".to_owned(),
             Leg::ToServer => format!("-p tcp -m mark --mark {mask:#x}/{mask:#x} -j ACCEPT"),
             _ if self.is_for_established() => {
                 format!("{interfaces}-m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT")
@@ -216,14 +218,14 @@ impl Advisor<'_> {
 /// of the other hooks in the same tables.
 pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMask) -> String {
     let rule = |leg, from, to| Accept { leg, from, to };
-    let established = |hook| (hook, rule(Leg::Established, None, None));
     // A firewall that drops one direction of the proxy's connection usually drops the other too.
     let rules = match leg {
         Leg::Loopback if matches!(hook, Hook::Prerouting | Hook::Input) => {
             vec![(hook, rule(leg, Some(LOOPBACK), None))]
         }
         Leg::Loopback => vec![(hook, rule(leg, None, Some(LOOPBACK)))],
-        Leg::ToServer => vec![(hook, rule(leg, None, None)), established(Hook::Input)],
+        Leg::ToServer => vec![(hook, rule(leg, None, None)), (Hook::Input, rule(Leg::ReplyFromServer, None, None))],
+        Leg::ReplyFromServer => vec![(hook, rule(leg, None, None))],
         // This rule admits only what has Arctic's marks, so that bans for the host's own ports stay in force.
         Leg::Established | Leg::ReplyToClient => {
             let hooks = BTreeSet::from([hook, Hook::Input, Hook::Output]);
@@ -232,7 +234,7 @@ pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMas
         Leg::ToProxy => vec![(hook, rule(leg, Some("INTERFACE"), None))],
         Leg::IntoTunnel => vec![(hook, rule(leg, Some("INTERFACE"), (hook == Hook::Forward).then_some(TUNNEL)))],
         Leg::OutOfTunnel | Leg::ReplyFromTunnel => vec![(hook, rule(leg, Some(TUNNEL), None))],
-        Leg::ReplyIntoTunnel | Leg::ReplyFromServer => vec![established(hook)],
+        Leg::ReplyIntoTunnel | Leg::Rejudged => vec![(hook, rule(Leg::Established, None, None))],
     };
     let mut commands = vec![];
     for (hook, rule) in &rules {

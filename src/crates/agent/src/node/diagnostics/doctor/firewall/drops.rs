@@ -5,12 +5,10 @@
 
 use super::{DROP_CHECKS, Doctor, advice::fix_for_drop};
 use arctic_core::{
-    model::{Check, Finding, Mono, Verdict, lock},
+    model::{Check, DeliveryMode, Finding, Mono, Verdict, lock},
     wire::ip::TCP,
 };
-use arctic_host::kernel::{
-    Blockage, FirewallObserver, ForeignChain, Gauge, GaugeReading, Hook, KernelError, Leg, MarkMask,
-};
+use arctic_host::kernel::{Blockage, FirewallObserver, ForeignChain, Gauge, GaugeReading, Hook, KernelError, Leg};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -117,9 +115,9 @@ impl Doctor {
         Ok(())
     }
 
-    /// Returns a result for each kind of traffic that the firewall was seen to drop. `judges_deliveries` says whether the forward
-    /// rules are meant to filter this host's connections to servers. Otherwise the output rules are.
-    pub(super) async fn counted_checks(&self, judges_deliveries: bool) -> Vec<Check> {
+    /// Returns a result for each kind of traffic that the firewall was seen to drop. Only on a target peer are the agent's
+    /// connections those of clients.
+    pub(super) async fn counted_checks(&self, is_target: bool) -> Vec<Check> {
         let Some(observer) = self.kernel.leak_control().map(|control| control.observer()) else { return vec![] };
         let checking = async {
             if !observer.can_count().await? {
@@ -130,10 +128,10 @@ impl Doctor {
             }
             self.read_gauges(observer).await?;
             let mut reported = lock(&self.drops).reported(self.clock.mono());
-            reported.retain(|(gauge, verdict)| {
-                !matches!(gauge.leg, Leg::ToServer | Leg::ReplyFromServer)
-                    || judges_deliveries
-                    || *verdict == Verdict::Fail
+            reported.retain_mut(|(gauge, verdict)| match gauge.leg {
+                Leg::ToServer | Leg::ReplyFromServer if !is_target => false,
+                Leg::ToServer if self.filters_in_output() => std::mem::replace(verdict, Verdict::Warn) == Verdict::Fail,
+                _ => true,
             });
             let mut chains = if reported.is_empty() { vec![] } else { observer.read_chains().await? };
             // Where iptables has a filter table, its other tables hardly ever drop.
@@ -143,47 +141,52 @@ impl Doctor {
             let check = |(Gauge { leg, hook, protocol }, verdict)| {
                 let blockage =
                     Blockage { leg, hook, chains: chains.iter().filter(|c| c.hook == hook).cloned().collect() };
-                let finding =
-                    describe_drop("the host's firewall", protocol, &blockage, &chains, self.config.fwmark_mask);
+                let finding = self.describe_drop("the host's firewall", protocol, &blockage, &chains);
                 Check::from(finding).as_bad_as(verdict)
             };
             Ok(reported.into_iter().map(check).collect())
         };
         checking.await.unwrap_or_else(|e| DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into())
     }
-}
 
-/// Words a drop by `firewall`. `all` are the firewall's chains, of which those in other hooks may need a rule too.
-pub fn describe_drop(
-    firewall: &str,
-    protocol: u8,
-    blockage: &Blockage,
-    all: &[ForeignChain],
-    mask: MarkMask,
-) -> Finding {
-    let Blockage { leg, hook, ref chains } = *blockage;
-    let flows = if protocol == TCP { "TCP connections" } else { "UDP datagrams" };
-    let (id, what) = match leg {
-        Leg::ToProxy => ("fw.input_drop", "TCP connections on their way to the proxy".to_owned()),
-        Leg::Loopback => ("fw.input_drop", "TCP connections that reach the proxy by loopback".to_owned()),
-        Leg::Established => ("fw.input_drop", "the segments that clients send to the proxy after their SYN".to_owned()),
-        Leg::ReplyToClient => ("fw.input_drop", "the proxy's replies to clients".to_owned()),
-        Leg::IntoTunnel => ("fw.forward_drop", format!("{flows} on their way into the tunnel")),
-        Leg::OutOfTunnel => ("fw.forward_drop", format!("{flows} that come out of the tunnel")),
-        Leg::ReplyFromTunnel => ("fw.forward_drop", "UDP replies that come out of the tunnel".to_owned()),
-        Leg::ReplyIntoTunnel => ("fw.forward_drop", "UDP replies on their way into the tunnel".to_owned()),
-        Leg::ToServer => ("fw.forward_drop", "the agent's TCP connections to servers".to_owned()),
-        Leg::ReplyFromServer => ("fw.forward_drop", "the replies to the agent's TCP connections".to_owned()),
-    };
-    let named = Vec::from_iter(chains.iter().map(ForeignChain::to_string)).join(" or ");
-    let place = if named.is_empty() { String::new() } else { format!(", in {named}") };
-    let shares_table = |other: &ForeignChain, blamed: &ForeignChain| {
-        (other.family, &other.table, other.is_legacy) == (blamed.family, &blamed.table, blamed.is_legacy)
-    };
-    let others =
-        all.iter().filter(|other| other.hook != hook && chains.iter().any(|blamed| shares_table(other, blamed)));
-    let fix = fix_for_drop(leg, hook, &Vec::from_iter(chains.iter().chain(others).cloned()), mask);
-    Finding::new(id, format!("{firewall} drops {what} in the hook {}{place}", hook.name()), fix)
+    /// Returns whether the output rules are the ones that are meant to filter this host's connections to servers.
+    fn filters_in_output(&self) -> bool {
+        self.delivery_mode().is_ok_and(|mode| mode == DeliveryMode::Output)
+    }
+
+    /// Words a drop by `firewall`. `all` are the firewall's chains, of which those in other hooks may need a rule too.
+    pub fn describe_drop(&self, firewall: &str, protocol: u8, blockage: &Blockage, all: &[ForeignChain]) -> Finding {
+        let Blockage { leg, hook, ref chains } = *blockage;
+        let flows = if protocol == TCP { "TCP connections" } else { "UDP datagrams" };
+        let (id, what) = match leg {
+            Leg::ToProxy => ("fw.input_drop", "TCP connections on their way to the proxy".to_owned()),
+            Leg::Loopback => ("fw.input_drop", "TCP connections that reach the proxy by loopback".to_owned()),
+            Leg::Established => {
+                ("fw.input_drop", "the segments that clients send to the proxy after their SYN".to_owned())
+            }
+            Leg::ReplyToClient => ("fw.input_drop", "the proxy's replies to clients".to_owned()),
+            Leg::IntoTunnel => ("fw.forward_drop", format!("{flows} on their way into the tunnel")),
+            Leg::Rejudged => ("fw.forward_drop", "established TCP connections on their way into the tunnel".to_owned()),
+            Leg::OutOfTunnel => ("fw.forward_drop", format!("{flows} that come out of the tunnel")),
+            Leg::ReplyFromTunnel => ("fw.forward_drop", "UDP replies that come out of the tunnel".to_owned()),
+            Leg::ReplyIntoTunnel => ("fw.forward_drop", "UDP replies on their way into the tunnel".to_owned()),
+            Leg::ToServer => ("fw.forward_drop", "the agent's TCP connections to servers".to_owned()),
+            Leg::ReplyFromServer => ("fw.forward_drop", "the replies to the agent's TCP connections".to_owned()),
+        };
+        let named = Vec::from_iter(chains.iter().map(ForeignChain::to_string)).join(" or ");
+        let place = if named.is_empty() { String::new() } else { format!(", in {named}") };
+        let shares_table = |other: &ForeignChain, blamed: &ForeignChain| {
+            (other.family, &other.table, other.is_legacy) == (blamed.family, &blamed.table, blamed.is_legacy)
+        };
+        let others =
+            all.iter().filter(|other| other.hook != hook && chains.iter().any(|blamed| shares_table(other, blamed)));
+        let fix = if leg == Leg::ToServer && self.filters_in_output() {
+            "If this traffic should pass, accept its servers there. In the delivery mode output, those rules filter the TCP of other sites.".to_owned()
+        } else {
+            fix_for_drop(leg, hook, &Vec::from_iter(chains.iter().chain(others).cloned()), self.config.fwmark_mask)
+        };
+        Finding::new(id, format!("{firewall} drops {what} in the hook {}{place}", hook.name()), fix)
+    }
 }
 
 #[cfg(test)]

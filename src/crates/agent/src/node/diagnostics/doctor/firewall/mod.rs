@@ -6,7 +6,7 @@ mod advice;
 mod drops;
 mod openings;
 
-pub use drops::{DropLedger, describe_drop};
+pub use drops::DropLedger;
 
 use super::Doctor;
 use crate::reconcile::{
@@ -65,7 +65,7 @@ impl Doctor {
             Err(e) => DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into(),
         };
         // The rules give the better advice, because they tell where a new rule belongs.
-        let counted = self.counted_checks(is_target && delivery == DeliveryMode::Forward).await;
+        let counted = self.counted_checks(is_target).await;
         let is_explained = |id| found.iter().any(|check: &Check| check.id == id && check.status == Verdict::Fail);
         found.extend(Vec::from_iter(counted.into_iter().filter(|check| !is_explained(check.id))));
         found.extend(self.opening_checks(&outgoing, capture).await?);
@@ -91,6 +91,19 @@ impl Doctor {
             }
         }
         None
+    }
+
+    /// Returns a finding if the rules of nftables are certain to drop a connection. This serves a host that cannot send a probe.
+    pub async fn predict_drop(&self, client: IpAddr, dest: SocketAddr) -> Option<Finding> {
+        let (gateway, capture) = (self.gateway().await.ok()?, self.capture.get().ok()?);
+        let traffic = Traffic::between(client.into(), dest.ip().into());
+        let expected = Expectation::on(client_interfaces(&gateway, &traffic), |from| {
+            let mut needs = gateway.connection(&traffic, from, capture);
+            needs.iter_mut().for_each(|need| need.sample.packet.dest_port = dest.port());
+            needs
+        });
+        let Check { id, cause, fix, .. } = self.unmet(&gateway, &expected).await.ok()?.pop()?;
+        Some(Finding::new(id, cause?, fix?))
     }
 
     /// Returns a warning for each rule that the firewall lacks for the routes of `service`, which need not be applied yet.
