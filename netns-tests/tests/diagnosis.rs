@@ -59,8 +59,13 @@ fn assert_each_drop_is_located(world: &World, host: &Host, cases: &[(&str, &str,
         // No reading of rules can tell that this condition always holds.
         let rule = format!("{packets} meta length != 1 drop");
         let chain =
-            |name, priority, rule| format!("chain {name} {{ type filter hook {hook} priority {priority}; {rule}; }}");
-        let chains = [chain("early", -5, "counter"), chain("guilty", 0, &rule), chain("late", 5, "counter")];
+            |name, priority, rule| format!("chain {name} {{ type filter hook {hook} priority {priority}\n{rule}\n}}");
+        let chains = [
+            chain("early", -5, "counter"),
+            chain("guilty", 0, &rule),
+            chain("late", 5, "counter"),
+            chain("empty", 0, ""),
+        ];
         nft(host, &format!("table inet fw {{ {}; }}", chains.join("; ")));
         let result = test_client(operator, server, protocol);
         let place = ["firewall_host", "firewall_hook", "firewall_chains"].map(|key| result[key].clone());
@@ -130,6 +135,7 @@ fn test_tells_a_silent_udp_server_from_a_closed_port_and_follows_the_hosts_own_t
     let by_udp = |port| test(operator, &[&at(SERVER, port).to_string(), "--udp"]);
     assert_eq!([DNS, 514].map(|port| by_udp(port)["result"].clone()), ["open", "unanswered"]);
     assert_eq!(by_udp(515)["refused_by"], "server");
+    assert_eq!(operator.run(&["test", "10.71.2.2:7000", "--src", "127.0.0.1"]).unwrap().exit, 1);
     let rule = "th dport { 53, 7000 } reject";
     nft(
         &world.sites.london,

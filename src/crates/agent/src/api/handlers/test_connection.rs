@@ -14,6 +14,7 @@ use crate::{
 };
 use arctic_core::{
     model::{Endpoint, Refused, ServiceId},
+    routing::is_routable_host,
     wire::{
         ip::{TCP, UDP},
         stream::StreamRefusal,
@@ -99,8 +100,11 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
         Some("udp") => (UDP, "udp"),
         Some(_) => return Err(fields.wrong("protocol", "tcp or udp")),
     };
-    let source =
-        fields.text("src")?.map(|text| text.parse::<IpAddr>().map_err(|_| fields.wrong("src", "an IP address")));
+    let client =
+        |text: &str| text.parse::<IpAddr>().ok().map(|ip| ip.to_canonical()).filter(|ip| is_routable_host(*ip));
+    let source = fields
+        .text("src")?
+        .map(|text| client(text).ok_or_else(|| fields.wrong("src", "an IP address that a client can have")));
     let (source, dest) = ends(&r, &fields, source.transpose()?).await?;
     let Test { route, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
     let Outcome { refusal, is_unanswered, warnings } = outcome;
@@ -146,7 +150,9 @@ async fn ends(r: &Request, fields: &Fields, source: Option<IpAddr>) -> Result<(I
     let dest = fields.required_text("dest")?;
     // The port is required here, although other endpoint strings have a default port.
     let named = dest.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-    let dest = named.and_then(|_| Endpoint::typed(dest).ok()).ok_or_else(|| fields.wrong("dest", "HOST:PORT"))?;
+    let dest = named
+        .and_then(|_| Endpoint::typed(dest).ok())
+        .ok_or_else(|| fields.wrong("dest", "HOST:PORT, with a port up to 65535 and an IPv6 address in brackets"))?;
     let addresses = match dest.ip() {
         Some(ip) => vec![ip],
         None => r.node().env().net.resolve(dest.host()).await.unwrap_or_default(),

@@ -101,6 +101,7 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
         (_, Some("server")) if response.reason.as_deref() == Some("exit_connection_timed_out") => {
             error(Exit::General, format!("the server at {dest} did not respond"))
         }
+        (_, Some("server")) if args.udp => error(Exit::General, format!("no server at {dest} takes the datagram")),
         (_, Some("server")) => error(Exit::General, format!("the server at {dest} refused the connection")),
         (_, Some("target")) => error(
             Exit::General,

@@ -9,7 +9,7 @@ mod iptables;
 mod ruleset;
 mod values;
 
-use super::{FAMILY_INET, NFPROTO_IPV4, NFPROTO_IPV6, content};
+use super::{FAMILY_INET, GETRULE, NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, content};
 use crate::{
     legacy_iptables,
     netlink::{Message, Netlink},
@@ -67,7 +67,18 @@ pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
         let hook = *Hook::ALL.get(base.hook as usize)?;
         Some(ForeignChain { family, table, name, hook, priority: base.priority, is_legacy: false })
     };
-    Ok(ruleset::read_bases(dump, &["filter", "route"])?.into_iter().filter_map(chain).collect())
+    let mut found = vec![];
+    for (id, base) in ruleset::read_bases(dump, &["filter", "route"])? {
+        let rules = content::dump(netlink, GETRULE, id.family, |w| {
+            w.string(1, &id.table);
+            w.string(2, &id.name);
+        })?;
+        // iptables leaves empty chains behind.
+        if base.policy != NF_ACCEPT || !rules.is_empty() {
+            found.extend(chain((id, base)));
+        }
+    }
+    Ok(found)
 }
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.

@@ -128,6 +128,7 @@ impl ProbeRunner {
         make: impl FnOnce(Vec<ForeignChain>, Option<&str>) -> Trace,
     ) -> Result<Option<Running>, KernelError> {
         let Some(observer) = self.kernel.leak_control().map(|control| control.observer()) else { return Ok(None) };
+        self.doctor.note_drops().await;
         let mut links = self.kernel.read_host().await?.links.into_values();
         let device = links.rfind(|link| link.name.starts_with(TUNNEL_PREFIX)).map(|link| link.name);
         let trace = make(observer.read_chains().await?, device.as_deref());
@@ -159,6 +160,7 @@ impl ProbeRunner {
             _ => running.send_datagrams([client, dest]).await,
         };
         running.tracer.close().await;
+        self.doctor.note_drops().await;
         fate
     }
 

@@ -137,6 +137,7 @@ impl ProbeRunner {
         let Watch { of, running, .. } = &*watch;
         let counts = running.tracer.read().await;
         running.tracer.close().await;
+        self.doctor.note_drops().await;
         let counts = counts.map_err(|e| Refused::new(Code::Conflict, e.to_string()))?;
         let request = (Watched::Request, &Hook::ALL[..], Leg::OutOfTunnel);
         let steps: &[Step<'_>] = match (passage, of.protocol) {

@@ -233,6 +233,7 @@ pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMas
         }
         Leg::ToProxy => vec![(hook, rule(leg, Some("INTERFACE"), None))],
         Leg::IntoTunnel => vec![(hook, rule(leg, Some("INTERFACE"), (hook == Hook::Forward).then_some(TUNNEL)))],
+        Leg::OutOfTunnel if hook == Hook::Forward => vec![(hook, rule(leg, Some(TUNNEL), Some("INTERFACE")))],
         Leg::OutOfTunnel | Leg::ReplyFromTunnel => vec![(hook, rule(leg, Some(TUNNEL), None))],
         Leg::ReplyIntoTunnel | Leg::Rejudged => vec![(hook, rule(Leg::Established, None, None))],
     };
@@ -257,7 +258,8 @@ pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMas
             format!("If this traffic should pass, accept it in the hook {}.", hook.name())
         }
         _ => format!(
-            "If this traffic should pass, add `{wanted}` in the hook {}, after your rules that block clients.",
+            "If this traffic should pass, add `{wanted}` in the hook {}, after your rules that block clients and before \
+             the final drop.",
             hook.name()
         ),
     }

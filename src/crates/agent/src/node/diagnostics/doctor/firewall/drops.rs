@@ -97,10 +97,17 @@ impl Doctor {
         let Some(control) = self.kernel.leak_control() else { return stop.cancelled().await };
         let mut changes = control.observer().firewall_changes();
         while stop.run_until_cancelled(timeout(READ_INTERVAL, changes.changed())).await.is_some() {
-            if let Err(e) = self.read_gauges(control.observer()).await {
-                tracing::debug!("cannot tell whether the host's firewall drops traffic: {e}");
-            }
+            self.note_drops().await;
             sleep(READ_PAUSE).await;
+        }
+    }
+
+    /// Reads the gauges now. A probe does so before and after its way, because iptables-legacy announces no change of its rules.
+    pub async fn note_drops(&self) {
+        if let Some(control) = self.kernel.leak_control()
+            && let Err(e) = self.read_gauges(control.observer()).await
+        {
+            tracing::debug!("cannot tell whether the host's firewall drops traffic: {e}");
         }
     }
 
