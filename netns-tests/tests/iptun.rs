@@ -147,6 +147,25 @@ fn non_tcp_traffic_leaves_from_tokyo_and_crosses_the_wan_encrypted_on_port_51840
     eventually("both ends have lowered their MTU", DEADLINE, asked);
 }
 
+#[test]
+fn a_full_packet_that_waits_for_a_session_lowers_no_path_mtu() {
+    require!(PRODUCT);
+    let World { cluster: Cluster { mut london, tokyo, .. }, _mirrors, sites } = World::new("no-session");
+    let settings = tokyo.settings().clone();
+    tokyo.stop().unwrap();
+    let _draining = london.reload().unwrap();
+    let full = [7; 1452];
+    for server in [SERVER, SERVER_V6] {
+        assert!(ask_udp(&sites.client, at(server, DNS), &full, SHORT).is_err());
+    }
+    let _tokyo = Agent::start(&sites.tokyo, settings).unwrap();
+    for server in [SERVER, SERVER_V6] {
+        eventually("the tunnel is back", DEADLINE, || ask_udp(&sites.client, at(server, DNS), &full, SHORT).is_ok());
+        let route = sites.client.sh(&format!("ip route get {server}")).unwrap();
+        assert!(!route.contains("mtu"), "{route}");
+    }
+}
+
 // accepts: 001-12, 001-69, 001-74, 001-75, 002-61
 #[test]
 fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() {

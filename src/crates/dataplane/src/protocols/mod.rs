@@ -187,11 +187,10 @@ impl Protocols {
         (mtu.is_settled && bytes > mtu.inner.into()).then_some(mtu.inner)
     }
 
-    /// Returns whether a peer takes any packet that fits the TUN device.
-    pub fn takes_large_packets(&self, peer: PeerId) -> bool {
-        if_released!(self, peer, |_released| return false);
-        self.sessions.driver(peer).and_then(|driver| driver.with_session(|session| session.has_extensions()))
-            == Some(true)
+    /// Returns whether a peer takes any packet that fits the TUN device, or `None` until a session has shown that.
+    pub fn takes_large_packets(&self, peer: PeerId) -> Option<bool> {
+        if_released!(self, peer, |_released| return Some(false));
+        self.sessions.driver(peer)?.with_session(|session| session.has_extensions())
     }
 
     pub fn queue_packet(

@@ -209,7 +209,9 @@ impl Packets {
                 Err(reason) => self.drop_passed(reason, passed),
             });
         }
-        if header.may_be_fragmented {
+        // A sender remembers the ICMP error for minutes, so the packet waits for the session that shows whether it is too big.
+        let may_fit = !is_icmp(header.protocol) && self.protocols.takes_large_packets(passed.peer) != Some(false);
+        if header.may_be_fragmented || may_fit && header.len <= DEVICE_MTU.into() {
             return self.queue(out, packet, header, passed);
         }
         // Restore the destination from before translation, which is the address that the kernel knows.
@@ -243,7 +245,7 @@ impl Packets {
             return None;
         }
         // ICMP is held to the path's real MTU, so that `ping` can find the largest packet that the session does not split.
-        let is_carried = ![ICMP, ICMP_V6].contains(&protocol) && self.protocols.takes_large_packets(peer);
+        let is_carried = !is_icmp(protocol) && self.protocols.takes_large_packets(peer) == Some(true);
         let mtu = if is_carried { DEVICE_MTU } else { self.protocols.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
         out.fitting = Some((kind, len.min(mtu.into())));
         (len > mtu.into()).then_some(mtu.max(ADVERTISED_MTU_MIN))
@@ -346,4 +348,8 @@ impl Packets {
             None => self.counters.refuse(refusal, format_args!("IP tunnel")),
         }
     }
+}
+
+fn is_icmp(protocol: u8) -> bool {
+    [ICMP, ICMP_V6].contains(&protocol)
 }
