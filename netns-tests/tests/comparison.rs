@@ -36,6 +36,16 @@ fn routes_for_everything_and_the_rules_of_mwan3_add_no_difference() {
 }
 
 #[test]
+fn tcp_as_packets_has_none_of_the_differences_of_the_proxy() {
+    require!(PRODUCT);
+    // Together, these seeds have a route for everything, the rules of mwan3 and a fail-closed service.
+    for seed in [5, 8, 11, 12] {
+        let comparison = Comparison::run(seed);
+        assert!(comparison.passed(), "{comparison}");
+    }
+}
+
+#[test]
 fn replies_to_a_flow_from_the_tunnel_are_carried_although_postrouting_overwrites_its_mark() {
     require!(PRODUCT);
     let comparison = Comparison::run(3_884_033_116);
@@ -81,4 +91,13 @@ fn the_guide_lists_exactly_the_known_differences() {
     let rows = guide.lines().skip_while(|line| !line.starts_with("| Difference |")).skip(2);
     let listed: Vec<_> = rows.map_while(|row| row.split('|').nth(1)).map(str::trim).collect();
     assert_eq!(listed, KNOWN.iter().map(|known| known.row).collect::<Vec<_>>());
+}
+
+#[test]
+fn the_guide_offers_tcp_as_packets_for_exactly_the_differences_that_it_cures() {
+    let guide = include_str!("../../docs/guide/limits.md");
+    for known in KNOWN {
+        let row = guide.lines().find(|line| line.starts_with(&format!("| {}", known.row))).unwrap();
+        assert_eq!(row.contains("TCP as packets"), !known.remains_with_packets(), "{row}");
+    }
 }

@@ -78,6 +78,7 @@ mod sites;
 mod small_hosts;
 mod support;
 mod target_firewall;
+mod tcp_packets;
 mod tcp_sockets;
 mod ten_faults;
 mod three_agents;

@@ -87,6 +87,7 @@ fn the_released_model_refuses_a_file_whose_traffic_it_would_send_another_way() {
     for (key, changed) in [
         ("direct", FILE.replace("class: realtime", "direct: true")),
         ("fail_open", FILE.replace("class: background", "fail_open: true")),
+        ("tcp_as_packets", FILE.replace("class: background", "tcp_as_packets: true")),
         ("policy", FILE.replace("services:", "policy: [deny from b]\nservices:")),
         ("fail_closed", FILE.replace("keep_addresses", "fail_closed")),
         ("avoid_metered", FILE.replace("keep_addresses", "transport_type: kcp, avoid_metered")),

@@ -52,6 +52,8 @@ pub struct Settings {
     pub has_mwan3: bool,
     /// True if the service of the comparison fails closed. The witness has its own services.
     pub fails_closed: bool,
+    /// True if the service of the comparison carries TCP as packets.
+    pub tcp_as_packets: bool,
 }
 
 impl Settings {
@@ -82,6 +84,7 @@ impl Configuration {
             routes_everything: seed.is_multiple_of(3),
             has_mwan3: matches!(seed % 5, 1 | 2),
             fails_closed: matches!(seed % 11, 0 | 1 | 8),
+            tcp_as_packets: matches!(seed % 13, 5 | 8 | 11 | 12),
         };
         let (mut firewall, mut far_firewall) = (Table::new(), Table::new());
         forward(dice, &mut firewall, &settings);

@@ -49,6 +49,21 @@ pub struct Known {
     pub(super) explains: fn(&Difference) -> bool,
 }
 
+impl Known {
+    /// Returns whether the difference is not the proxy's, so that it remains if TCP is carried as packets.
+    pub fn remains_with_packets(&self) -> bool {
+        const BEGINNINGS: [&str; 6] = [
+            "The server sees",
+            "`output` rules",
+            "A rule that compares",
+            "Arctic's routes come",
+            "With `src_valid_mark`",
+            "The gateway's own datagrams",
+        ];
+        BEGINNINGS.iter().any(|beginning| self.row.starts_with(beginning))
+    }
+}
+
 pub const KNOWN: &[Known] = &[
     Known {
         row: "The server sees the target peer's address.",

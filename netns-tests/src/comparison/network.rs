@@ -133,7 +133,8 @@ impl Network {
         let (agents, operator) = self.form_cluster(&Grant::default())?;
         let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
         let fail_closed = format!("--fail-closed={}", settings.fails_closed);
-        serve_with(&operator, &["--transport", settings.transport, &fail_closed], &[&v4, &v6])?;
+        let packets = format!("--tcp-as-packets={}", settings.tcp_as_packets);
+        serve_with(&operator, &["--transport", settings.transport, &fail_closed, &packets], &[&v4, &v6])?;
         if !settings.routes_everything {
             wait_for_route(&self.gateway, &v6)?;
         }

@@ -74,7 +74,8 @@ impl<'a> Pair<'a> {
             self.failed_with_arctic.push(probe);
         }
         let difference = Difference { settings: self.settings, situation, probe, plain, arctic };
-        if let Some(known) = KNOWN.iter().find(|known| (known.explains)(&difference)) {
+        let mut possible = KNOWN.iter().filter(|known| !self.settings.tcp_as_packets || known.remains_with_packets());
+        if let Some(known) = possible.find(|known| (known.explains)(&difference)) {
             self.findings.known.insert(known.row);
             return;
         }

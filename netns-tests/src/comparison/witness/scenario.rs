@@ -69,8 +69,9 @@ impl Scenario {
         let dice = &mut Dice::new(seed, Purpose::Scenario);
         let (guarded, ordinary) = (Role::Guarded, Role::Ordinary);
         let roles = &dice.pick(&[vec![guarded], vec![ordinary], vec![guarded, ordinary], vec![ordinary, guarded]]);
+        let tcp_as_packets = matches!(seed % 13, 11 | 12);
         Scenario {
-            services: roles.iter().map(|&role| service(dice, role, roles, settings)).collect(),
+            services: roles.iter().map(|&role| service(dice, role, roles, settings, tcp_as_packets)).collect(),
             is_at_license_limit: dice.one_in(3),
             ignores_routes_with_linkdown: dice.one_in(2),
             disturbances: (0..DISTURBANCES).map(|_| disturbance(dice, roles)).collect(),
@@ -88,7 +89,7 @@ impl Scenario {
 
 /// Only the first service may cover the other's server, and then it has no sources. Each server's traffic thus belongs
 /// to the service of its role.
-fn service(dice: &mut Dice, role: Role, roles: &[Role], settings: &Settings) -> Service {
+fn service(dice: &mut Dice, role: Role, roles: &[Role], settings: &Settings, tcp_as_packets: bool) -> Service {
     let is_alone = roles.len() == 1;
     let destination = match role == roles[0] {
         false => Destination::Server,
@@ -105,6 +106,7 @@ fn service(dice: &mut Dice, role: Role, roles: &[Role], settings: &Settings) -> 
         has_sources: (is_alone || destination == Destination::Server) && dice.one_in(3),
         has_ports: dice.one_in(3),
         limit_mbps: 100,
+        tcp_as_packets,
     }
 }
 

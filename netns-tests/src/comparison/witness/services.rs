@@ -50,6 +50,7 @@ pub struct Service {
     pub has_sources: bool,
     pub has_ports: bool,
     pub limit_mbps: u32,
+    pub tcp_as_packets: bool,
 }
 
 /// Each change leaves the service's traffic covered, both before and after it.
@@ -137,6 +138,7 @@ impl Service {
             "target_peer": self.target,
             "transport_type": self.transport,
             "fail_closed": self.role == Role::Guarded,
+            "tcp_as_packets": self.tcp_as_packets,
             "qos": {"bandwidth_limit_mbps": self.limit_mbps},
             "routes": FAMILIES.map(|family| self.routes(family)).concat(),
         })

@@ -117,7 +117,7 @@ impl Platform {
         is_selected: fn(&Entry) -> bool,
     ) -> Result<Vec<Entry>, KernelError> {
         match self {
-            Self::Linux => self.blocking(move || conntrack::list_datagram_flows(mask, is_selected)).await,
+            Self::Linux => self.blocking(move || conntrack::list_packet_flows(mask, is_selected)).await,
             Self::Simulated(host) => Ok(host.conntrack().into_iter().filter(is_selected).collect()),
         }
     }

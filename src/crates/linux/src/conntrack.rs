@@ -4,7 +4,7 @@ use super::netlink::{
     Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, Netlink, Writer, attribute,
 };
 use arctic_core::wire::ip;
-use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, TrackedFlow};
+use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, PACKETS_LABEL, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
@@ -20,6 +20,7 @@ const PROTOCOL_INFO: u16 = 4;
 const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
 const MARK_MASK: u16 = 21;
+const LABELS: u16 = 22;
 const INFO_TCP: u16 = 1;
 const TCP_STATE: u16 = 1;
 const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
@@ -65,10 +66,17 @@ pub struct Entry {
     pub is_carried: bool,
 }
 
-/// Returns the selected entries of all protocols other than TCP.
-pub fn list_datagram_flows(mask: Option<MarkMask>, is_selected: fn(&Entry) -> bool) -> Result<Vec<Entry>, KernelError> {
-    let selected = |message: &Message| parse_entry(message, mask).filter(|e| e.protocol != ip::TCP && is_selected(e));
+/// Returns the selected entries of all protocols other than TCP, and of TCP that is carried as packets.
+pub fn list_packet_flows(mask: Option<MarkMask>, is_selected: fn(&Entry) -> bool) -> Result<Vec<Entry>, KernelError> {
+    let selected = |message: &Message| {
+        parse_entry(message, mask).filter(|e| (e.protocol != ip::TCP || has_packets_label(message)) && is_selected(e))
+    };
     Ok(list(&open()?, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
+}
+
+fn has_packets_label(message: &Message) -> bool {
+    let labels = message.payload.get(HEADER_BYTES..).and_then(|entry| attribute(entry, LABELS));
+    labels.is_some_and(|labels| labels.iter().zip(PACKETS_LABEL).any(|(has, wanted)| has & wanted != 0))
 }
 
 /// Deletes an entry, unless it has expired.

@@ -43,6 +43,13 @@ impl LeakControl for LinuxKernel {
         self
     }
 
+    fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("checking whether connections can have labels", |s| {
+            let known = s.has_connection_labels.map_or_else(|| nft::has_connection_labels(&s.netfilter), Ok)?;
+            Ok(*s.has_connection_labels.insert(known))
+        })
+    }
+
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
     }

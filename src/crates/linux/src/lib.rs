@@ -104,6 +104,7 @@ struct Sockets {
     has_all_expressions: bool,
     has_tftp_helper: Option<bool>,
     can_count: bool,
+    has_connection_labels: Option<bool>,
     delivery_support: Option<DeliverySupport>,
 }
 
@@ -123,6 +124,7 @@ impl LinuxKernel {
             has_all_expressions: false,
             has_tftp_helper: None,
             can_count: false,
+            has_connection_labels: None,
             delivery_support: None,
         };
         let sockets = Arc::new(Mutex::new(sockets));

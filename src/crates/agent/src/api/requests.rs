@@ -190,6 +190,7 @@ settable!(ServiceSettings {
     avoid_metered = FLAG,
     class = CLASS,
     fail_open = FLAG,
+    tcp_as_packets = FLAG,
 });
 settable!(RouteSettings {
     source_cidr = ROUTE_CIDR,

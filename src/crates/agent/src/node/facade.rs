@@ -106,6 +106,11 @@ impl Node {
         self.inner.shared.engines.choice_for(target)
     }
 
+    /// Returns whether this host carries the TCP of a service as packets.
+    pub(crate) fn carries_tcp_as_packets(&self, service: arctic_core::model::ServiceId) -> bool {
+        self.inner.shared.engines.forwarding.borrow().tcp_as_packets.contains(&service)
+    }
+
     pub(crate) fn exceptions(&self) -> arctic_host::kernel::Exceptions {
         self.inner.shared.exceptions.borrow().clone()
     }

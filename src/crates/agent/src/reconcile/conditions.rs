@@ -57,16 +57,15 @@ pub(super) fn set_conditions(
     for (&id, &version) in &compiled.versions {
         let skipped = |by| compiled.skipped.get(&(id, by)).map(|s| s.condition(by, version, at));
         let applied = |by, message| Condition::applied(by, message, version, at);
-        let tproxy = skipped(Reconciler::Tproxy);
-        status.set_condition(
-            id,
-            tproxy.unwrap_or_else(|| applied(Reconciler::Tproxy, "the TCP proxy carries this service")),
-        );
+        let (by_proxy, by_tunnel) = match compiled.forwarding.tcp_as_packets.contains(&id) {
+            true => ("this service does not use the TCP proxy", "the IP tunnel carries all of the service's traffic"),
+            false => ("the TCP proxy carries this service", "the IP tunnel carries the service's non-TCP traffic"),
+        };
+        status.set_condition(id, skipped(Reconciler::Tproxy).unwrap_or_else(|| applied(Reconciler::Tproxy, by_proxy)));
         let tunnelled = compiled.ruleset.tunnel.is_some() && compiled.forwarding.services.contains_key(&id);
         match skipped(Reconciler::Iptun) {
             Some(tunnel) => status.set_condition(id, tunnel),
-            None if tunnelled => status
-                .set_condition(id, applied(Reconciler::Iptun, "the IP tunnel carries the service's non-TCP traffic")),
+            None if tunnelled => status.set_condition(id, applied(Reconciler::Iptun, by_tunnel)),
             None => status.drop_condition(id, Reconciler::Iptun),
         }
         if !compiled.outgoing.contains(&id) {

@@ -71,6 +71,10 @@ pub struct Desired {
     pub default_routes: BTreeSet<(ServiceId, RouteId)>,
     /// The services of this host that fail open while no target responds.
     pub fail_open: BTreeSet<ServiceId>,
+    /// The services of the whole cluster that carry TCP as packets.
+    pub tcp_as_packets: BTreeSet<ServiceId>,
+    /// The targets of this host's services that run a release which drops the TCP packets of that service.
+    pub too_old_targets: BTreeSet<(ServiceId, PeerId)>,
     /// The public addresses of this host that other peers route to it.
     pub public_addresses: BTreeSet<IpAddr>,
     /// The interfaces that are named as uplinks.
@@ -100,6 +104,7 @@ impl Desired {
             let Some(options) = options.get(id) else { continue };
             let may_go_direct = body.source_peer_id == local && !body.fail_closed;
             self.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
+            self.tcp_as_packets.extend(options.tcp_as_packets.then_some(*id));
             for route in &body.routes {
                 match options.kinds.get(&route.id) {
                     Some(RouteKind::Direct) if may_go_direct => {
@@ -156,7 +161,9 @@ impl Desired {
             let target = if Some(service.body.source_peer_id) == self.local {
                 let trusted = service.body.targets().filter(|target| self.peers.contains_key(target));
                 let delivers = |target: &PeerId| {
-                    !self.cut_off.contains(&(service.id, *target)) && self.paths.get(target) != Some(&PathState::Down)
+                    !self.cut_off.contains(&(service.id, *target))
+                        && !self.too_old_targets.contains(&(service.id, *target))
+                        && self.paths.get(target) != Some(&PathState::Down)
                 };
                 choose(trusted.clone().filter(delivers), &self.paths).or_else(|| choose(trusted, &self.paths))
             } else {

@@ -14,6 +14,7 @@
 //! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
 //! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
 //! - `tcp_entry` sends the SYNs of clients through that device.
+//! - `tcp_packets` decides whether TCP crosses the tunnel as packets.
 //!
 //! One loop (`run`) runs them all in a single pass (`run/pass`), because their order matters. An engine must know a
 //! service before its first packet arrives and until its last packet has arrived.
@@ -39,6 +40,7 @@ pub(crate) mod samples;
 mod source;
 mod status;
 mod tcp_entry;
+mod tcp_packets;
 mod tproxy;
 
 #[cfg(test)]

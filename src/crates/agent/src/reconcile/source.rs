@@ -2,7 +2,7 @@
 
 use super::{CaptureSetting, Desired, held, report::log, status::Reconciler};
 use crate::store::{Guards, Revision, Store, StoreError, has_session};
-use arctic_cluster::license::Entitlement;
+use arctic_cluster::{license::Entitlement, membership::accepts_tcp_packets};
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
     routing::{Onward, Paths, SiteMap, is_default_route},
@@ -127,6 +127,16 @@ impl Source for StoreSource {
         let rows = self.store.read(|v| {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
+            let own = desired.services.iter().filter(|service| service.body.source_peer_id == local);
+            for service in own.filter(|service| desired.tcp_as_packets.contains(&service.id)) {
+                for target in service.body.targets() {
+                    if let Some(row) = v.peer(target)?
+                        && !accepts_tcp_packets(v, &row)?
+                    {
+                        desired.too_old_targets.insert((service.id, target));
+                    }
+                }
+            }
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
             // Only the source peer claims that a route leads to a public address of this host, so an address is kept only if one
             // of this host's own endpoints has it.

@@ -195,6 +195,11 @@ const SERVICE: &[Field] = &[
         "Whether routes for everything use plain routing while no target responds. The default is false",
     ),
     optional(
+        "tcp_as_packets",
+        Kind::Flag,
+        "Whether TCP is carried as packets, as in a plain tunnel, instead of through the proxy. The default is false",
+    ),
+    optional(
         "avoid_metered",
         Kind::Flag,
         "Whether traffic stays off metered uplinks. This requires kcp. The default is false",

@@ -2,7 +2,7 @@
 
 use super::{
     Author, ClusterFacts, Ledger, PeerRow,
-    ledger::tunnel_keys::{has_proof, publish_peer},
+    ledger::tunnel_keys::{accepts_tcp_packets, has_proof, publish_peer},
 };
 use crate::license::LicenseDocument;
 use arctic_core::{
@@ -131,7 +131,7 @@ pub fn publish_settings<L: Ledger>(
         own.endpoints.clone_from(&settings.endpoints);
         ledger.put_peer(&own)?;
     }
-    if current != body || !has_proof(ledger, &own)? {
+    if current != body || !has_proof(ledger, &own)? || !accepts_tcp_packets(ledger, &own)? {
         publish_peer(ledger, author, current)?;
     }
     Ok(())

@@ -59,6 +59,7 @@ pub use grants::{Grants, grants, grants_to_copy, set_grant};
 pub use held::{Verdicts, held_outside, protected_offers};
 pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
+    tunnel_keys::accepts_tcp_packets,
 };
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};

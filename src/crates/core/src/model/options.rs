@@ -81,6 +81,8 @@ impl ServiceOptions {
         let has_direct = self.kinds.values().any(|kind| *kind == RouteKind::Direct);
         if fail_closed && self.fail_open {
             Some("a service cannot have both fail_closed and fail_open; turn one of them off")
+        } else if has_interface && self.tcp_as_packets {
+            Some("a service with an interface cannot carry TCP as packets; use a service with only routes instead")
         } else if fail_closed && has_direct {
             Some("a fail-closed service cannot have direct routes; narrow its other routes instead")
         } else {

@@ -69,6 +69,8 @@ service_settings! {
         class: Option<TrafficClass>,
         /// Whether the service's routes for everything leave new flows to plain routing while no target responds.
         fail_open: bool,
+        /// Whether the service's TCP crosses the IP tunnel as packets, instead of passing the proxy.
+        tcp_as_packets: bool,
     }
 }
 

@@ -103,6 +103,9 @@ pub struct Forwarding {
     /// Whether the host's forward and input rules judge what it delivers, as they do in the delivery mode `forward`.
     #[doc(hidden)]
     pub asks_firewall: bool,
+    /// The services of the whole cluster that carry TCP as packets. While there is none, the IP tunnel refuses all TCP.
+    #[doc(hidden)]
+    pub tcp_as_packets: BTreeSet<ServiceId>,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,

@@ -296,7 +296,11 @@ impl Tunnel {
                         let packet = &mut packet[..len];
                         match Header::parse(packet) {
                             Ok(header) if is_about_probe(&header) => self.proxy.firewall.take_response(packet, &header),
-                            Ok(header) if is_for_proxy(&header) => self.queue_tcp(packet, header),
+                            Ok(header)
+                                if may_be_for_proxy(&header) && !packets.carries_segment(out.now, packet, &header) =>
+                            {
+                                self.queue_tcp(packet, header)
+                            }
                             Ok(header) => packets.take_from_device(out, packet, header),
                             Err(reason) => packets.refuse(reason, None),
                         }
@@ -315,6 +319,6 @@ fn is_about_probe(header: &Header) -> bool {
     header.protocol != UDP && [false, true].into_iter().any(|is_onward| header.dest == probe_alias(family, is_onward))
 }
 
-fn is_for_proxy(header: &Header) -> bool {
+fn may_be_for_proxy(header: &Header) -> bool {
     header.protocol == TCP && !alias_network(Family::of(header.dest)).contains(&header.dest)
 }

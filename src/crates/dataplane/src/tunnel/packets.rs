@@ -21,12 +21,12 @@ use arctic_transport::datagrams::Received;
 use arctic_transport::iptun::{
     DEVICE_MTU, INNER_MTU, TunnelRefusal,
     aliases::number_of,
-    gate::{self, Gate, Passed, Stop, tables::Tables},
+    gate::{self, Gate, Passed, Stop, tables::Tables, tcp::is_carried_as_packet},
     offload::GroBatch,
     packet::{End, Header, fragment, too_big},
 };
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -58,6 +58,8 @@ pub(super) struct Packets {
     exchanges: Exchanges,
     /// When each alias was last announced, if that was in the current second.
     announced: BTreeMap<IpAddr, Mono>,
+    /// The addresses of this host, if they were needed in the current second.
+    own_addresses: Option<BTreeSet<IpAddr>>,
     /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to it.
     unaccounted: (Account, [u64; 2]),
     /// The channel by which the rate limiters return queued packets to the tunnel's task once they may be sent.
@@ -105,6 +107,7 @@ impl Packets {
             sent_last,
             exchanges,
             announced: BTreeMap::new(),
+            own_addresses: None,
             admit,
         }
     }
@@ -123,12 +126,27 @@ impl Packets {
     pub fn handle_second(&mut self) {
         self.exchanges.expire_idle();
         self.announced.clear();
+        self.own_addresses = None;
         self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
             let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
             self.counters.service(service).tunnel_parity_bytes.fetch_add(counts.parity_bytes, Relaxed);
             (0..counts.dropped).for_each(|_| self.refuse(TunnelRefusal::Unreachable, Some((service, peer))));
         }
+    }
+
+    /// Returns whether a TCP segment from the device is to cross the tunnel as a packet.
+    pub fn carries_segment(&mut self, now: Mono, packet: &[u8], header: &Header) -> bool {
+        let read = || {
+            self.protocols.sessions.platform.local_addresses().unwrap_or_else(|e| {
+                tracing::warn!(
+                    "cannot read the addresses of this host, so TCP packets for other peers may be reset: {e}"
+                );
+                BTreeSet::new()
+            })
+        };
+        let is_own = |source| self.own_addresses.get_or_insert_with(read).contains(&source);
+        is_carried_as_packet(&mut self.gate, packet, header, now, is_own)
     }
 
     pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {

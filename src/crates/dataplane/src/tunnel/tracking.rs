@@ -6,7 +6,10 @@ use super::{
     saved::{FILE_NAME, Saved, alias_of, exclusive_use},
 };
 use crate::session::Sessions;
-use arctic_core::model::{Finding, Findings, PeerId, lock};
+use arctic_core::{
+    model::{Finding, Findings, PeerId, lock},
+    wire::ip::TCP,
+};
 use arctic_host::{
     env::EngineSetup,
     kernel::{KernelError, MarkMask},
@@ -17,12 +20,15 @@ use std::{
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::time::sleep;
+use tokio::{task::yield_now, time::sleep};
 
 /// How often the peers that have run out of aliases are reported, and how often idle aliases expire while there are such peers.
 const REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// How often idle aliases expire while no peer has run out. This is rare, because it lists the whole conntrack table.
+/// How often idle aliases expire while no peer has run out, and the flows of idle TCP connections are renewed. This is rare,
+/// because it lists the whole conntrack table.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
+/// The number of flows that are renewed at a time.
+const RENEWAL_BATCH: usize = 256;
 
 pub(crate) struct Tracking {
     sessions: Arc<Sessions>,
@@ -69,11 +75,19 @@ impl Tracking {
             let now = self.sessions.now();
             let refused = lock(packets).tables().refused_peers(now);
             let is_due = !refused.is_empty() || now - listed_at >= EXPIRY_INTERVAL;
-            if is_due && (self.failure.is_some() || lock(packets).tables().has_idle_aliases(now)) {
+            let carries_tcp = lock(packets).tables().carries_tcp();
+            if is_due && (self.failure.is_some() || carries_tcp || lock(packets).tables().has_idle_aliases(now)) {
                 listed_at = now;
-                if let Some(entries) = self.list().await {
+                if let Some(mut entries) = self.list().await {
                     let tracked = entries.iter().filter_map(alias_of).collect();
                     lock(packets).tables().handle_conntrack(&tracked, now);
+                    entries.retain(|entry| entry.protocol == TCP);
+                    let connections = Saved::default().flows(&entries, self.sessions.platform.unix());
+                    // The lock is released between batches, because every packet needs it.
+                    for batch in connections.chunks(RENEWAL_BATCH) {
+                        lock(packets).tables().keep_open(batch, self.sessions.now());
+                        yield_now().await;
+                    }
                 }
             }
             let failure = self.failure.iter().filter(|_| lock(packets).tables().owners().next().is_some());

@@ -186,6 +186,7 @@ fn condition(condition: program::Match) -> Match {
         Own::NotAlive => Match::NotAlive,
         Own::SourceNotLocal
         | Own::LeavesByBridge
+        | Own::Labelled
         | Own::Original
         | Own::Related
         | Own::DestForwarded
@@ -219,6 +220,7 @@ fn action(action: program::Action) -> Action {
         Own::Vouch(family) => Action::Vouch(family),
         Own::JumpBy { map, key } => Action::JumpBy { map, key },
         Own::FollowTftp
+        | Own::Label
         | Own::TranslateTo(_)
         | Own::Jump(_)
         | Own::Return

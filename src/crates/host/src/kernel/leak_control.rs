@@ -32,6 +32,9 @@ pub trait LeakControl: Send + Sync {
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
+    /// Returns whether rules can give labels to tracked connections.
+    fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
     /// Returns which optional kernel features are available for letting the host's firewall filter the traffic from the tunnel.
     fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>>;
 

@@ -256,6 +256,8 @@ pub enum Match {
     Pushed,
     /// No segment of this connection has recently reached [`Action::NoteJudged`].
     NotJudged(Family),
+    /// The packet's connection has the conntrack label of TCP that is carried as packets.
+    Labelled,
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
@@ -329,6 +331,8 @@ pub enum Action {
     NoteJudged(Family),
     /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
     FollowTftp,
+    /// Gives the connection the label that [`Match::Labelled`] tests, and continues with the next rule.
+    Label,
     /// Applies destination NAT.
     TranslateTo(IpAddr),
     /// Like `Intercept`, for a packet that has no tracked connection.

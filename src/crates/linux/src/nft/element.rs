@@ -2,7 +2,8 @@
 
 use super::{
     NFPROTO_IPV4, NFPROTO_IPV6,
-    expression::{comment, jump_verdict, padded_name},
+    comment::comment,
+    expression::{jump_verdict, padded_name},
 };
 use crate::netlink::Writer;
 use arctic_core::wire::ip::octets;

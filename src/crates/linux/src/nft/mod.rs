@@ -3,6 +3,7 @@
 //! Expressions are encoded in exactly the bytes that the kernel returns in a dump, so that the actual state can be
 //! compared with what was written.
 
+mod comment;
 mod compat;
 mod content;
 mod counters;
@@ -19,7 +20,7 @@ pub use compat::{Duplicator, Repeater};
 pub use content::{changes_foreign_rules, concerns_us, expected, is_deletion_of_our_table};
 pub use counters::{TraceTable, read_counters, read_handle};
 pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
-pub use support::{can_count, delivery_support, has_flowtable, has_tftp_helper, lacks};
+pub use support::{can_count, delivery_support, has_connection_labels, has_flowtable, has_tftp_helper, lacks};
 pub use written::Written;
 
 use super::failed;
@@ -27,9 +28,10 @@ use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netli
 use arctic_host::kernel::{
     Action, Base, Chain, ChainKind, Elements, Family, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
 };
+use comment::comment;
 use content::generation;
 use element::{Element, SetShape};
-use expression::{comment, expressions};
+use expression::expressions;
 use std::collections::BTreeSet;
 
 pub const NFNLGRP_NFTABLES: u32 = 7;

@@ -51,6 +51,13 @@ pub fn has_tftp_helper(netlink: &Netlink) -> bool {
     is_there
 }
 
+pub fn has_connection_labels(netlink: &Netlink) -> Result<bool, KernelError> {
+    match accepts(netlink, vec![Rule::new([Match::Labelled], Action::Label, "")]) {
+        Err(e) if e.errno == Some(libc::EOPNOTSUPP) => Ok(false),
+        known => known,
+    }
+}
+
 pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelError> {
     let has = |action| match accepts(netlink, vec![Rule::new([], action, "")]) {
         Err(e) if e.is_forbidden() => Ok(false),

@@ -1,4 +1,4 @@
-//! The IP tunnel's handling of packets, for all traffic other than TCP (dataplane.md §3). The session carries them.
+//! The IP tunnel's handling of packets, for all traffic that the proxy does not take (dataplane.md §3). The session carries them.
 //!
 //! | module | job |
 //! |---|---|

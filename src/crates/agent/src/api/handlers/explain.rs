@@ -11,13 +11,14 @@ use crate::{
         request::Request,
         responses::{CandidateView, DecisionsView, ExplanationView, sorted},
     },
-    reconcile::{Candidate, CaptureVerdict, FirstPacket, Plane, Reason, explain},
+    reconcile::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, Status, explain},
 };
 use arctic_core::{
     model::{PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
+    wire::ip::TCP,
 };
-use arctic_host::kernel::{Arriving, Cause, HostFacts};
+use arctic_host::kernel::{Arriving, Cause, HostFacts, Ruleset};
 use serde_json::Value;
 use std::{collections::BTreeMap, net::IpAddr};
 
@@ -75,7 +76,9 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         used.into_iter().for_each(|target| service.body.lead_to(target));
     }
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
-    let mut explanation = explain(&services, &status, &host, flow);
+    let as_packets = explain_as_packets(r, &services, &status, &host, flow);
+    let how = if as_packets.is_some() { " and carries it as packets, without the proxy" } else { "" };
+    let mut explanation = as_packets.unwrap_or_else(|| explain(&services, &status, &host, flow));
     let names: BTreeMap<ServiceId, &Service> = services.iter().map(|s| (s.id, s)).collect();
     let lan = host
         .links
@@ -133,7 +136,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
                 .chain(&policy_refusal)
                 .chain(&bypassed)
                 .map(|trouble| format!(", but {trouble}"));
-            let message = format!("a route captures this traffic{}", trouble.collect::<String>());
+            let message = format!("a route captures this traffic{how}{}", trouble.collect::<String>());
             ("captured", message, Some(plane_name(*plane)), Some(*mark))
         }
         CaptureVerdict::Excluded(why) => ("excluded", why.clone(), None, None),
@@ -156,6 +159,27 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         policy_refusal,
         candidates_total,
     })
+}
+
+/// Explains a TCP segment, if its route carries it as a packet.
+fn explain_as_packets(
+    r: &Request,
+    services: &[Service],
+    status: &Status,
+    host: &HostFacts,
+    flow: &FirstPacket,
+) -> Option<Explanation> {
+    if flow.protocol != TCP || !services.iter().any(|service| r.node().carries_tcp_as_packets(service.id)) {
+        return None;
+    }
+    // Only the proxy is hindered by br_netfilter.
+    let ruleset = Ruleset { bridged: Default::default(), ..Ruleset::clone(&status.ruleset) };
+    let mut explanation = explain(services, &Status { ruleset: ruleset.into(), ..status.clone() }, host, flow);
+    explanation.winner().filter(|route| r.node().carries_tcp_as_packets(route.service))?;
+    if let CaptureVerdict::Captured { plane, mark } = &mut explanation.outcome {
+        (*plane, *mark) = (Plane::Iptun, *mark | status.ruleset.mask.tunnel_bit());
+    }
+    Some(explanation)
 }
 
 /// Returns the direct route that `cause` names, unless it has just been deleted.

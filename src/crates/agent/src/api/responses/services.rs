@@ -77,6 +77,8 @@ view! {
         transport_reason: String,
         /// Number of routes in the service
         route_count: usize,
+        /// Whether TCP crosses the IP tunnel as packets, instead of passing the proxy; absent if not
+        tcp_as_packets: bool,
         /// Share of a full link: realtime, normal or background; a route's class wins over its service's, and that over DSCP
         class: &'static str = one_of(TrafficClass::ALL.map(TrafficClass::text)),
         /// Whether a service's routes for everything leave new flows to plain routing while no target responds; absent if not

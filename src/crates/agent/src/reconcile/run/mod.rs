@@ -18,6 +18,7 @@ use super::{
     report::Report,
     source::{Change, Source, change_of},
     status::{Reconciler, Status},
+    tcp_packets,
     tproxy::{EngineState, Publisher, publish},
 };
 use crate::store::StoreError;
@@ -267,6 +268,8 @@ impl<S: Source> Reconcile<S> {
                 self.look_around(&desired).await;
                 compiled.forwarding.set_sites(self.with_public_addresses(sites));
                 compiled.forwarding.asks_firewall = self.must_ask_firewall();
+                // The first pass reports an error.
+                _ = tcp_packets::complete(&mut compiled, &desired, &*self.kernel).await;
                 compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
                 publish(&self.settings.forwarding, &compiled.forwarding);
             }

@@ -12,7 +12,7 @@ use crate::reconcile::{
     neighbours,
     pace::Rewrite,
     status::{PEER_UNREACHABLE, Reconciler},
-    tcp_entry,
+    tcp_entry, tcp_packets,
     tproxy::{EngineState, Published, publish},
 };
 use arctic_core::model::{Mono, TcpCapture};
@@ -98,6 +98,7 @@ impl<S: Source> Reconcile<S> {
             capture.settle(host, &self.reports.firewall).await;
         }
         iptun::complete(&mut compiled, &desired, &tunnel_state);
+        let labels = tcp_packets::complete(&mut compiled, &desired, &*self.kernel).await;
         let findings = neighbours.map(|found| neighbours::complete(&mut compiled, &found, desired.local));
         compiled.ruleset.engine_answers =
             !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
@@ -122,6 +123,8 @@ impl<S: Source> Reconcile<S> {
         };
         let (mut adaptation, bypasses) = adapter.adapt().await;
         self.settings.findings.set("exceptions", bypasses);
+        adaptation.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
+        inspected = inspected.and(labels);
         if tcp_entry::is_judging_target(&compiled) {
             let support = delivery_support(&*self.kernel).await;
             adaptation.delivery = support.clone().ok().or(self.firewall.adaptation().delivery);

@@ -340,7 +340,8 @@ pub enum ServicesCommand {
     /// List the services
     ///
     /// In the FLAGS column, I means that the service has its own interface, T that it is fully transparent, Q that it
-    /// has a bandwidth limit, C that it fails closed, O that it fails open, and A that it is automatic.
+    /// has a bandwidth limit, C that it fails closed, O that it fails open, P that it carries TCP as packets, and A that
+    /// it is automatic.
     #[command(visible_alias = "ls")]
     List(ServicesListArgs),
     /// Show the details and routes of one service
@@ -426,6 +427,8 @@ pub struct ServiceFields {
     pub class: ClassArg,
     #[command(flatten)]
     pub fail_open: switches::FailOpen,
+    #[command(flatten)]
+    pub tcp_as_packets: switches::TcpAsPackets,
 }
 
 #[derive(Args, Clone)]

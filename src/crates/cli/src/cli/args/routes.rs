@@ -54,6 +54,9 @@ pub struct RoutesAddArgs {
     pub direct: switches::Direct,
     #[command(flatten)]
     pub fail_open: switches::FailOpen,
+    /// With --via, use or create a service that carries TCP as packets, as a plain tunnel does, instead of through the proxy
+    #[arg(long, requires = "via", conflicts_with = "service")]
+    pub tcp_as_packets: bool,
 }
 
 #[derive(Args, Clone)]

@@ -67,6 +67,12 @@ switch!(
     "Let the service's routes for everything leave new connections to plain routing while no target responds"
 );
 switch!(
+    TcpAsPackets,
+    tcp_as_packets,
+    no_tcp_as_packets,
+    "Carry TCP as packets, as a plain tunnel does, instead of through the proxy"
+);
+switch!(
     Direct,
     direct,
     no_direct,

@@ -46,9 +46,13 @@ pub async fn fetch_missing_routes(session: &CliSession, listed: Vec<Service>) ->
 pub async fn create_with_best_transport(
     session: &CliSession,
     target: &str,
+    tcp_as_packets: bool,
 ) -> Result<(Service, &'static str), CliError> {
     let create = async |transport| {
-        let body = json!({ "target_peer_id": target, "transport_type": transport });
+        let mut body = json!({ "target_peer_id": target, "transport_type": transport });
+        if tcp_as_packets {
+            body["tcp_as_packets"] = json!(true);
+        }
         session.write(ApiRequest::post("/v1/services", &body)).await.map(|made| (made, transport))
     };
     match create("auto").await {
@@ -117,6 +121,7 @@ pub fn explain_refused_field(error: CliError) -> CliError {
         Some("class") => "classes",
         Some("direct") => "direct routes",
         Some("fail_open") => "--fail-open",
+        Some("tcp_as_packets") => "--tcp-as-packets",
         _ => return error,
     };
     error

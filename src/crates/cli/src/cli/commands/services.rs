@@ -42,7 +42,7 @@ pub const SERVICE: Noun<Service> = Noun {
 };
 
 const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic, \
-     R = realtime, B = background, O = fail-open";
+     R = realtime, B = background, O = fail-open, P = TCP as packets";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
 fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
@@ -65,6 +65,7 @@ fn flags(service: &Service) -> String {
         (service.bandwidth_limit_mbps > 0, 'Q'),
         (service.fail_closed, 'C'),
         (service.fail_open == Some(true), 'O'),
+        (service.tcp_as_packets == Some(true), 'P'),
         (service.automatic == Some(true), 'A'),
         (service.class.as_deref() == Some("realtime"), 'R'),
         (service.class.as_deref() == Some("background"), 'B'),
@@ -217,6 +218,7 @@ pub fn settings_of(args: &ServiceFields) -> Result<ServiceSettings, CliError> {
         avoid_metered: args.avoid_metered.given(),
         class: args.class.given(),
         fail_open: args.fail_open.given(),
+        tcp_as_packets: args.tcp_as_packets.given(),
     })
 }
 

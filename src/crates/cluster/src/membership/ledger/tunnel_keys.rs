@@ -29,6 +29,9 @@ struct ProvenBody {
     #[serde(flatten)]
     body: PeerBody,
     x25519_proof: Signature,
+    /// Whether the peer's release can carry TCP as packets.
+    #[serde(default)]
+    accepts_tcp_packets: bool,
 }
 
 /// What supports a member's claim to a key. The lowest value wins.
@@ -42,13 +45,19 @@ enum Evidence {
 
 /// Writes this agent's `peer` record.
 pub fn publish_peer<L: Ledger>(ledger: &L, author: &Author, body: PeerBody) -> Result<(), L::Error> {
-    let proven = ProvenBody { body, x25519_proof: author.key.x25519_proof() };
+    let proven = ProvenBody { body, x25519_proof: author.key.x25519_proof(), accepts_tcp_packets: true };
     ledger.put_own(author, kind::PEER, &author.peer_id.to_string(), &proven).map(drop)
 }
 
 pub fn has_proof<L: LedgerView + ?Sized>(ledger: &L, peer: &PeerRow) -> Result<bool, L::Error> {
     let proven = ledger.record(&peer.record_key())?.and_then(|record| record.body_as::<ProvenBody>().ok());
     Ok(proven.is_some_and(|proven| proven.body.x25519_key.is_held_by(&peer.public_key, &proven.x25519_proof)))
+}
+
+/// Returns whether a peer's signed record shows a release that can carry TCP as packets.
+pub fn accepts_tcp_packets<L: LedgerView + ?Sized>(ledger: &L, peer: &PeerRow) -> Result<bool, L::Error> {
+    let proven = ledger.record(&peer.record_key())?.and_then(|record| record.body_as::<ProvenBody>().ok());
+    Ok(proven.is_some_and(|proven| proven.accepts_tcp_packets))
 }
 
 fn evidence<L: LedgerView + ?Sized>(

@@ -5,8 +5,14 @@ use crate::kernel::{
     Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
 };
-use arctic_core::wire::ip::{TCP, UDP};
-use std::{collections::BTreeMap, net::IpAddr};
+use arctic_core::{
+    model::ServiceId,
+    wire::ip::{TCP, UDP},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 /// Precedes the chains in which other programs mark packets.
 const PRIORITY_BEFORE_MANGLE: i32 = -160;
@@ -23,6 +29,8 @@ pub struct Adaptation {
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+    /// The services of the whole cluster that carry TCP as packets. While there is none, no rule uses a conntrack label.
+    pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
     /// Whether the kernel supports named counters.

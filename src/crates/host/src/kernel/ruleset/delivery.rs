@@ -1,5 +1,6 @@
 //! The rules that let a target peer's firewall filter what Arctic delivers (dataplane.md §7). For TCP, the agent first sends a
-//! probe through the firewall, which is a SYN that stands for the client's connection.
+//! probe through the firewall, which is a SYN that stands for the client's connection. TCP that is carried as packets has a
+//! conntrack label, and passes like a datagram.
 //!
 //! ```text
 //! datagram  device ──> forward or input, with the client's address ──> masquerading ──> server
@@ -55,8 +56,14 @@ pub fn probe_alias(family: Family, is_onward: bool) -> IpAddr {
 }
 
 impl Ruleset {
-    /// Adds the rules with which the forward and input chains of other programs judge the traffic from the tunnel.
-    pub(super) fn judge_deliveries(&self, [tcp, table]: [&mut Table; 2], support: DeliverySupport) {
+    /// Adds the rules with which the forward and input chains of other programs judge the traffic from the tunnel. Unless
+    /// `has_tcp_packets`, every TCP segment from there is a probe.
+    pub(super) fn judge_deliveries(
+        &self,
+        [tcp, table]: [&mut Table; 2],
+        support: DeliverySupport,
+        has_tcp_packets: bool,
+    ) {
         let Some(tunnel) = &self.tunnel else { return };
         debug_assert_eq!(table.name, TABLE_TUNNEL);
         let entered = || Match::EnteredBy(tunnel.device.clone());
@@ -94,6 +101,9 @@ impl Ruleset {
             table.prepend("output", Family::BOTH.map(return_rejection));
         }
         table.chains.push(filter("alias_input", Hook::Input, PRIORITY_BEFORE_SRCNAT, delivered));
+        if has_tcp_packets {
+            pass_like_datagrams(table, tunnel, support);
+        }
     }
 
     /// Returns the rules that lead a probe back to the device if its connection continues through another service.
@@ -108,6 +118,31 @@ impl Ruleset {
         };
         Family::BOTH.map(rule).into()
     }
+}
+
+/// Puts the rules for TCP that is carried as packets before those that would take it for a probe.
+fn pass_like_datagrams(table: &mut Table, tunnel: &Tunnel, support: DeliverySupport) {
+    let segment = [Match::EnteredBy(tunnel.device.clone()), Match::Labelled];
+    for chain in ["probed", "alias_input"] {
+        table.prepend(chain, [Rule::new(segment.clone(), Action::Accept, "skip TCP that is carried as packets")]);
+    }
+    if !support.can_rewrite {
+        return;
+    }
+    let restore = Rule::new(segment, Action::Jump(SHOW_ALIAS.to_owned()), "restore the alias of a remote client");
+    table.prepend("alias_input", [restore]);
+    let labelled = |mut rule: Rule| {
+        rule.matches.retain(|condition| *condition != Match::ProtocolIsNot(TCP));
+        rule.matches.insert(0, Match::Labelled);
+        rule
+    };
+    let announced = Family::BOTH.into_iter().flat_map(|family| {
+        let [_, announced @ ..] = show_client(family);
+        announced
+    });
+    let done = Rule::new([], Action::Return, "skip the rules for probes");
+    table.prepend(SHOW_CLIENT, announced.chain([done]).map(labelled));
+    table.prepend(SHOW_ALIAS, Family::BOTH.map(show_alias).map(labelled));
 }
 
 fn show_client(family: Family) -> [Rule; 3] {

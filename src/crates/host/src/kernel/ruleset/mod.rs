@@ -9,6 +9,7 @@ mod leaks;
 mod lock_marks;
 mod rejudge;
 mod saved_marks;
+mod tcp_packets;
 mod tunnel;
 
 pub use adaptation::Adaptation;
@@ -19,6 +20,7 @@ pub use forward::{REINJECTED_PRIORITY, TcpEntry};
 pub use gauges::Gauge;
 pub(super) use gauges::PRIORITY_BEFORE_SRCNAT;
 pub use rejudge::JUDGED_FOR;
+pub use tcp_packets::PACKETS_LABEL;
 
 use super::{
     Expression, Family, MarkMask, POLICY_PLACES,
@@ -288,11 +290,12 @@ impl Ruleset {
         self.mark_exempt_from_lock(&mut tunnel, shape);
         tcp.prepend("prerouting", self.pass_bridged_replies());
         if let Some(support) = adaptation.delivery {
-            self.judge_deliveries([&mut tcp, &mut tunnel], support);
+            self.judge_deliveries([&mut tcp, &mut tunnel], support, !adaptation.tcp_as_packets.is_empty());
         }
         if adaptation.can_count {
             self.add_gauges(&mut tcp, adaptation.entry);
         }
+        self.carry_tcp_as_packets([&mut tcp, &mut tunnel], adaptation, shape);
         tcp.group_rare_rules();
         tunnel.group_rare_rules();
         [tcp, tunnel]

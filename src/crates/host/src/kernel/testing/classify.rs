@@ -135,6 +135,7 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
         | Action::ReturnToOpener(_) => Some(Verdict::Excluded(rule.comment.clone())),
         Action::MarkConnection { .. }
         | Action::FollowTftp
+        | Action::Label
         | Action::Untrack
         | Action::SetPriority(_)
         | Action::Count(_)
@@ -209,6 +210,8 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::LeavesBy(_) | Match::LeavesByBridge => false,
         // The ICMPv6 type is stored in place of the destination port.
         Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
+        // The chains that set the label are not evaluated.
+        Match::Labelled => false,
         Match::Reply => packet.reply,
         Match::Original => !packet.reply,
         Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),

@@ -9,8 +9,8 @@ use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HEL
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
-    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin, PROBED_CLIENT_OFFSET, Rule,
-    onward_network, sets,
+    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin, PACKETS_LABEL,
+    PROBED_CLIENT_OFFSET, Rule, onward_network, sets,
 };
 use ipnet::IpNet;
 use std::net::SocketAddr;
@@ -36,6 +36,7 @@ const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
+const CT_LABELS: u32 = 13;
 const CT_SOURCE_V4: u32 = 19;
 const CT_SOURCE_V6: u32 = 21;
 const CT_CONFIRMED: u32 = 0x08;
@@ -71,18 +72,6 @@ const NAT_DEST: u32 = 1;
 const NAT_MAP_ADDRESS: u32 = 1;
 const IFNAME_BYTES: usize = 16;
 const IPV4_CHECKSUM_OFFSET: u32 = 10;
-/// The type number that marks a comment in the user data of an nftables rule or set element.
-const USERDATA_COMMENT: u8 = 0;
-
-/// Encodes a comment as the user data of an nftables rule or set element.
-pub fn comment(text: &str) -> Vec<u8> {
-    // The length field is one byte. Service and route ids take 53 bytes, and a network in front of them takes at most
-    // 44.
-    let mut text: Vec<u8> = text.bytes().take(usize::from(u8::MAX) - 1).collect();
-    text.push(0);
-    let len = u8::try_from(text.len()).expect("the comment was truncated to 255 bytes");
-    [&[USERDATA_COMMENT, len], text.as_slice()].concat()
-}
 
 /// Pads an interface name or link kind with zeros to the length that the kernel compares.
 pub fn padded_name(name: &str) -> Vec<u8> {
@@ -460,6 +449,11 @@ impl Expressions {
                 self.keep_leading_bits(family, net.prefix_len());
                 self.compare(CMP_EQ, &octets(net.network()));
             }
+            Match::Labelled => {
+                self.connection(CT_LABELS, REG_1);
+                self.mask(&PACKETS_LABEL, &[0; 16]);
+                self.compare(CMP_NEQ, &[0; 16]);
+            }
             Match::Unconfirmed => {
                 self.connection(CT_STATUS, REG_1);
                 self.mask(&CT_CONFIRMED.to_ne_bytes(), &[0; 4]);
@@ -558,9 +552,13 @@ impl Expressions {
     fn set_connection_mark(&mut self, value: u32, mask: u32) {
         self.connection(CT_MARK, REG_1);
         self.mask(&(!mask).to_ne_bytes(), &value.to_ne_bytes());
+        self.write_connection(CT_MARK);
+    }
+
+    fn write_connection(&mut self, key: u32) {
         self.expression("ct", |w| {
             w.be32(4, REG_1);
-            w.be32(2, CT_MARK);
+            w.be32(2, key);
         });
     }
 
@@ -595,6 +593,10 @@ impl Expressions {
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
             Action::NoteJudged(family) => self.note_judged(*family),
+            Action::Label => {
+                self.immediate(REG_1, &PACKETS_LABEL);
+                self.write_connection(CT_LABELS);
+            }
             Action::TranslateTo(address) => {
                 self.immediate(REG_1, &octets(*address));
                 self.nat(NAT_DEST, Family::of(*address), 0);

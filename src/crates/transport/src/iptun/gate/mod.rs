@@ -15,6 +15,7 @@
 
 mod kept;
 pub mod tables;
+pub mod tcp;
 
 use super::{
     DEVICE_MTU,
@@ -39,7 +40,7 @@ words! {
     /// that exceeds the MTU may get an ICMP error.
     pub enum TunnelRefusal {
         Malformed, "tunnel_malformed", "packet is malformed or of a kind that the IP tunnel does not carry";
-        Tcp, "tunnel_tcp", "the IP tunnel does not carry TCP";
+        Tcp, "tunnel_tcp", "the IP tunnel carries no TCP, because no service has tcp_as_packets";
         NoRoute, "tunnel_no_route", "no route matches the packet";
         UnknownTarget, "tunnel_unknown_target", "the target peer is not trusted";
         UnknownService, "tunnel_unknown_service", "the sending peer has no service whose target is this peer";
@@ -205,7 +206,7 @@ impl Gate {
         if header.dest.is_multicast() || header.source.is_unspecified() || is_link_local(header.source) {
             return Err(Stop::Ignored);
         }
-        if header.protocol == TCP {
+        if header.protocol == TCP && self.forwarding.tcp_as_packets.is_empty() {
             return Err(TunnelRefusal::Tcp.into());
         }
         if is_alias(header.dest) {
@@ -225,7 +226,9 @@ impl Gate {
             None => {
                 let route =
                     select(&forwarding, header.source, destination(header, role)).ok_or(TunnelRefusal::NoRoute)?;
-                (route.target, route.service)
+                let connection = known.filter(|_| header.protocol == TCP);
+                let target = connection.map(|known| tcp::target_of(&forwarding, route, known, packet, header));
+                (target.unwrap_or(route.target), route.service)
             }
         };
         if !forwarding.peers.contains_key(&peer) {
@@ -291,7 +294,7 @@ impl Gate {
         header: &mut Header,
         now: Mono,
     ) -> Result<Passed, Stop> {
-        if header.protocol == TCP {
+        if header.protocol == TCP && self.forwarding.tcp_as_packets.is_empty() {
             return Err(TunnelRefusal::Tcp.into());
         }
         if !is_routable_host(header.source) || is_alias(header.source) {

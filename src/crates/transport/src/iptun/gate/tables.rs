@@ -57,6 +57,17 @@ impl Tables<'_> {
         }
     }
 
+    /// Returns whether the gate carries TCP, whose flows need [`Self::keep_open`].
+    pub fn carries_tcp(&self) -> bool {
+        !self.0.forwarding.tcp_as_packets.is_empty()
+    }
+
+    /// Renews the flows of the TCP connections that conntrack still knows. Such a connection may be idle for days, and its
+    /// server may be the first to send again.
+    pub fn keep_open(&mut self, connections: &[Inherited], now: Mono) {
+        connections.iter().for_each(|flow| _ = self.0.resume(*flow, now));
+    }
+
     /// Returns whether [`Self::handle_conntrack`] could free an alias.
     pub fn has_idle_aliases(&self, now: Mono) -> bool {
         self.0.aliases.has_idle(ALIAS_IDLE, now)
@@ -96,7 +107,7 @@ impl Tables<'_> {
 }
 
 impl Gate {
-    /// Enters an inherited flow in its table. Returns `None` if it matches no service.
+    /// Enters an inherited flow in its table, or renews it there. Returns `None` if it matches no service.
     fn resume(&mut self, inherited: Inherited, now: Mono) -> Option<()> {
         let forwarding = &self.forwarding;
         let service_for = |peer, client, key| forwarding.tunnel_service_for(peer, self.local, client, server_of(key));
@@ -118,7 +129,7 @@ impl Gate {
                 (key, peer, key.client, service_for(peer, key.client, key).ok()?, &mut self.kept.flows)
             }
         };
-        if flows.peek(&key).is_none() {
+        if flows.get(&key, now).is_none() {
             // No snapshot has the number 0, so the next packet is checked against the routes and the policy.
             remember(flows, key, Flow { peer, service, client, snapshot: 0 }, Part::Whole, now);
         }

@@ -5,6 +5,7 @@ mod costs;
 mod kept;
 mod parser;
 mod policy;
+mod tcp;
 
 use super::{
     aliases::is_alias,

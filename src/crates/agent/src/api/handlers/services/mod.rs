@@ -29,7 +29,7 @@ use hyper::{
     Method,
     header::{ETAG, HeaderValue, IF_MATCH},
 };
-pub(super) use options::{check_options, class_notice, with_notices};
+pub(super) use options::{check_options, check_tcp_as_packets, class_notice, with_notices};
 pub(in crate::api) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
 use serde_json::Value;
@@ -100,6 +100,7 @@ pub(in crate::api) async fn create(r: Request) -> ApiResult {
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
         check_options(&new)?;
+        check_tcp_as_packets(tx, &entitlement.document, None, &new)?;
         Ok(tx.put_service_record(&author, new)?)
     });
     let made = made.await?;
@@ -172,6 +173,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
             check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &new.body.name)?;
         }
         entitlement.document.check_features_of(&newly_requested(&current.body, &new.body))?;
+        check_tcp_as_packets(tx, &entitlement.document, Some(&current), &new)?;
         new.body.updated_at = now;
         Ok(tx.put_service_record(&author, new)?)
     });

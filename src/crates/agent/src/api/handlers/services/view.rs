@@ -145,6 +145,7 @@ impl ViewContext<'_> {
             route_count: None,
             class: service.options.class.map(TrafficClass::text),
             fail_open: service.options.fail_open.then_some(true),
+            tcp_as_packets: service.options.tcp_as_packets.then_some(true),
             direct: None,
             routes: None,
         }

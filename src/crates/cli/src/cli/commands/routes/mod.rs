@@ -135,7 +135,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     let route = new_route(args)?;
     via::check(&route)?;
     let session = CliSession::open(globals).await?;
-    let ViaService { id, name, is_new, transport } = via::find_or_create(&session, peer).await?;
+    let ViaService { id, name, is_new, transport } = via::find_or_create(&session, peer, args.tcp_as_packets).await?;
     if id.is_empty() {
         let text = format!("Service {name} would be created with this route");
         return session.print_result(
@@ -156,9 +156,10 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
         let networks = networks.map(|(flag, cidr)| cidr.flatten().map(|c| format!(" {flag} {c}")).unwrap_or_default());
         session.log.hint("This is equivalent to:");
         if is_new {
-            session
-                .log
-                .hint(&format!("  arctic services create --target-peer {peer} --name {name} --transport {transport}"));
+            let packets = if args.tcp_as_packets { " --tcp-as-packets" } else { "" };
+            session.log.hint(&format!(
+                "  arctic services create --target-peer {peer} --name {name} --transport {transport}{packets}"
+            ));
         }
         let ports = route.ports.as_ref().map(|ports| format!(" --ports {ports}")).unwrap_or_default();
         let class = args.class.class.as_ref().map(|class| format!(" --class {class}")).unwrap_or_default();

@@ -48,15 +48,17 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
 }
 
 /// Returns the service whose source peer is the connected agent and whose primary target is `peer`. Creates the service
-/// if there is none, and fails if there are several.
-pub async fn find_or_create(session: &CliSession, peer: &str) -> Result<ViaService, CliError> {
+/// if there is none, and fails if there are several. Only services that carry TCP in the wanted way count.
+pub async fn find_or_create(session: &CliSession, peer: &str, tcp_as_packets: bool) -> Result<ViaService, CliError> {
     let target = session.peer_id_for_write("peer", peer).await?;
     let own = session.own_peer().await?;
     let mut found = session.services().await?;
     found.retain(|s| s.source_peer_id == own.id && s.target_peer_id == target && s.automatic.is_none());
+    found.retain(|s| s.tcp_as_packets.unwrap_or(false) == tcp_as_packets);
     match found.len() {
         0 => {
-            let (made, transport) = compat::create_with_best_transport(session, &target).await?;
+            let created = compat::create_with_best_transport(session, &target, tcp_as_packets).await;
+            let (made, transport) = created.map_err(compat::explain_refused_field)?;
             let id = if session.writing.dry_run { String::new() } else { made.id };
             Ok(ViaService { id, name: made.name, is_new: true, transport })
         }

@@ -1,0 +1,44 @@
+//! Decides whether this host carries TCP as packets, and reports the services for which that does not work (dataplane.md §3).
+
+use super::{
+    desired::{Compiled, Desired, Skipped, lacks_feature},
+    status::Reconciler,
+};
+use arctic_cluster::license::IP_TUNNEL;
+use arctic_host::kernel::{Kernel, KernelError};
+
+/// Lets the engines carry TCP as packets, if a service asks for that and this host can. Every peer with a service then accepts
+/// such packets, because a hub passes them on by services that use the proxy.
+pub(super) async fn complete(
+    compiled: &mut Compiled,
+    desired: &Desired,
+    kernel: &dyn Kernel,
+) -> Result<(), KernelError> {
+    if desired.tcp_as_packets.is_empty() || compiled.forwarding.services.is_empty() {
+        return Ok(());
+    }
+    let has_labels = match kernel.leak_control() {
+        Some(control) => control.has_connection_labels().await?,
+        None => true,
+    };
+    let is_licensed = desired.features.allows(IP_TUNNEL);
+    if has_labels && is_licensed {
+        compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);
+    }
+    for (id, service) in compiled.forwarding.services.iter().filter(|(id, _)| desired.tcp_as_packets.contains(id)) {
+        let effect = if compiled.outgoing.contains(id) { "TCP passes the proxy" } else { "TCP packets are dropped" };
+        let skipped = if !is_licensed {
+            lacks_feature(format!("the license does not include the feature {IP_TUNNEL}, so {effect}"))
+        } else if !has_labels {
+            Skipped::failed("ENGINE_UNAVAILABLE", format!("the kernel lacks CONFIG_NF_CONNTRACK_LABELS, so {effect}"))
+        } else if desired.too_old_targets.contains(&(*id, service.target)) {
+            let message = "the target peer runs an earlier release, which drops TCP packets; upgrade it, or turn \
+                 tcp_as_packets off";
+            Skipped::failed("TARGET_TOO_OLD", message)
+        } else {
+            continue;
+        };
+        compiled.skipped.insert((*id, Reconciler::Iptun), skipped);
+    }
+    Ok(())
+}
