@@ -298,8 +298,11 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
     assert!(!sites.branch.gateway.sh("nft list ruleset").unwrap().contains("ct label"));
     assert_is_reset(stream);
 
-    cli.ok(&["sites", "accept-routes", "false"]).unwrap();
+    // A connection of the proxy stays there.
+    let mut proxied = sites.connect();
     cli.ok(&["services", "update", SERVICE, "--tcp-as-packets", "--wait"]).unwrap();
+    echoes(&mut proxied);
+    cli.ok(&["sites", "accept-routes", "false"]).unwrap();
     cli.ok(&["routes", "add", "10.71.9.0/24", "--service", SERVICE]).unwrap();
     wait_for_packets(&sites.branch, address(1, 2), address(1, 1));
     let stream = sites.connect();

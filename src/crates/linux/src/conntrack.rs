@@ -239,10 +239,21 @@ pub struct MarkReader(Option<Netlink>);
 impl MarkReader {
     /// Returns the mark of the connection whose replies go from `server` to `client`, if it is tracked.
     pub fn read(&mut self, server: SocketAddr, client: SocketAddr) -> Result<Option<u32>, KernelError> {
+        Ok(self.find(server, client)?.iter().find_map(parse).map(|flow| flow.mark))
+    }
+
+    /// Returns whether that connection is tracked, and is not carried as packets.
+    pub fn lacks_packets_label(&mut self, server: SocketAddr, client: SocketAddr) -> Result<bool, KernelError> {
+        match self.find(server, client) {
+            Err(e) if e.is_missing() => Ok(false),
+            found => Ok(found?.iter().any(|entry| parse(entry).is_some() && !has_packets_label(entry))),
+        }
+    }
+
+    fn find(&mut self, server: SocketAddr, client: SocketAddr) -> Result<Vec<Message>, KernelError> {
         let netlink = self.0.take().map_or_else(open, Ok)?;
         let select = |w: &mut Writer| select_tcp(w, TUPLE_REPLY, server, client);
-        let found = self.0.insert(netlink).list(GET, NLM_F_ACK, "reading the mark of a connection", select)?;
-        Ok(found.iter().find_map(parse).map(|flow| flow.mark))
+        self.0.insert(netlink).list(GET, NLM_F_ACK, "reading the mark of a connection", select)
     }
 }
 

@@ -3,9 +3,10 @@
 //! This module keeps the device and reads it. `packets` takes each packet through the *gate*, which matches it to a service,
 //! drops what is not allowed and translates alias addresses, and then through the bandwidth limits. `exchanges` lists the flows
 //! that have passed. `treatment` finds a packet's flow and class. `tracking` and `saved` carry aliases and flows over to the next
-//! process.
+//! process. `origins` helps to tell TCP that is carried as packets from that for the proxy.
 
 mod exchanges;
+mod origins;
 mod packets;
 mod saved;
 pub(crate) mod tracking;

@@ -2,6 +2,7 @@
 
 use super::{
     exchanges::{Exchanges, ends_of},
+    origins::HostOrigins,
     treatment::treatment_of,
 };
 use crate::{
@@ -26,7 +27,7 @@ use arctic_transport::iptun::{
     packet::{End, Header, fragment, too_big},
 };
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     net::IpAddr,
     sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
@@ -58,8 +59,7 @@ pub(super) struct Packets {
     exchanges: Exchanges,
     /// When each alias was last announced, if that was in the current second.
     announced: BTreeMap<IpAddr, Mono>,
-    /// The addresses of this host, if they were needed in the current second.
-    own_addresses: Option<BTreeSet<IpAddr>>,
+    origins: HostOrigins,
     /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to it.
     unaccounted: (Account, [u64; 2]),
     /// The channel by which the rate limiters return queued packets to the tunnel's task once they may be sent.
@@ -92,6 +92,7 @@ impl Packets {
         admit: mpsc::UnboundedSender<QueuedPacket>,
     ) -> Self {
         let (local, counters) = (host.id, protocols.sessions.counters.clone());
+        let origins = HostOrigins::new(host.platform.clone());
         let gate = Gate::new(local, Box::new(move |dest| host.forbids(dest)));
         let (occupied, uncounted, unaccounted, services, sent_last, exchanges) = Default::default();
         Self {
@@ -107,7 +108,7 @@ impl Packets {
             sent_last,
             exchanges,
             announced: BTreeMap::new(),
-            own_addresses: None,
+            origins,
             admit,
         }
     }
@@ -126,7 +127,7 @@ impl Packets {
     pub fn handle_second(&mut self) {
         self.exchanges.expire_idle();
         self.announced.clear();
-        self.own_addresses = None;
+        self.origins.forget_addresses();
         self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
             let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
@@ -137,16 +138,7 @@ impl Packets {
 
     /// Returns whether a TCP segment from the device is to cross the tunnel as a packet.
     pub fn carries_segment(&mut self, now: Mono, packet: &[u8], header: &Header) -> bool {
-        let read = || {
-            self.protocols.sessions.platform.local_addresses().unwrap_or_else(|e| {
-                tracing::warn!(
-                    "cannot read the addresses of this host, so TCP packets for other peers may be reset: {e}"
-                );
-                BTreeSet::new()
-            })
-        };
-        let is_own = |source| self.own_addresses.get_or_insert_with(read).contains(&source);
-        is_carried_as_packet(&mut self.gate, packet, header, now, is_own)
+        is_carried_as_packet(&mut self.gate, packet, header, now, &mut self.origins)
     }
 
     pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {

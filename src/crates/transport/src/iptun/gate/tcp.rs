@@ -3,39 +3,56 @@
 use super::{Gate, destination, key_of, select};
 use crate::iptun::{
     flows::Flow,
-    packet::{Header, Part},
+    packet::{Header, Part, Role},
 };
 use arctic_core::{
     model::{Mono, PeerId},
     routing::{CompiledRoute, Forwarding},
 };
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 const FLAGS_OFFSET: usize = 13;
 const SYN: u8 = 0x02;
 
+/// What only the host knows about a TCP segment. The gate asks only about segments that its flows and routes leave open.
+pub trait Origins {
+    fn is_own_address(&mut self, source: IpAddr) -> bool;
+    /// Returns whether the proxy has this connection, because it is older than the route or the setting.
+    fn is_proxied(&mut self, client: SocketAddr, server: SocketAddr) -> bool;
+}
+
 /// Returns whether a TCP segment from the TUN device is to cross the tunnel as a packet. Otherwise it is for the proxy.
-///
-/// A hub passes packets on as packets, whatever its own route says. It has masqueraded them, and its own connections reach the
-/// proxy without the device, so `is_own_address` recognises them by their source.
 pub fn is_carried_as_packet(
     gate: &mut Gate,
     packet: &[u8],
     header: &Header,
     now: Mono,
-    is_own_address: impl FnOnce(IpAddr) -> bool,
+    origins: &mut impl Origins,
 ) -> bool {
     let forwarding = &gate.forwarding;
     let Some(role) = header.role(packet).ok().filter(|_| !forwarding.tcp_as_packets.is_empty()) else { return false };
-    let request = key_of(header, header.source, role, false).and_then(|key| gate.local_flows.get(&key, now));
-    let has_packet_route = || {
-        let route = select(forwarding, header.source, destination(header, role));
-        route.is_some_and(|route| forwarding.tcp_as_packets.contains(&route.service))
-    };
-    request.is_some_and(|flow| flow.snapshot == gate.snapshots)
+    let known = key_of(header, header.source, role, false).and_then(|key| gate.local_flows.get(&key, now));
+    if known.is_some_and(|flow| flow.snapshot == gate.snapshots)
         || key_of(header, header.dest, role, true).is_some_and(|key| gate.kept.flows.peek(&key).is_some())
-        || has_packet_route()
-        || forwarding.onward.covers(header.dest.into()) && is_own_address(header.source)
+    {
+        return true;
+    }
+    let route = select(forwarding, header.source, destination(header, role));
+    if !route.is_some_and(|route| forwarding.tcp_as_packets.contains(&route.service)) {
+        // A hub passes packets on as packets, whatever its own route says. It has masqueraded them, and its own connections
+        // reach the proxy without the device, so their source identifies them.
+        return forwarding.onward.covers(header.dest.into()) && origins.is_own_address(header.source);
+    }
+    match role {
+        Some(Role::Data { from, to }) if known.is_none() && !has_syn(packet, header) => {
+            !origins.is_proxied((header.source, from).into(), (header.dest, to).into())
+        }
+        _ => true,
+    }
+}
+
+fn has_syn(packet: &[u8], header: &Header) -> bool {
+    header.part != Part::Later && packet.get(header.transport + FLAGS_OFFSET).is_some_and(|flags| flags & SYN != 0)
 }
 
 /// Returns the target peer for a TCP segment of a `known` flow. An open connection stays with its target while that responds,
@@ -47,8 +64,7 @@ pub(super) fn target_of(
     packet: &[u8],
     header: &Header,
 ) -> PeerId {
-    let flags = packet.get(header.transport + FLAGS_OFFSET).filter(|_| header.part != Part::Later);
-    let is_open = flags.is_none_or(|flags| flags & SYN == 0);
+    let is_open = !has_syn(packet, header);
     let is_target = forwarding.services.get(&route.service).is_some_and(|s| s.targets().any(|peer| peer == known.peer));
     if is_open && is_target && !forwarding.unreachable.contains(&known.peer) { known.peer } else { route.target }
 }

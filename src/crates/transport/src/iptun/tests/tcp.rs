@@ -5,7 +5,7 @@ use crate::iptun::{
     flows::FLOW_IDLE,
     gate::{
         tables::{Inherited, Tables},
-        tcp::is_carried_as_packet,
+        tcp::{Origins, is_carried_as_packet},
     },
 };
 use arctic_core::wire::ip::TCP;
@@ -14,6 +14,21 @@ const CLIENT: &str = "10.1.0.2";
 const SERVER: &str = "10.9.0.2";
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
+
+/// A host whose proxy may have the client's connection.
+struct Host {
+    has_connection: bool,
+}
+
+impl Origins for Host {
+    fn is_own_address(&mut self, _: IpAddr) -> bool {
+        false
+    }
+
+    fn is_proxied(&mut self, client: SocketAddr, server: SocketAddr) -> bool {
+        self.has_connection && (client, server) == ((ip(CLIENT), 200).into(), (ip(SERVER), 22).into())
+    }
+}
 
 fn segment(source: IpAddr, dest: IpAddr, ports: [u8; 2], flags: u8) -> Vec<u8> {
     let mut header = [0; 20];
@@ -44,11 +59,22 @@ fn three() -> Three {
 fn only_a_segment_whose_route_asks_for_it_is_kept_from_the_proxy() {
     let (mut three, syn) = (three(), request(SYN));
     let header = Header::parse(&syn).unwrap();
-    let is_packet = |gate: &mut Gate| is_carried_as_packet(gate, &syn, &header, Mono::default(), |_| false);
+    let is_packet = |gate: &mut Gate| {
+        is_carried_as_packet(gate, &syn, &header, Mono::default(), &mut Host { has_connection: false })
+    };
     assert!(is_packet(&mut three.one) && !is_packet(&mut three.two));
     three.there(&syn).unwrap();
     change(&mut three.one, |forwarding| forwarding.tcp_as_packets = [service_of(2)].into());
     assert!(!is_packet(&mut three.one));
+}
+
+#[test]
+fn a_connection_that_the_proxy_has_stays_there() {
+    for (flags, has_connection, expected) in [(ACK, true, false), (ACK, false, true), (SYN, true, true)] {
+        let (Three { one: mut gate, now, .. }, packet) = (three(), request(flags));
+        let (header, mut host) = (Header::parse(&packet).unwrap(), Host { has_connection });
+        assert_eq!(is_carried_as_packet(&mut gate, &packet, &header, now, &mut host), expected);
+    }
 }
 
 #[test]
