@@ -202,6 +202,29 @@ fn quotas_at_both_gateways_see_every_reply_and_keepalives_reach_the_server() {
 }
 
 #[test]
+fn the_command_test_agrees_with_a_client_of_such_a_route() {
+    require!(PRODUCT);
+    let sites = Sites::with_packets("packets-test", &[]);
+    let test = |port: u16, client: &[&str]| -> Value {
+        let output = sites.branch.cli.run(&[&["test", "-j", &format!("10.71.1.2:{port}")], client].concat()).unwrap();
+        serde_json::from_str(&output.stdout).unwrap()
+    };
+    let client = ["--src", "10.71.2.2"];
+    assert_eq!(test(BGP_PORT, &client)["refused_by"], "server");
+    // This rule would stop only the proxy's connection.
+    add_rule(&sites.office.gateway, "own", "output", &format!("tcp dport {ECHO_PORT} drop"));
+    for result in [test(ECHO_PORT, &client), test(ECHO_PORT, &[])] {
+        assert_eq!(result["result"], "open", "{result}");
+    }
+    for (gateway, refuser) in [(&sites.branch.gateway, "firewall"), (&sites.office.gateway, "target")] {
+        add_rule(gateway, "replies", "forward", &format!("tcp sport {MIRROR_PORT} drop"));
+        let result = test(MIRROR_PORT, &client);
+        assert_eq!(result["refused_by"], refuser, "{result}");
+        gateway.sh("nft delete table inet replies").unwrap();
+    }
+}
+
+#[test]
 fn packets_pass_in_the_capture_mode_input_and_the_delivery_mode_output() {
     require!(PRODUCT);
     let sites = Sites::new("packets-modes");

@@ -29,6 +29,8 @@ use std::{
 /// The most hubs that go on with a test, which also ends a loop of routes.
 const HUBS_MAX: u8 = 2;
 const BY_FIREWALL: &str = "host_firewall";
+const TRANSLATED: &str =
+    "this host's destination NAT sends the client's connection elsewhere, so test that address too";
 
 /// One of the fixed values of a JSON key.
 type Label = &'static str;
@@ -223,7 +225,19 @@ impl<'a> Test<'a> {
             test.outcome.refusal = Some(Refusal::new("route", None, test.route.message.clone()));
             return Ok(test);
         };
-        if protocol == TCP {
+        // If a SYN that is carried as a packet gets no SYN-ACK, a connection through the proxy finds the cause.
+        let mut is_syn_unanswered = false;
+        if protocol == TCP && r.node().carries_tcp_as_packets(service) {
+            match test.probe(service).await? {
+                Ok(Fate::Passed) => return Ok(test),
+                Ok(Fate::Translated) => test.outcome.warnings.push(TRANSLATED.to_owned()),
+                Ok(_) => is_syn_unanswered = true,
+                Err(refusal) => {
+                    test.outcome.refusal = Some(refusal);
+                    return Ok(test);
+                }
+            }
+        } else if protocol == TCP {
             test.outcome.refusal = test.shake_hands(service).await?;
             if test.outcome.refusal.is_some() {
                 return Ok(test);
@@ -242,6 +256,11 @@ impl<'a> Test<'a> {
             failed => failed,
         };
         test.conclude(near, far);
+        if is_syn_unanswered && test.outcome.refusal.is_none() {
+            let message = "the server is reachable, but a SYN that was carried as a packet got no SYN-ACK; check the \
+                           service's conditions, and the forward rules of the gateways for replies";
+            test.outcome.refusal = Some(Refusal::new("target", None, message));
+        }
         Ok(test)
     }
 
@@ -321,9 +340,7 @@ impl<'a> Test<'a> {
         }
         let fate = self.probe(service).await?;
         if matches!(fate, Ok(Fate::Translated)) {
-            let warning =
-                "this host's destination NAT sends the client's connection elsewhere, so test that address too";
-            self.outcome.warnings.push(warning.to_owned());
+            self.outcome.warnings.push(TRANSLATED.to_owned());
         }
         Ok(fate.err())
     }

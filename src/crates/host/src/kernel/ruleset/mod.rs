@@ -292,10 +292,11 @@ impl Ruleset {
         if let Some(support) = adaptation.delivery {
             self.judge_deliveries([&mut tcp, &mut tunnel], support, !adaptation.tcp_as_packets.is_empty());
         }
+        self.carry_tcp_as_packets([&mut tcp, &mut tunnel], adaptation, shape);
+        // The gauges come last, because Linux then runs them before Arctic's other chains of the same priority.
         if adaptation.can_count {
             self.add_gauges(&mut tcp, adaptation.entry);
         }
-        self.carry_tcp_as_packets([&mut tcp, &mut tunnel], adaptation, shape);
         tcp.group_rare_rules();
         tunnel.group_rare_rules();
         [tcp, tunnel]

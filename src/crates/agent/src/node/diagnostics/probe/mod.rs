@@ -135,7 +135,8 @@ impl ProbeRunner {
         Ok(Some(Running { tracer: observer.start_trace(trace.table(), self.mask).await?, trace }))
     }
 
-    /// Sends a probe from `client` to `dest`. A TCP handshake ends on this host, whereas a datagram goes on to the server.
+    /// Sends a probe from `client` to `dest`. The proxy's handshake ends on this host, whereas a datagram goes on to the server.
+    /// So does a SYN whose route carries TCP as packets.
     pub async fn send(
         &self,
         service: ServiceId,
@@ -155,9 +156,11 @@ impl ProbeRunner {
             }
         });
         let Some(running) = starting.await? else { return Ok(Fate::Passed) };
+        let is_as_packets = self.engines.forwarding.borrow().tcp_as_packets.contains(&service);
         let fate = match protocol {
+            TCP if is_as_packets => running.send_through_tunnel(ProbePacket::Syn, [client, dest]).await,
             TCP => running.shake_hands([client, dest], is_own, mark.is_some()).await,
-            _ => running.send_datagrams([client, dest]).await,
+            _ => running.send_through_tunnel(ProbePacket::Datagram, [client, dest]).await,
         };
         running.tracer.close().await;
         self.doctor.note_drops().await;
@@ -229,7 +232,7 @@ impl Running {
         Ok(Fate::Passed)
     }
 
-    async fn send_datagrams(&self, ends: [SocketAddr; 2]) -> Result<Fate, KernelError> {
+    async fn send_through_tunnel(&self, packet: ProbePacket, ends: [SocketAddr; 2]) -> Result<Fate, KernelError> {
         let steps: [Step<'_>; 2] =
             [(Watched::Request, &Hook::ALL, Leg::IntoTunnel), (Watched::Reply, &Hook::ALL, Leg::ReplyFromTunnel)];
         let response = |counts: &Counts| {
@@ -238,7 +241,7 @@ impl Running {
                 .or(responses.into_iter().find(|(goal, _)| Trace::reached(counts, *goal) > 0).map(|(_, fate)| fate))
         };
         for _ in 0..DATAGRAMS {
-            self.tracer.send(ProbePacket::Datagram, ends[0], ends[1]).await?;
+            self.tracer.send(packet, ends[0], ends[1]).await?;
             if let Some(fate) = self.wait(&steps, response, DATAGRAM_INTERVAL).await? {
                 return Ok(fate);
             }

@@ -175,8 +175,10 @@ impl Doctor {
             Leg::IntoTunnel => ("fw.forward_drop", format!("{flows} on their way into the tunnel")),
             Leg::Rejudged => ("fw.forward_drop", "established TCP connections on their way into the tunnel".to_owned()),
             Leg::OutOfTunnel => ("fw.forward_drop", format!("{flows} that come out of the tunnel")),
-            Leg::ReplyFromTunnel => ("fw.forward_drop", "UDP replies that come out of the tunnel".to_owned()),
-            Leg::ReplyIntoTunnel => ("fw.forward_drop", "UDP replies on their way into the tunnel".to_owned()),
+            Leg::ReplyFromTunnel => {
+                ("fw.forward_drop", format!("the replies to {flows} as they come out of the tunnel"))
+            }
+            Leg::ReplyIntoTunnel => ("fw.forward_drop", format!("the replies to {flows} on their way into the tunnel")),
             Leg::ToServer => ("fw.forward_drop", "the agent's TCP connections to servers".to_owned()),
             Leg::ReplyFromServer => ("fw.forward_drop", "the replies to the agent's TCP connections".to_owned()),
         };
