@@ -35,7 +35,7 @@ struct Delivered {
     acked_at: u64,
 }
 
-struct Packet {
+pub(crate) struct Packet {
     sent_at: u64,
     before: Delivered,
     /// The packets just before this one that were dropped, which its acknowledgement reveals.
@@ -103,7 +103,7 @@ impl Bbr {
         if self.has_room() { next_ack.min(self.next_send) } else { next_ack }
     }
 
-    fn has_room(&self) -> bool {
+    pub fn has_room(&self) -> bool {
         let is_probing = matches!(self.state, State::ProbeRtt { .. });
         (self.in_flight as f64) < if is_probing { MIN_WINDOW } else { self.window }
     }
@@ -112,7 +112,8 @@ impl Bbr {
         self.rates.into_iter().fold(0.0, f64::max)
     }
 
-    fn send(&mut self, now: u64, path: &mut Path) {
+    /// Returns the time between the next two packets.
+    pub fn pacing_gap(&mut self) -> u64 {
         let gain = match self.state {
             State::Startup { .. } => STARTUP_GAIN,
             State::Drain => 1.0 / STARTUP_GAIN,
@@ -120,15 +121,28 @@ impl Bbr {
             State::ProbeRtt { .. } => 1.0,
         };
         // Exact intervals would let one flow take every place that a full queue frees.
-        self.next_send = now + 1 + ((0.91 + 0.2 * self.random.fraction()) / (gain * self.bw())) as u64;
-        self.in_flight += 1;
-        let Verdict::Deliver { at_ns } = path.offer(now, PACKET_BYTES) else { return self.lost_in_a_row += 1 };
-        let lost_before = std::mem::take(&mut self.lost_in_a_row);
-        self.arriving
-            .insert((at_ns + self.return_ns, now), Packet { sent_at: now, before: self.delivered, lost_before });
+        1 + ((0.91 + 0.2 * self.random.fraction()) / (gain * self.bw())) as u64
     }
 
-    fn on_ack(&mut self, now: u64, &Packet { sent_at, before, lost_before }: &Packet) {
+    pub fn on_sent(&mut self, now: u64) -> Packet {
+        self.in_flight += 1;
+        Packet { sent_at: now, before: self.delivered, lost_before: 0 }
+    }
+
+    pub fn on_lost(&mut self) {
+        self.in_flight -= 1;
+        self.window = (self.window - 1.0).max(MIN_WINDOW);
+    }
+
+    fn send(&mut self, now: u64, path: &mut Path) {
+        self.next_send = now + self.pacing_gap();
+        let packet = self.on_sent(now);
+        let Verdict::Deliver { at_ns } = path.offer(now, PACKET_BYTES) else { return self.lost_in_a_row += 1 };
+        let lost_before = std::mem::take(&mut self.lost_in_a_row);
+        self.arriving.insert((at_ns + self.return_ns, now), Packet { lost_before, ..packet });
+    }
+
+    pub fn on_ack(&mut self, now: u64, &Packet { sent_at, before, lost_before }: &Packet) {
         self.in_flight -= 1 + lost_before;
         self.delivered = Delivered { packets: self.delivered.packets + 1, sent_at, acked_at: now };
         let starts_round = before.packets >= self.round_from && !matches!(self.state, State::ProbeRtt { .. });

@@ -16,6 +16,8 @@ pub(crate) struct Cubic {
     pub window: f64,
     /// The window just before the last loss.
     window_max: f64,
+    /// The seconds after which the window is back at `window_max`.
+    plateau_after: f64,
     /// The window that Reno would have, below which CUBIC never falls.
     reno_window: f64,
     /// When the window was last reduced, or `None` during slow start.
@@ -34,6 +36,7 @@ impl Cubic {
             rtt_ns: rtt.as_nanos() as u64,
             window: 10.0,
             window_max: 0.0,
+            plateau_after: 0.0,
             reno_window: 0.0,
             reduced_at: None,
             in_flight: BTreeMap::new(),
@@ -63,11 +66,28 @@ impl Cubic {
         self.in_flight.first_key_value().map_or(u64::MAX, |((at, _), _)| *at)
     }
 
+    pub fn is_in_slow_start(&self) -> bool {
+        self.reduced_at.is_none()
+    }
+
+    /// Returns whether a packet was sent before the last reduction of the window.
+    pub fn is_recovering(&self, sent_at: u64) -> bool {
+        self.reduced_at.is_some_and(|reduced_at| sent_at <= reduced_at)
+    }
+
+    /// Ends slow start without a loss, so that the window goes on growing from its present size.
+    pub fn leave_slow_start(&mut self, now: u64) {
+        if self.is_in_slow_start() {
+            (self.window_max, self.reno_window, self.reduced_at) = (self.window, self.window, Some(now));
+            self.plateau_after = 0.0;
+        }
+    }
+
     pub fn on_ack(&mut self, now: u64, sent_at: u64) {
         self.delivered_bytes += PACKET_BYTES as u64;
         let Some(reduced_at) = self.reduced_at else { return self.window += 1.0 };
         let since = (now - reduced_at + now - sent_at) as f64 / 1e9;
-        let cubic = C * (since - (self.window_max * (1.0 - BETA) / C).cbrt()).powi(3) + self.window_max;
+        let cubic = C * (since - self.plateau_after).powi(3) + self.window_max;
         self.reno_window += 3.0 * (1.0 - BETA) / (1.0 + BETA) / self.window;
         self.window += (cubic.max(self.reno_window) - self.window).clamp(0.0, self.window / 2.0) / self.window;
     }
@@ -75,6 +95,7 @@ impl Cubic {
     pub fn on_loss(&mut self, now: u64, sent_at: u64) {
         if self.reduced_at.is_none_or(|reduced_at| sent_at > reduced_at) {
             self.window_max = self.window;
+            self.plateau_after = (self.window_max * (1.0 - BETA) / C).cbrt();
             self.window = (self.window * BETA).max(2.0);
             (self.reno_window, self.reduced_at) = (self.window, Some(now));
         }

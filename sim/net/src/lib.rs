@@ -8,10 +8,11 @@
 //! | `line` | A host's Internet connection, with its NAT and its faults. |
 //! | `cubic`, `bbr` | Models of the TCP flows that compete with a session. |
 //! | `world` | Hosts that run `session::Peer`, and the event loop of all the scenarios below. |
-//! | `load` | The streams and datagrams between a site and its peers, which the next three measure. |
+//! | `load` | The streams and datagrams between a site and its peers, which the next four measure. |
 //! | `transfer` | A download over one or several uplinks. |
 //! | `crowd` | Several senders at one bottleneck. |
 //! | `office` | A call beside transfers and pages on one link. |
+//! | `flows` | A download, a stream or a mixture in one flow, compared with plain routing. |
 //! | `timeline` | The mode, the rate and the window of a download over time. |
 //! | `mesh` | Two sites and two relays under random faults. |
 
@@ -20,6 +21,7 @@
 mod bbr;
 mod crowd;
 mod cubic;
+mod flows;
 mod generator;
 pub mod line;
 mod link;
@@ -37,6 +39,7 @@ mod world;
 
 pub use arctic_core::model::{Call, CallQuality};
 pub use crowd::{Crowd, CrowdOutcome, Sender};
+pub use flows::{Controller, Download, FlowCase, FlowComparison, FlowFigures, Media, Mix};
 pub use link::Link;
 pub use load::{DatagramFlow, FlowOutcome};
 pub use office::{Office, OfficeOutcome};

@@ -1,7 +1,9 @@
 //! `scripts/sweep --links` runs the session over many links in virtual time, and lists those on which it does worst.
 //! `scripts/sweep --sessions` runs it under random faults.
 
-use arctic_links::{CallQuality, Crowd, CrowdOutcome, Link, Office, Outcome, Sender, Timeline, Transfer, mesh};
+use arctic_links::{
+    CallQuality, Crowd, CrowdOutcome, FlowCase, FlowComparison, Link, Office, Outcome, Sender, Timeline, Transfer, mesh,
+};
 use clap::Parser;
 use std::{
     num::NonZero,
@@ -36,8 +38,14 @@ struct Options {
     /// Run a call beside transfers in generated offices instead, and list the calls that suffer most
     #[arg(long, conflicts_with_all = ["trace", "shared"])]
     office: bool,
+    /// Compare downloads, streams, games, calls and mixtures inside UDP with plain routing instead
+    #[arg(long, conflicts_with_all = ["shared", "office", "timeline"])]
+    flows: bool,
+    /// Run only the flows whose name contains this text
+    #[arg(long, value_name = "TEXT", default_value = "", requires = "flows")]
+    only: String,
     /// Run the sessions of two sites and two relays under random faults and attacks instead
-    #[arg(long, conflicts_with_all = ["generated", "named", "trace", "shared", "office", "runs", "seconds", "up_to", "worst"])]
+    #[arg(long, conflicts_with_all = ["generated", "named", "trace", "shared", "office", "flows", "runs", "seconds", "up_to", "worst"])]
     sessions: bool,
     /// The number of seeds for --sessions. A single seed prints its history
     #[arg(long, default_value = "1000", requires = "sessions")]
@@ -104,7 +112,7 @@ fn main() -> ExitCode {
     if options.office {
         return report_offices(&options);
     }
-    let mut links = if options.named { Link::impaired() } else { vec![] };
+    let mut links = if options.named && !options.flows { Link::impaired() } else { vec![] };
     for file in &options.trace {
         match Link::recorded(file) {
             Ok(link) => links.push(link),
@@ -115,9 +123,15 @@ fn main() -> ExitCode {
         }
     }
     let seeds = (0..options.generated).map(|n| options.from.wrapping_add(n));
-    links.extend(seeds.clone().map(Link::generated));
     let time = Duration::from_secs(options.seconds.get());
     let is_selected = |link: &Link| link.capacity_bytes(time) * 8e-6 / time.as_secs_f64() <= options.up_to;
+    if options.flows {
+        let named = FlowCase::named().into_iter().filter(|_| options.named);
+        let cases = named.chain(links.iter().flat_map(FlowCase::all_on)).chain(seeds.map(FlowCase::generated));
+        let cases = Vec::from_iter(cases.filter(|case| is_selected(&case.link) && case.name.contains(&options.only)));
+        return report_flows(run_all(&cases, |case| case.compare(options.runs.get(), time)), options.worst);
+    }
+    links.extend(seeds.clone().map(Link::generated));
     links.retain(is_selected);
     if links.is_empty() {
         eprintln!("Error: no link is selected. Raise --generated or --up-to, or add --named or --trace.");
@@ -207,6 +221,35 @@ fn report_offices(options: &Options) -> ExitCode {
     let constant = results.len();
     results.retain(|(_, call, [up, down], _)| call.median_ms <= 15.0 && call.p99_ms <= 50.0 && up.min(*down) >= 0.75);
     println!("\nIn {} of {constant} runs on constant links, the delay and the shares meet their goals.", results.len());
+    ExitCode::SUCCESS
+}
+
+fn report_flows(mut results: Vec<FlowComparison>, worst: usize) -> ExitCode {
+    if results.is_empty() {
+        eprintln!(
+            "Error: no flow is selected. Raise --generated or --up-to, change --only, or add --named or --trace."
+        );
+        return ExitCode::from(2);
+    }
+    results.sort_by(|a, b| b.harm().total_cmp(&a.harm()).then_with(|| a.case.name.cmp(&b.case.name)));
+    println!(
+        "The first column is the harm, which is above 1 if a flow misses a goal. The figures of plain routing are"
+    );
+    println!("in brackets, and a delay is the 99th percentile in one direction.\n");
+    results.iter().take(worst).for_each(|result| println!("{result}"));
+    println!(
+        "\nFor each kind of flow, the cases that miss a goal, and the median share of the ideal rate on lossy links:"
+    );
+    let kind = |result: &FlowComparison| result.case.name.split('/').next().map(str::to_owned);
+    results.sort_by_key(kind);
+    for results in results.chunk_by(|a, b| kind(a) == kind(b)) {
+        let lossy = results.iter().filter(|result| result.case.link.down.mean_loss() > 0.0 && result.ideal.mbps > 0.0);
+        let mut shares = Vec::from_iter(lossy.map(|result| result.arctic.mbps / result.ideal.mbps));
+        shares.sort_by(f64::total_cmp);
+        let share = shares.get(shares.len() / 2).map(|share| format!("{share:.2}")).unwrap_or_default();
+        let missed = results.iter().filter(|result| result.harm() > 1.0).count();
+        println!("{:<20} {missed:4} of {:<4} {share}", kind(&results[0]).unwrap_or_default(), results.len());
+    }
     ExitCode::SUCCESS
 }
 

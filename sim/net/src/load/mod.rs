@@ -7,6 +7,7 @@ pub use datagrams::{DatagramFlow, FlowOutcome};
 
 use crate::{
     Link, Office,
+    flows::Program,
     line::{Line, Nat},
     path::{Conditions, Path},
     random::SplitMix,
@@ -128,6 +129,8 @@ impl Stream {
 pub struct Load {
     pub streams: Vec<Stream>,
     pub flows: Vec<DatagramFlow>,
+    /// A flow that takes the place of `flows`.
+    pub program: Option<Program>,
     /// When the first stream, which must then be an echo, sends its next request.
     pub next_echo_ns: Option<u64>,
     /// The most bytes that the hub has held for the last stream, and how often it has lowered its path MTU.
@@ -142,6 +145,10 @@ pub struct Load {
 impl Application for Vec<Load> {
     fn serve(&mut self, now: Mono, End { host, other, .. }: End, peer: &mut Peer) {
         let (load, side) = (&mut self[host + other - 1], host.min(HUB));
+        if let Some(program) = &mut load.program {
+            peer.take_datagrams(|packet, _| program.on_packet(ns(now), packet));
+            program.poll(ns(now), side).iter().for_each(|packet| _ = peer.send_datagram(now, packet, 0, false));
+        }
         datagrams::serve(&mut load.flows, now, side, peer);
         if load.next_echo_ns.is_some_and(|at| at <= ns(now)) && load.streams[0].opener == side {
             load.next_echo_ns = Some(ns(now) + ECHO_EVERY_NS);
@@ -170,7 +177,8 @@ impl Application for Vec<Load> {
     fn due_ns(&self, host: usize, other: usize) -> Option<u64> {
         let (load, side) = (&self[host + other - 1], host.min(HUB));
         let echo = load.next_echo_ns.filter(|_| load.streams[0].opener == side);
-        load.flows.iter().filter_map(|flow| flow.due_ns(side)).chain(echo).min()
+        let program = load.program.as_ref().and_then(|program| program.due_ns(side));
+        load.flows.iter().filter_map(|flow| flow.due_ns(side)).chain(echo).chain(program).min()
     }
 }
 

@@ -225,7 +225,8 @@ impl<A: Application> World<A> {
         let Task { hosts: [host, other], timing, inbox, due_ns } = &mut self.tasks[task];
         let timers = self.hosts[*host].processes.iter().filter_map(|process| process.peers[other].poll_timeout());
         let wakes = timing.wakes_ns(ns(self.now), timers.min().map(ns), inbox.due_ns());
-        *due_ns = wakes.min(*due_ns).min(self.application.due_ns(*host, *other).unwrap_or(u64::MAX));
+        let serves = self.application.due_ns(*host, *other).map_or(u64::MAX, |due| timing.serves_ns(ns(self.now), due));
+        *due_ns = wakes.min(*due_ns).min(serves);
     }
 
     fn run_task(&mut self, now: u64, task: usize) {
@@ -240,7 +241,8 @@ impl<A: Application> World<A> {
         self.schedule(task);
         // A flow with its own congestion control gets its acknowledgements outside the session.
         if let Some(due_ns) = self.application.due_ns(other, host) {
-            self.tasks[task ^ 1].due_ns = self.tasks[task ^ 1].due_ns.min(due_ns);
+            let other = &mut self.tasks[task ^ 1];
+            other.due_ns = other.due_ns.min(other.timing.serves_ns(now, due_ns));
         }
     }
 

@@ -23,6 +23,8 @@ pub struct Timing {
     pub phase_ns: Option<u64>,
     /// Other programs keep the agent from running for up to the first time, about once in the second.
     pub stalls: Option<[Duration; 2]>,
+    /// Whether every stall has the full length, and also delays what the host forwards.
+    is_gateway: bool,
     pub next_stall_ns: std::ops::Range<u64>,
     /// The most datagrams that the host reads in one batch.
     pub batch_max: usize,
@@ -31,13 +33,30 @@ pub struct Timing {
 
 impl Timing {
     pub fn exact() -> Self {
-        Self { phase_ns: None, stalls: None, next_stall_ns: 0..0, batch_max: usize::MAX, random: SplitMix(0) }
+        Self {
+            phase_ns: None,
+            stalls: None,
+            is_gateway: false,
+            next_stall_ns: 0..0,
+            batch_max: usize::MAX,
+            random: SplitMix(0),
+        }
     }
 
     /// Returns the coarse timers and the short stalls of a real host.
     pub fn real(phase_ns: u64, seed: u64) -> Self {
         let stalls = Some([3, 100].map(Duration::from_millis));
         Self { phase_ns: Some(phase_ns), stalls, random: SplitMix(seed), ..Self::exact() }
+    }
+
+    /// Makes the host a gateway that is paused for `length` after running for about `between`.
+    pub fn pause(&mut self, length: Duration, between: Duration) {
+        (self.stalls, self.is_gateway) = (Some([length, between]), true);
+    }
+
+    /// Returns when the host takes what an application has for it at `due`.
+    pub(super) fn serves_ns(&self, now: u64, due: u64) -> u64 {
+        if self.is_gateway && self.next_stall_ns.contains(&due.max(now)) { self.next_stall_ns.end } else { due }
     }
 
     /// Returns when the host wakes up for a timer or a datagram.
@@ -53,7 +72,8 @@ impl Timing {
     pub(super) fn plan_stall(&mut self, now: u64) {
         if let Some([longest, every]) = self.stalls.filter(|_| now >= self.next_stall_ns.end) {
             let start = now + self.random.around(every).as_nanos() as u64;
-            self.next_stall_ns = start..start + self.random.below(longest.as_nanos() as u64);
+            let longest = longest.as_nanos() as u64;
+            self.next_stall_ns = start..start + if self.is_gateway { longest } else { self.random.below(longest) };
         }
     }
 }

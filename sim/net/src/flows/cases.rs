@@ -1,0 +1,94 @@
+//! The flows that have names, and random ones from a seed.
+
+use super::{Controller, Download, FlowCase, Media, Mix};
+use crate::{
+    Link,
+    path::{Burst, Policer},
+    random::SplitMix,
+};
+use std::time::Duration;
+
+const BULK: Download = Download { controller: Controller::Cubic, bytes: 1480, supply: None, start: Duration::ZERO };
+const QUIC: Download = Download { controller: Controller::PacedCubic, bytes: 1280, ..BULK };
+/// A download that begins while the flow already carries something else.
+const LATER: Download = Download { start: Duration::from_secs(4), ..BULK };
+const GAME_STREAM: Media =
+    Media { mbps: 10.0, frames_per_second: 60, bytes: 1328, variation: 0.0, key_frame: 1.0, answers_per_second: 60 };
+const VIDEO: Media =
+    Media { mbps: 3.0, frames_per_second: 30, bytes: 1288, variation: 0.3, key_frame: 4.0, answers_per_second: 10 };
+const GAME: Media = Media { mbps: 0.2, variation: 0.5, key_frame: 30.0, ..GAME_STREAM };
+
+impl Mix {
+    fn download(download: Download) -> Self {
+        Self { download: Some(download), ..Self::default() }
+    }
+
+    fn media(media: Media, mbps: f64) -> Self {
+        Self { media: Some(Media { mbps, ..media }), ..Self::default() }
+    }
+
+    /// Returns one flow of each kind, with its name. Those with a rate of their own have `mbps`.
+    fn kinds(mbps: f64) -> [(&'static str, Mix); 12] {
+        let supplied = |ms| Self::download(Download { supply: Some((mbps, Duration::from_millis(ms))), ..QUIC });
+        [
+            ("cubic", Self::download(BULK)),
+            ("quic", Self::download(QUIC)),
+            ("bbr", Self::download(Download { controller: Controller::Bbr, ..QUIC })),
+            ("small-packets", Self::download(Download { bytes: 700, ..BULK })),
+            ("paced", supplied(40)),
+            ("segments", supplied(2000)),
+            ("game-stream", Self::media(GAME_STREAM, mbps)),
+            ("video", Self::media(VIDEO, mbps)),
+            ("game", Self::media(GAME, GAME.mbps.min(mbps))),
+            ("call", Self { has_call: true, ..Self::default() }),
+            ("call-and-download", Self { has_call: true, ..Self::download(LATER) }),
+            ("video-and-download", Self { download: Some(LATER), ..Self::media(VIDEO, mbps / 2.0) }),
+        ]
+    }
+}
+
+impl FlowCase {
+    fn new(name: String, link: Link, mix: Mix) -> Self {
+        Self { name, link, mix, has_outages: false, has_pauses: false }
+    }
+
+    /// Returns each kind of flow on a link. Streams take 40 % of its mean rate.
+    pub fn all_on(link: &Link) -> impl Iterator<Item = Self> {
+        let kinds = Mix::kinds(0.4 * link.capacity_bytes(Duration::from_secs(80)) / 1e7);
+        kinds.into_iter().map(|(kind, mix)| Self::new(format!("{kind}/{}", link.name), link.clone(), mix))
+    }
+
+    /// Returns a random kind of flow on the generated link with this seed. Streams take 10 to 70 % of its mean rate.
+    pub fn generated(seed: u64) -> Self {
+        let (link, random) = (Link::generated(seed), &mut SplitMix(!seed));
+        let kinds = Mix::kinds(random.between(0.1, 0.7) * link.capacity_bytes(Duration::from_secs(80)) / 1e7);
+        let (kind, mix) = kinds[random.below(kinds.len() as u64) as usize];
+        Self::new(format!("{kind}/{}", link.name), link, mix)
+    }
+
+    /// Returns each kind of flow on four typical links, and the cases that need a special link or rate.
+    pub fn named() -> Vec<Self> {
+        let lossy = |name, mbps, rtt_ms| Link::constant(name, mbps, rtt_ms).with(|both| both.loss = 0.01);
+        let burst = Some(Burst { enter: 0.002, leave: 0.2, loss: 1.0 });
+        let policer = Some(Policer { rate_bps: 10_000_000, burst_bytes: 64_000 });
+        let (ocean, clean) = (lossy("ocean", 20.0, 160), Link::constant("clean", 20.0, 80));
+        let typical = [
+            ocean.clone(),
+            Link::constant("bursts", 20.0, 80).with(|both| both.burst = burst),
+            Link::constant("policer", 100.0, 80).with(|both| both.policer = policer),
+            lossy("slow", 0.5, 80),
+        ];
+        let case = |name: &str, link: &Link, mix| Self::new(name.to_owned(), link.clone(), mix);
+        let special = [
+            case("cubic/clean", &clean, Mix::download(BULK)),
+            case("quic/clean", &clean, Mix::download(QUIC)),
+            case("game-stream/nearly-full", &lossy("lossy", 10.0, 80), Mix::media(GAME_STREAM, 8.7)),
+            case("game-stream/overload", &Link::constant("narrow", 1.5, 20), Mix::media(GAME_STREAM, 3.0)),
+            Self { has_outages: true, ..case("game-stream/outages", &clean, Mix::media(GAME_STREAM, 10.0)) },
+            Self { has_outages: true, ..case("cubic/outages", &clean, Mix::download(BULK)) },
+            Self { has_pauses: true, ..case("cubic/pauses", &ocean, Mix::download(BULK)) },
+            Self { has_pauses: true, ..case("quic/pauses", &ocean, Mix::download(QUIC)) },
+        ];
+        typical.iter().flat_map(Self::all_on).chain(special).collect()
+    }
+}
