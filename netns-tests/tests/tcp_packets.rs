@@ -335,6 +335,34 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
 }
 
 #[test]
+fn a_connection_does_not_go_on_in_clear_after_the_last_route_of_its_host() {
+    require!(PRODUCT);
+    let sites = Sites::with_packets("packets-last", &[]);
+    let (cli, gateway, mut stream) = (&sites.branch.cli, &sites.branch.gateway, sites.connect());
+    cli.ok(&["sites", "accept-routes", "false"]).unwrap();
+    cli.ok(&["services", "delete", SERVICE, "--yes", "--wait"]).unwrap();
+    eventually("the route is gone", DEADLINE, || !sites.branch.routes(1).unwrap());
+    let segments = format!("tcp dport {ECHO_PORT} tcp flags & psh != 0");
+    count(gateway, "arrived", "prerouting", &segments);
+    let chain = format!("chain c {{ type filter hook postrouting priority 10; {segments} counter; }}");
+    gateway.sh(&format!("nft 'table inet left {{ {chain}; }}'")).unwrap();
+    stream.write_all(b"secret").unwrap();
+    eventually("the client has retransmitted", DEADLINE, || counted(gateway, "arrived") > 1);
+    assert_eq!(counted(gateway, "left"), 0);
+}
+
+#[test]
+fn a_connection_whose_route_falls_to_the_proxy_is_reset_in_the_capture_mode_input() {
+    require!(PRODUCT);
+    let sites = Sites::with_packets("packets-fall", &[]);
+    let cli = &sites.branch.cli;
+    cli.ok(&["capture", "set", "input", "--wait"]).unwrap();
+    let stream = sites.connect();
+    cli.ok(&["routes", "delete", OFFICE_NET, "--service", SERVICE, "--yes", "--wait"]).unwrap();
+    assert_is_reset(stream);
+}
+
+#[test]
 fn a_fail_closed_route_sends_nothing_in_clear_and_its_connections_outlast_restarts() {
     require!(PRODUCT);
     let sites = Sites::with_packets("packets-closed", &["--fail-closed"]);

@@ -124,6 +124,8 @@ impl<S: Source> Reconcile<S> {
         let (mut adaptation, bypasses) = adapter.adapt().await;
         self.settings.findings.set("exceptions", bypasses);
         adaptation.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
+        adaptation.has_had_tcp_packets =
+            self.firewall.adaptation().has_had_tcp_packets || !adaptation.tcp_as_packets.is_empty();
         inspected = inspected.and(labels);
         if tcp_entry::is_judging_target(&compiled) {
             let support = delivery_support(&*self.kernel).await;

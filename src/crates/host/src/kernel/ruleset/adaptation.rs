@@ -33,6 +33,8 @@ pub struct Adaptation {
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// Whether this process has ever carried TCP as packets. Such connections may outlast their service.
+    pub has_had_tcp_packets: bool,
     /// Whether the kernel supports named counters.
     pub can_count: bool,
     /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.

@@ -4,10 +4,10 @@
 //! the proxy's connections. A connection gets the label from its route, or when one of its segments comes out of the tunnel.
 //! Other programs overwrite marks, but not labels.
 //!
-//! Rules that do not know the label take the connection for one of the proxy's, and reset it. A connection therefore never
-//! continues unencrypted after its route is gone, or after a downgrade.
+//! Rules that do not know the label take the connection for one of the proxy's, and reset it. That ends a connection
+//! whose route is gone, also in the rules of an earlier release. A host without any route has no such rules, and drops it instead.
 
-use super::{Adaptation, LOOPBACK, PRIORITY_TCP, Ruleset, Tunnel, not_alive, probe_alias};
+use super::{Adaptation, LOOPBACK, PRIORITY_TCP, REINJECTED_PRIORITY, Ruleset, Tunnel, not_alive, probe_alias};
 use crate::kernel::{
     Action, Capture, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network,
     captures::Take, exceptions::Routes, midstream, onward_network,
@@ -25,6 +25,9 @@ const UNLABELLED: &str = "packets_unlabelled";
 impl Ruleset {
     /// Adds the chains that send TCP into the tunnel, and exempts that TCP from the rules for the proxy and its probes.
     pub(super) fn carry_tcp_as_packets(&self, [tcp, table]: [&mut Table; 2], adaptation: &Adaptation, shape: Shape) {
+        if adaptation.has_had_tcp_packets && self.captures.is_empty() {
+            tcp.chains.push(self.drop_without_routes());
+        }
         if adaptation.tcp_as_packets.is_empty() {
             return;
         }
@@ -67,11 +70,26 @@ impl Ruleset {
         table.prepend("routed", [unmark]);
     }
 
+    /// Returns the chain that keeps a client's open connection from plain routing after the host's last route has gone.
+    fn drop_without_routes(&self) -> Chain {
+        let ways = |tunnel: &Tunnel| [Match::EnteredBy, Match::LeavesBy].map(|by| leave([by(tunnel.device.clone())]));
+        let delivered = self.tunnel.iter().flat_map(ways);
+        let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
+        let orphaned = Rule::new(
+            [Match::Labelled, Match::Original, carried],
+            Action::Drop,
+            "discard a segment whose route has gone, instead of sending it unencrypted",
+        );
+        Chain::base("packets_ended", ChainKind::Filter, Hook::Postrouting, 0, delivered.chain([orphaned]).collect())
+    }
+
     /// Adds the chains that give a segment the tunnel's fwmark, if its connection has the label or its route carries packets.
     /// They run before the proxy's chains, to which they leave every other segment.
     fn select_segments(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
         let other = leave([Match::ProtocolIsNot(TCP)]);
         let (mut prerouting, mut output) = (vec![other.clone()], vec![other]);
+        // A segment whose route now leads to the proxy comes back from the agent, and must not go to the device again.
+        output.push(leave([Match::Priority(REINJECTED_PRIORITY)]));
         prerouting.extend(self.tunnel.iter().map(|tunnel| {
             let entered = Match::EnteredBy(tunnel.device.clone());
             Rule::new(
@@ -138,7 +156,9 @@ impl Ruleset {
         let active = self.captures.iter().filter(|capture| !capture.blocks());
         let services: BTreeMap<_, _> = active.map(|capture| (capture.mark, capture.service)).collect();
         services.into_iter().map(|(mark, service)| {
-            let action = Action::SetMark { value: self.mask.tunnel(mark), mask: self.mask.bits() };
+            let into_tunnel = Action::SetMark { value: self.mask.tunnel(mark), mask: self.mask.bits() };
+            // Without a device, no policy rule matches that mark.
+            let action = if self.tunnel.is_some() { into_tunnel } else { Action::Drop };
             let comment = service.to_string();
             let rules = if adaptation.tcp_as_packets.contains(&service) {
                 [label(), Rule::new([], action, &comment)]

@@ -43,8 +43,10 @@ pub fn is_carried_as_packet(
         // reach the proxy without the device, so their source identifies them.
         return forwarding.onward.covers(header.dest.into()) && origins.is_own_address(header.source);
     }
+    // The gate cannot see the interface of a SYN, by which the kernel may have chosen a service that uses the proxy.
+    let is_in_doubt = !has_syn(packet, header) || forwarding.has_interfaces();
     match role {
-        Some(Role::Data { from, to }) if known.is_none() && !has_syn(packet, header) => {
+        Some(Role::Data { from, to }) if known.is_none() && is_in_doubt => {
             !origins.is_proxied((header.source, from).into(), (header.dest, to).into())
         }
         _ => true,
