@@ -87,6 +87,13 @@ fn echoes(stream: &mut TcpStream) {
     stream.read_exact(&mut [0; 20_000]).unwrap();
 }
 
+#[track_caller]
+fn assert_is_reset(mut stream: TcpStream) {
+    stream.write_all(b"secret").unwrap();
+    assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    sites.assert_nothing_left_in_clear();
+}
+
 fn add_rule(host: &Host, table: &str, hook: &str, rule: &str) {
     host.sh(&format!("nft 'table inet {table} {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}'"))
         .unwrap();
@@ -310,11 +317,6 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
     require!(PRODUCT);
     let sites = Sites::with_packets("packets-change", &[]);
     let cli = &sites.branch.cli;
-    let assert_is_reset = |mut stream: TcpStream| {
-        stream.write_all(b"secret").unwrap();
-        assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
-        sites.assert_nothing_left_in_clear();
-    };
     // Without any service for packets, the rules are those of an earlier release.
     let stream = sites.connect();
     cli.ok(&["services", "update", SERVICE, "--no-tcp-as-packets", "--wait"]).unwrap();

@@ -35,7 +35,7 @@ pub fn chains() -> Vec<ForeignChain> {
         found.extend(hooks.iter().map(|&hook| ForeignChain {
             family: Some(family),
             table: table.clone(),
-            name: hook.name().to_uppercase(),
+            name: hook.to_string().to_uppercase(),
             hook,
             priority,
             is_legacy: true,

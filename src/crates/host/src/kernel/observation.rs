@@ -65,7 +65,7 @@ impl ForeignChain {
     /// Returns the iptables command that manages this chain, if one does. iptables cannot read the rules that nft adds to it.
     pub fn iptables(&self) -> Option<String> {
         let is_built_in = ["filter", "mangle", "raw", "security"].contains(&self.table.as_str())
-            && self.name == self.hook.name().to_uppercase();
+            && self.name == self.hook.to_string().to_uppercase();
         let command = if self.family? == Family::V4 { "iptables" } else { "ip6tables" };
         is_built_in.then(|| format!("{command}{}", if self.is_legacy { "-legacy" } else { "" }))
     }

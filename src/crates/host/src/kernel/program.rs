@@ -3,6 +3,7 @@
 use super::{Family, PeerSocket};
 use ipnet::IpNet;
 use std::{
+    fmt,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
 };
@@ -129,15 +130,17 @@ pub enum Hook {
 impl Hook {
     /// Every hook, in the order of the kernel's numbers.
     pub const ALL: [Self; 5] = [Self::Prerouting, Self::Input, Self::Forward, Self::Output, Self::Postrouting];
+}
 
-    pub const fn name(self) -> &'static str {
-        match self {
+impl fmt::Display for Hook {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
             Self::Prerouting => "prerouting",
             Self::Input => "input",
             Self::Forward => "forward",
             Self::Output => "output",
             Self::Postrouting => "postrouting",
-        }
+        })
     }
 }
 

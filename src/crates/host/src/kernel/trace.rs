@@ -192,7 +192,7 @@ impl Trace {
                 };
                 let endings = self.endings.iter().filter(|(at, _)| *at == hook && place + 1 == priorities.len());
                 let rules = self.watched.iter().map(count).chain(endings.map(|(_, rule)| rule.clone())).collect();
-                chains.push(Chain::base(&format!("{}{place}", hook.name()), ChainKind::Filter, hook, priority, rules));
+                chains.push(Chain::base(&format!("{hook}{place}"), ChainKind::Filter, hook, priority, rules));
             }
         }
         chains.extend_from_slice(&self.steering);
@@ -222,7 +222,7 @@ impl Trace {
 }
 
 fn counter(watched: Watched, hook: Hook, place: usize) -> String {
-    format!("{watched:?}_{}{place}", hook.name())
+    format!("{watched:?}_{hook}{place}")
 }
 
 fn and(matches: &[Match], more: impl IntoIterator<Item = Match>) -> Vec<Match> {

@@ -50,7 +50,7 @@ impl Gauge {
     /// Returns the names of the counters before and after the chains.
     pub fn counters(self) -> [String; 2] {
         let protocol = if self.protocol == TCP { "tcp" } else { "udp" };
-        ["entered", "left"].map(|side| format!("{:?}_{protocol}_{side}_{}", self.leg, self.hook.name()))
+        ["entered", "left"].map(|side| format!("{:?}_{protocol}_{side}_{}", self.leg, self.hook))
     }
 }
 
@@ -72,7 +72,7 @@ impl Ruleset {
                     let action = Action::Count(gauge.counters()[side].clone());
                     rules.push(Rule { matches, action, comment: "count what the host's firewall drops".to_owned() });
                 }
-                let name = format!("{name}_{}", hook.name());
+                let name = format!("{name}_{hook}");
                 table
                     .chains
                     .extend((!rules.is_empty()).then(|| Chain::base(&name, ChainKind::Filter, hook, priority, rules)));

@@ -171,7 +171,7 @@ impl ProbeRunner {
     pub async fn stop_at(&self, host: &str, protocol: u8, blockage: &Blockage) -> Stop {
         let Finding { cause, fix, .. } = self.finding(&format!("{host}'s firewall"), protocol, blockage).await;
         let chains = blockage.chains.iter().map(ForeignChain::to_string).collect();
-        Stop { host: host.to_owned(), hook: blockage.hook.name().to_owned(), chains, cause, fix: Some(fix) }
+        Stop { host: host.to_owned(), hook: blockage.hook.to_string(), chains, cause, fix: Some(fix) }
     }
 
     async fn finding(&self, firewall: &str, protocol: u8, blockage: &Blockage) -> Finding {

@@ -255,12 +255,11 @@ pub fn fix_for_drop(leg: Leg, hook: Hook, chains: &[ForeignChain], mask: MarkMas
     let wanted = if uses_iptables { rules[0].1.iptables(mask.bits()) } else { rules[0].1.nft(mask.bits()) };
     match hook {
         Hook::Output | Hook::Postrouting if leg == Leg::IntoTunnel => {
-            format!("If this traffic should pass, accept it in the hook {}.", hook.name())
+            format!("If this traffic should pass, accept it in the hook {hook}.")
         }
         _ => format!(
-            "If this traffic should pass, add `{wanted}` in the hook {}, after your rules that block clients and before \
-             the final drop.",
-            hook.name()
+            "If this traffic should pass, add `{wanted}` in the hook {hook}, after your rules that block clients and before \
+             the final drop."
         ),
     }
 }

@@ -194,7 +194,7 @@ impl Doctor {
         } else {
             fix_for_drop(leg, hook, &Vec::from_iter(chains.iter().chain(others).cloned()), self.config.fwmark_mask)
         };
-        Finding::new(id, format!("{firewall} drops {what} in the hook {}{place}", hook.name()), fix)
+        Finding::new(id, format!("{firewall} drops {what} in the hook {hook}{place}"), fix)
     }
 }
 
