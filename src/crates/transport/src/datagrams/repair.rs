@@ -122,6 +122,10 @@ impl Protector {
         self.credit.0 + (now - self.credit.1).as_secs_f64() > 0.0
     }
 
+    pub fn has_download(&self, now: Mono) -> bool {
+        now < self.has_download_until
+    }
+
     /// Counts a packet of data or parity against the path's room.
     pub fn on_sent(&mut self, now: Mono, bytes: u64, room: Option<f64>) {
         let (credit, most) = (self.credit.0 + (now - self.credit.1).as_secs_f64(), BRIEF_WAIT.as_secs_f64());
@@ -158,8 +162,7 @@ impl Protector {
         }
         // A download makes room for the parity of light flows.
         let is_light = matches!(content, Content::Light { .. });
-        let has_room =
-            if is_light { credit > 0.0 || now < self.has_download_until } else { credit > 0.0 && !path.is_full };
+        let has_room = if is_light { credit > 0.0 || self.has_download(now) } else { credit > 0.0 && !path.is_full };
         let ratio = self.ratio_for(content, frames.len(), path, has_room);
         // Small packets get separate parity, because parity is as long as the longest packet that it covers.
         let is_large = frames.len() >= DATA_MIN_BYTES;

@@ -142,12 +142,11 @@ impl Space {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
         self.datagram_queue.load.on_ack(totals, &self.congestion);
-        self.datagram_queue.load.delay = rtt.smoothed().saturating_sub(rtt.min());
-        self.datagram_queue.protector.on_ack(
-            counts,
-            self.datagram_queue.load.is_peak(rtt.latest().saturating_sub(rtt.min()))
-                || self.datagram_queue.is_overloaded(now),
-        );
+        let DatagramQueue { load, protector, .. } = &mut self.datagram_queue;
+        load.delay = rtt.smoothed().saturating_sub(rtt.min());
+        // A download's bursts overflow a short queue before the smoothed RTT shows them.
+        let latest = if protector.has_download(now) { rtt.latest().saturating_sub(rtt.min()) } else { load.delay };
+        protector.on_ack(counts, load.is_peak(latest) || load.is_overloaded(now));
     }
 
     /// Returns when datagrams or their parity can next be sent.
