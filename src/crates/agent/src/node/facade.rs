@@ -97,11 +97,6 @@ impl Node {
         self.inner.shared.engines.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
-    pub(crate) fn treatment_of(&self, flow: &arctic_host::env::Flow) -> Option<&'static str> {
-        let is_open = flow.state == arctic_core::model::FlowState::Open;
-        self.inner.shared.engines.questions().filter(|_| is_open)?.treatment(&flow.ends)
-    }
-
     /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
     pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         self.inner.shared.engines.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()

@@ -2,14 +2,13 @@
 
 use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
 use arctic_core::{
-    model::{Accounts, FlowCarrier, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
+    model::{Accounts, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
     wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
-    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowEnds, FlowFilter, Flows, NotOpened,
-    Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
+    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
+    Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
-use arctic_transport::datagrams::ExchangeId;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -47,14 +46,6 @@ impl Questions for Queries {
 
     fn flows(&self, filter: &FlowFilter) -> Flows {
         self.source.upgrade().map(|source| source.counters.flows.read(filter, Instant::now())).unwrap_or_default()
-    }
-
-    fn treatment(&self, ends: &FlowEnds) -> Option<&'static str> {
-        let sessions =
-            self.source.upgrade().filter(|_| ends.carrier == FlowCarrier::Tunnel)?.protocols.sessions.clone();
-        let (now, exchange) = (sessions.now(), ExchangeId::new(ends.protocol, [ends.client, ends.destination]));
-        let driver = sessions.driver(ends.target)?;
-        Some(driver.with_session(|session| session.treatment(now, exchange))??.text())
     }
 
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {

@@ -389,11 +389,6 @@ pub struct NotOpened {
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
-    /// Returns how the IP tunnel treats the packets of an open flow, if it has carried any lately.
-    #[doc(hidden)]
-    fn treatment(&self, _ends: &FlowEnds) -> Option<&'static str> {
-        None
-    }
     /// Returns the bytes that the flows have carried since the last call.
     #[doc(hidden)]
     fn take_accounts(&self) -> Accounts {

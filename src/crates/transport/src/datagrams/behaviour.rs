@@ -369,7 +369,8 @@ impl Behaviour {
             // Slow start grows in spite of a loss, and a download that fills the path answers a drop with a shorter queue.
             self.signs = (-SIGNS).max(self.signs - 1);
         }
-        if has_slowed && self.signs + i8::from(self.is_acknowledged) >= SIGNS {
+        // A paced download ignores its first losses, so those do not count against a flow that looks like a transfer.
+        if has_slowed && (self.is_suspect || self.signs + i8::from(self.is_acknowledged) >= SIGNS) {
             self.enter(now, State::Elastic, self.signs.max(SIGNS));
         } else if self.signs <= -SIGNS || (trial.is_stall && self.signs <= 0) {
             self.enter(now, State::Steady, self.signs);

@@ -101,7 +101,6 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             rtt_ms: flow.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
             started_at: flow.started_at,
             ended_at: flow.ended_at,
-            treatment: r.node().treatment_of(&flow),
             reason: rule.flatten().or(flow.reason.map(Into::into)),
         }
     };
