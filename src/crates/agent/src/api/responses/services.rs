@@ -237,7 +237,7 @@ view! {
         /// Reason why the flow ended or was refused
         reason: Option<String>,
         /// How the IP tunnel treats an open flow: download, stream, call or messages
-        treatment: Option<&'static str>,
+        treatment: Option<String>,
     }
 
     pub struct FlowListView => FlowList {
