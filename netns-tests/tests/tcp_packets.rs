@@ -88,7 +88,7 @@ fn echoes(stream: &mut TcpStream) {
 }
 
 #[track_caller]
-fn assert_is_reset(mut stream: TcpStream) {
+fn assert_is_reset(sites: &Sites, mut stream: TcpStream) {
     stream.write_all(b"secret").unwrap();
     assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     sites.assert_nothing_left_in_clear();
@@ -321,7 +321,7 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
     let stream = sites.connect();
     cli.ok(&["services", "update", SERVICE, "--no-tcp-as-packets", "--wait"]).unwrap();
     assert!(!sites.branch.gateway.sh("nft list ruleset").unwrap().contains("ct label"));
-    assert_is_reset(stream);
+    assert_is_reset(&sites, stream);
 
     // A connection of the proxy stays there.
     let mut proxied = sites.connect();
@@ -333,7 +333,7 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
     let stream = sites.connect();
     cli.ok(&["routes", "delete", OFFICE_NET, "--service", SERVICE, "--yes", "--wait"]).unwrap();
     eventually("the route is gone", DEADLINE, || !sites.branch.routes(1).unwrap());
-    assert_is_reset(stream);
+    assert_is_reset(&sites, stream);
 }
 
 #[test]
@@ -361,7 +361,7 @@ fn a_connection_whose_route_falls_to_the_proxy_is_reset_in_the_capture_mode_inpu
     cli.ok(&["capture", "set", "input", "--wait"]).unwrap();
     let stream = sites.connect();
     cli.ok(&["routes", "delete", OFFICE_NET, "--service", SERVICE, "--yes", "--wait"]).unwrap();
-    assert_is_reset(stream);
+    assert_is_reset(&sites, stream);
 }
 
 #[test]
