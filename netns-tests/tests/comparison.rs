@@ -53,6 +53,15 @@ fn replies_to_a_flow_from_the_tunnel_are_carried_although_postrouting_overwrites
 }
 
 #[test]
+fn test_finds_an_input_rule_that_drops_the_segments_from_a_bridge_with_br_netfilter() {
+    require!(PRODUCT);
+    for seed in [9_920_007, 9_920_008] {
+        let comparison = Comparison::run(seed);
+        assert!(comparison.passed(), "{comparison}");
+    }
+}
+
+#[test]
 fn the_seeds_that_the_comparison_once_misjudged_pass() {
     require!(PRODUCT);
     // Two have a route for everything, with a closed port and a rule against spoofing. The last has mwan3 and a strict rp_filter.

@@ -98,17 +98,27 @@ impl Trace {
         trace
     }
 
-    /// Leads the probe's first request through the forward chains with the fwmark of the service `number`. Arctic's rules do that
-    /// for a real one, but would give this one to the listener, because it has no socket. The agent's own mark keeps them off.
+    /// Leads the segments that follow the probe's SYN the way of a real connection's, which have a socket. The first request
+    /// passes the forward chains with the fwmark of the service `number`, and a bridge's ACK goes straight to the input chains.
+    /// Arctic's rules would give both to the listener, so the agent's own mark keeps those rules off.
     pub fn forwarding_request(mut self, client: SocketAddr, mask: MarkMask, number: u32) -> Self {
-        let (source, port) = (Match::Source(client.ip().into()), Match::SourcePort(client.port()));
-        let request = [Match::Protocol(TCP), source, port, Match::Pushed, Match::EnteredFromOutside];
-        for (name, priority, value) in
-            [("hide", PRIORITY_TCP - 1, mask.own()), ("steer", PRIORITY_TCP + 2, mask.tunnel(number))]
-        {
-            let rule =
-                Rule::new(request.clone(), Action::SetMark { value, mask: mask.bits() }, "forward the first request");
-            self.steering.push(Chain::base(name, ChainKind::Filter, Hook::Prerouting, priority, vec![rule]));
+        let probe = [Match::Protocol(TCP), Match::Source(client.ip().into()), Match::SourcePort(client.port())];
+        let request = and(&probe, [Match::Pushed, Match::EnteredFromOutside]);
+        let bridged_ack = and(&probe, [Match::NotOpening, Match::EnteredByBridge]);
+        for (name, priority, of_request, of_ack) in [
+            ("hide", PRIORITY_TCP - 1, mask.own(), mask.own()),
+            ("steer", PRIORITY_TCP + 2, mask.tunnel(number), mask.established()),
+        ] {
+            let mark = |matches: &[Match], value, comment: &str| Rule {
+                matches: matches.to_vec(),
+                action: Action::SetMark { value, mask: mask.bits() },
+                comment: comment.to_owned(),
+            };
+            let rules = vec![
+                mark(&request, of_request, "forward the first request"),
+                mark(&bridged_ack, of_ack, "keep the ACK from a bridge on this host"),
+            ];
+            self.steering.push(Chain::base(name, ChainKind::Filter, Hook::Prerouting, priority, rules));
         }
         self
     }
