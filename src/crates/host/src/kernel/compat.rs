@@ -197,6 +197,8 @@ fn condition(condition: program::Match) -> Match {
         | Own::OriginalBytesTo(_)
         | Own::LongerThan(_)
         | Own::Pushed
+        | Own::NoSyn
+        | Own::Judged(_)
         | Own::DestTranslated
         | Own::NotJudged(_)
         | Own::Unconfirmed => {

@@ -259,12 +259,16 @@ pub enum Match {
     Pushed,
     /// No segment of this connection has recently reached [`Action::NoteJudged`].
     NotJudged(Family),
+    /// The opposite of `NotJudged`, for a segment of that address family.
+    Judged(Family),
     /// The packet's connection has the conntrack label of TCP that is carried as packets.
     Labelled,
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
+    /// The TCP segment lacks the SYN flag.
+    NoSyn,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
     /// Matches a SYN-ACK to a captured client that must wait for Arctic's TCP proxy, because the server that the client

@@ -11,6 +11,8 @@ use arctic_core::wire::ip::{TCP, UDP};
 const PRIORITY_FIRST: i32 = -349;
 /// The last priority before Arctic reports its probes and source NAT changes the packet.
 pub(in crate::kernel) const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - 5;
+/// In the hook input, no gauge counts a connection's packets once it has had more than these in its original direction.
+const EARLY_PACKETS: u64 = 3;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gauge {
@@ -72,11 +74,27 @@ impl Ruleset {
                     let action = Action::Count(gauge.counters()[side].clone());
                     rules.push(Rule { matches, action, comment: "count what the host's firewall drops".to_owned() });
                 }
+                if let Some(matches) = self.bulk_in(hook).filter(|_| !rules.is_empty()) {
+                    let comment = "skip a packet of an open connection".to_owned();
+                    rules.insert(0, Rule { matches, action: Action::Accept, comment });
+                }
                 let name = format!("{name}_{hook}");
                 table
                     .chains
                     .extend((!rules.is_empty()).then(|| Chain::base(&name, ChainKind::Filter, hook, priority, rules)));
             }
+        }
+    }
+
+    /// Returns conditions that most packets of a transfer meet in `hook`, and none that a gauge counts. Such a packet then costs
+    /// one rule instead of four. A host without routes has too few gauges for that to pay.
+    fn bulk_in(&self, hook: Hook) -> Option<Vec<Match>> {
+        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
+        match hook {
+            _ if self.captures.is_empty() => None,
+            Hook::Input => Some(vec![Match::OriginalPackets(EARLY_PACKETS + 1..=u64::MAX)]),
+            Hook::Output | Hook::Postrouting => Some(vec![own, Match::Protocol(TCP), Match::NoSyn]),
+            Hook::Prerouting | Hook::Forward => None,
         }
     }
 
@@ -109,7 +127,7 @@ impl Ruleset {
             }
             // Only the first segments count, so that a ban of an open connection does not look like a missing rule.
             Leg::Established => captures.map(|()| {
-                vec![captured, Match::OriginalPackets(2..=3), protocol, Match::Original, Match::Established]
+                vec![captured, Match::OriginalPackets(2..=EARLY_PACKETS), protocol, Match::Original, Match::Established]
             })?,
             Leg::ReplyToClient => captures.map(|()| vec![protocol, Match::Answering, Match::SourceNotLocal])?,
             Leg::ReplyFromServer => vec![protocol, Match::Answering, Match::Established, of_agent?],

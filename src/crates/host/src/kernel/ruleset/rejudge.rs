@@ -31,7 +31,11 @@ impl Ruleset {
         let Some(tunnel) = self.device_for_tcp(adaptation.entry).filter(|_| is_possible) else { return };
         let skipping = skip_diverted(self.mask, Match::Established);
         let with = |action, comment: &str| Rule { action, comment: comment.to_owned(), ..skipping.clone() };
+        let uncaptured =
+            vec![Match::ConnectionMark { value: 0, mask: self.mask.bits() }, Match::Established, Match::NotOpening];
         let selecting = [
+            // Later rules would accept these segments too, but only after a dozen comparisons.
+            Rule { matches: uncaptured, ..with(Action::Accept, "skip a connection that is not captured") },
             with(Action::Jump(REJUDGE.to_owned()), "skip a segment that the forward chains need not see"),
             with(Action::Return, "route any other segment like its SYN"),
         ];
@@ -64,8 +68,13 @@ impl Ruleset {
             Match::ConnectionMark { value: 0, mask: self.mask.bits() },
             Match::Priority(HAS_LISTENER),
         ];
-        let mut rules =
-            Vec::from(others.map(|other| Rule::new([other], Action::Accept, "skip all but clients' segments")));
+        // These rules come first only because most segments of a transfer match them.
+        let mut rules = Vec::from(Family::BOTH.map(|family| {
+            let matches =
+                [Match::Protocol(TCP), Match::OriginalPackets(FIRST_PACKETS + 1..=u64::MAX), Match::Judged(family)];
+            Rule::new(matches, Action::Accept, "skip a later segment of a connection with a recent verdict")
+        }));
+        rules.extend(others.map(|other| Rule::new([other], Action::Accept, "skip all but clients' segments")));
         rules.extend([Match::Pushed, Match::LongerThan(ACK_BYTES_MAX)].map(|has_data| {
             let (packets, bytes) = (Match::OriginalPackets(1..=FIRST_PACKETS), Match::OriginalBytesTo(FIRST_BYTES));
             Rule::new([packets, bytes, Match::Protocol(TCP), has_data], Action::Return, "forward the first request")

@@ -178,6 +178,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::SourcePortBelow(_) | Match::Invalid | Match::Related => false,
         // These match only a probe, or the few later segments that pass the forward chains.
         Match::DestTranslated | Match::SourcePort(_) | Match::OpenedFromPort(_) | Match::NotJudged(_) => false,
+        Match::Judged(_) => false,
         Match::OriginalPackets(_) | Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
         Match::MarkOfService { mask } => captured(table, packet.mark & mask),
         Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
@@ -217,7 +218,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),
         Match::Unconfirmed => packet.connection_mark.is_some() && packet.opening,
         Match::DestForwarded => !holds(table, &Match::DestNotForwarded, packet, host),
-        Match::NotOpening => !packet.opening,
+        Match::NotOpening | Match::NoSyn => !packet.opening,
         // These match only the listeners' SYN-ACKs, which come neither from a client nor from a local program.
         Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,
         Match::Captured { mask } => packet.connection_mark.is_some_and(|mark| captured(table, mark & mask)),

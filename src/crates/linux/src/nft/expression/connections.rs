@@ -1,7 +1,7 @@
 //! The expressions that look at how far a connection has got.
 
 use super::{
-    CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_FLAGS_OFFSET, TRANSPORT_HEADER,
+    CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_FLAGS_OFFSET, TCP_SYN, TRANSPORT_HEADER,
 };
 use arctic_host::kernel::{Family, sets};
 use std::ops::RangeInclusive;
@@ -54,9 +54,15 @@ impl Expressions {
         self.compare(CMP_EQ, &[TCP_PSH]);
     }
 
-    pub(super) fn not_judged(&mut self, family: Family) {
+    pub(super) fn no_syn(&mut self) {
+        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.mask(&[TCP_SYN], &[0]);
+        self.compare(CMP_EQ, &[0]);
+    }
+
+    pub(super) fn look_up_judged(&mut self, family: Family, is_inverted: bool) {
         self.both_ends(family);
-        self.lookup(sets::judged(family), true);
+        self.lookup(sets::judged(family), is_inverted);
     }
 
     pub(super) fn note_judged(&mut self, family: Family) {

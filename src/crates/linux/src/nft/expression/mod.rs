@@ -406,7 +406,10 @@ impl Expressions {
             Match::LongerThan(bytes) => self.longer_than(*bytes),
             Match::DestTranslated => self.dest_translated(),
             Match::Pushed => self.pushed(),
-            Match::NotJudged(family) => self.not_judged(*family),
+            Match::NoSyn => self.no_syn(),
+            Match::NotJudged(family) | Match::Judged(family) => {
+                self.look_up_judged(*family, matches!(m, Match::NotJudged(_)));
+            }
             Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
             Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
             Match::DestPort(port) => self.port(2, CMP_EQ, *port),
