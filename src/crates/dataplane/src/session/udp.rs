@@ -5,7 +5,7 @@ use crate::platform::{Bound, SimulatedSocket};
 use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
 use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
 use arctic_transport::{
-    coalescing::{COALESCE_DELAY, Coalescing},
+    coalescing::{COALESCE_DELAY, Coalescing, can_wait},
     packet::BASE_MTU_BYTES,
     session::Transmit,
 };
@@ -176,7 +176,7 @@ impl Sessions {
         let (mut buffers, mut coalescing) = (Buffers::default(), Coalescing::default());
         loop {
             let (received, has_more) = self.read(&socket, LocalPort::Main, &mut buffers);
-            let coalesces = coalescing.fetched(self.now(), received, || self.shortest_round_trip());
+            let coalesces = coalescing.fetched(self.now(), received, || self.all_can_wait());
             let is_watched = socket.watch(!coalesces).is_ok() && !coalesces;
             if has_more {
                 yield_now().await;
@@ -200,17 +200,17 @@ impl Sessions {
         (received, true)
     }
 
-    /// Returns the lowest RTT among the sessions that carry something.
-    fn shortest_round_trip(&self) -> Option<Duration> {
+    /// Returns whether some session carries something, and every such session can afford receive coalescing.
+    fn all_can_wait(&self) -> bool {
         let now = self.now();
-        let round_trips = self.drivers().into_iter().filter_map(|driver| {
+        let verdicts = self.drivers().into_iter().filter_map(|driver| {
             driver.with_session(|session| {
                 let is_used =
                     session.streams.count() > 0 || session.last_data().is_some_and(|at| now < at + IN_USE_FOR);
-                is_used.then(|| session.shortest_round_trip())
+                is_used.then(|| can_wait(session.shortest_round_trip(), session.keeps_queue_short()))
             })?
         });
-        round_trips.min()
+        verdicts.min() == Some(true)
     }
 
     pub(super) fn open_spare(self: &Arc<Self>, port: LocalPort) -> Option<Arc<Socket>> {

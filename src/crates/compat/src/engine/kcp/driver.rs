@@ -16,7 +16,7 @@ use crate::{
 use arctic_core::model::Mono;
 use arctic_transport::{
     Way,
-    coalescing::{COALESCE_DELAY, Coalescing},
+    coalescing::{COALESCE_DELAY, Coalescing, can_wait},
 };
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
@@ -76,7 +76,9 @@ impl Driver {
             let Iteration { received, has_more, due } = self.iterate().await;
             let Self { shared, socket, .. } = self;
             let now = shared.now();
-            let coalesces = coalescing.fetched(now, received, || shared.lock().endpoint.shortest_round_trip());
+            // This protocol does not know about calls, so it assumes that there is one.
+            let all_can_wait = || shared.lock().endpoint.shortest_round_trip().is_some_and(|rtt| can_wait(rtt, true));
+            let coalesces = coalescing.fetched(now, received, all_can_wait);
             let next_poll = (!socket.watch(!coalesces)).then_some(now + COALESCE_DELAY);
             if has_more {
                 // Let the tasks of the streams run. A timer would wait for the next tick instead.
