@@ -104,6 +104,22 @@ mod slow {
     use super::*;
 
     #[test]
+    fn a_processor_that_limits_kcp_on_a_clean_path_gives_new_flows_tcp() {
+        require!(PRODUCT);
+        let world = World::new("auto-processor", Profile { rate_mbps: Some(10_000), ..FAR });
+        let (operator, client) = (&world.cluster.operator, &world.sites.client);
+        operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
+        wait_for_choice(operator, &world.tcp, "kcp", "the RTT to the target peer is high");
+        wait("auto notices the limit", 2 * DEADLINE, || {
+            bulk::upload(client, at(SERVER, BULK_PORT), "cubic", Duration::from_secs(3))?;
+            let found: Value = operator.json(&["services", "get", &world.tcp])?;
+            ensure!(found["effective_transport"] == "tcp", "{found}");
+            Ok(())
+        });
+        wait_for_choice(operator, &world.tcp, "tcp", "this host's processor limits kcp");
+    }
+
+    #[test]
     fn a_download_reveals_throttled_udp_and_the_service_returns_to_kcp_when_the_limit_ends() {
         require!(PRODUCT);
         with_throttled_udp("auto-download", false, |world| {

@@ -24,6 +24,7 @@ pub mod iptun;
 pub mod multiplexer;
 pub mod noise;
 pub mod packet;
+pub mod processor;
 pub mod recent;
 pub mod replay;
 pub mod session;

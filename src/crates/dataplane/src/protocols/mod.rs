@@ -57,6 +57,8 @@ pub(crate) struct UdpHealth {
     pub lacks_tcp: bool,
     /// Whether either peer has named uplinks. Only the session can bond them, so `auto` then chooses `kcp`.
     pub is_bonded: bool,
+    /// Whether this host's processor limits the session, which has neither loss nor a call.
+    pub is_limited_by_processor: bool,
     /// The bytes of stream data that the peer has acknowledged.
     pub acknowledged_bytes: u64,
     /// The bytes of stream data that have arrived from the peer.
@@ -135,6 +137,7 @@ impl Protocols {
             bypasses_relay: best.path.remote().is_some() && self.sessions.detours.datagram_relay(peer).is_some(),
             lacks_tcp: self.sessions.detours.lacks_tcp(peer),
             is_bonded: report.is_bonded,
+            is_limited_by_processor: driver.is_limited_by_processor() && !self.keeps_queue_short(peer),
             acknowledged_bytes,
             received_bytes,
         })

@@ -60,6 +60,7 @@ pub(super) fn health(released: &Released, peer: PeerId) -> Option<UdpHealth> {
         bypasses_relay: udp.bypasses_relay,
         lacks_tcp: false,
         is_bonded: udp.is_bonded && (udp.is_blocked || udp.unanswered <= OVERDUE + 3 * udp.round_trip),
+        is_limited_by_processor: false,
         acknowledged_bytes: udp.acknowledged_bytes,
         received_bytes: udp.received_bytes,
     })

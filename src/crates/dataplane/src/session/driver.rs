@@ -19,6 +19,7 @@ use arctic_transport::{
     multiplexer::{Multiplexer, StreamEvent},
     noise::StaticKey,
     packet::frame::StreamId,
+    processor::ProcessorLimit,
     session::{Event, Handle, Peer, Reject, Transmit},
 };
 use smallvec::SmallVec;
@@ -76,6 +77,7 @@ pub(super) struct State {
     echoes: BTreeMap<u64, oneshot::Sender<Duration>>,
     /// The events that the next pass hands on.
     events: Vec<Event>,
+    processor: ProcessorLimit,
     is_passing: bool,
     /// Whether another pass was asked for during the current one.
     must_repeat: bool,
@@ -92,6 +94,7 @@ impl Driver {
             wakers: BTreeMap::new(),
             echoes: BTreeMap::new(),
             events: vec![],
+            processor: ProcessorLimit::default(),
             is_passing: false,
             must_repeat: false,
             due: None,
@@ -168,6 +171,11 @@ impl Driver {
 
     pub fn report(&self) -> Option<SessionReport> {
         self.with_peer(|peer| (peer.has_sessions() || peer.is_searching()).then(|| peer.report(self.now())))
+    }
+
+    /// Returns whether this host's processor has recently limited the session on a path without loss.
+    pub fn is_limited_by_processor(&self) -> bool {
+        lock(&self.state).processor.is_reached(self.now())
     }
 
     /// Returns the peer's first endpoint, or else the address at which it last responded.
@@ -251,7 +259,7 @@ impl Driver {
         datagrams: impl Iterator<Item = (Arrival, &'a [u8])>,
     ) {
         let (mut rejected, (mut out, mut packets)) = (Batch::<(Path, Reject)>::default(), BUFFERS.take());
-        let mut test_packets = Batch::default();
+        let (mut test_packets, began) = (Batch::default(), self.now());
         let may_pass = self.with_state(|state| {
             let (now, mut earlier) = (self.now(), take(&mut *lock(&self.inbox)));
             let may_pass = !replace(&mut state.is_passing, true);
@@ -277,7 +285,7 @@ impl Driver {
         rejected.iter_mut().for_each(|((arrival, reject), datagram)| sessions.reject(arrival, datagram, reject));
         test_packets.iter_mut().for_each(|((), packet)| sessions.receive_test_packet(Line::Session(self.id), packet));
         if may_pass {
-            self.finish_pass(sessions, &mut out, &mut packets);
+            self.finish_pass(sessions, began, &mut out, &mut packets);
         }
         BUFFERS.set((out, packets));
     }
@@ -291,6 +299,7 @@ impl Driver {
     fn finish_pass(
         self: &Arc<Self>,
         sessions: &Arc<Sessions>,
+        began: Mono,
         out: &mut Batch<Transmit>,
         packets: &mut Batch<Received>,
     ) {
@@ -312,6 +321,7 @@ impl Driver {
             events.into_iter().for_each(|event| self.hand_on(sessions, event));
             state = lock(&self.state);
         }
+        state.note_work(began, self.now());
         state.is_passing = false;
         state.must_repeat |= out.parts.len() == BATCH_MAX;
         if state.must_repeat || state.set_timer(self.start).is_ready() {
@@ -375,6 +385,13 @@ impl State {
     /// end.
     fn would_miss(&self, due: Option<Mono>) -> bool {
         !self.is_passing && due.is_some_and(|due| self.due.is_none_or(|set| due < set))
+    }
+
+    fn note_work(&mut self, began: Mono, now: Mono) {
+        self.processor.note_work(now, now - began, || {
+            let session = self.peer.current().and_then(|current| self.peer.multiplexer(current));
+            session.map(|session| session.packet_counts_both_ways()).unwrap_or_default()
+        });
     }
 
     fn fill(&mut self, now: Mono, out: &mut Batch<Transmit>) {

@@ -90,6 +90,8 @@ pub struct Multiplexer {
     pub is_left: bool,
     /// The bytes of stream data that have arrived from the peer, in any order.
     pub received_bytes: u64,
+    /// The packets that have arrived, without those that parity has rebuilt.
+    received_packets: u64,
     /// The bytes of stream data that the peer has acknowledged, in any order.
     pub acknowledged_bytes: u64,
 }
@@ -126,6 +128,7 @@ impl Multiplexer {
             last_data: None,
             is_left: false,
             received_bytes: 0,
+            received_packets: 0,
             acknowledged_bytes: 0,
         }
     }
@@ -156,6 +159,13 @@ impl Multiplexer {
         let add =
             |a: PacketCounts, b: PacketCounts| PacketCounts { settled: a.settled + b.settled, lost: a.lost + b.lost };
         self.spaces.all.iter().map(Space::packet_counts).fold(PacketCounts::default(), add)
+    }
+
+    /// Like [`Self::packet_counts`], but adds the peer's packets, of which those that have not arrived count as lost.
+    pub fn packet_counts_both_ways(&self) -> PacketCounts {
+        let PacketCounts { settled, lost } = self.packet_counts();
+        let expected: u64 = self.spaces.all.iter().filter_map(|space| Some(space.acks.largest()? + 1)).sum();
+        PacketCounts { settled: settled + expected, lost: lost + expected.saturating_sub(self.received_packets) }
     }
 
     /// Returns when stream data or a datagram was last sent, acknowledged or received.
@@ -225,6 +235,7 @@ impl Multiplexer {
             }
         }
         self.spaces[path].replay.mark(number);
+        self.received_packets += 1;
         if self.spaces[path].acks.contains(number) {
             self.spaces[path].decoder.on_late_original();
         }

@@ -17,6 +17,7 @@ pub(super) enum Reason {
     Silent,
     Near(Duration),
     Throttled(Throttle),
+    Processor,
     Far(Duration),
     BypassesRelay,
     NoTcp,
@@ -25,9 +26,13 @@ pub(super) enum Reason {
 }
 
 impl Reason {
-    /// Makes flows of a class other than `Normal` use `kcp` despite a low RTT. All other reasons, such as blocked UDP, stand.
+    /// Makes flows of a class other than `Normal` use `kcp` despite a low RTT or a busy processor. Other reasons stand.
     pub fn for_class(self, class: TrafficClass) -> Self {
-        if matches!(self, Self::Near(_)) && class != TrafficClass::Normal { Self::Class(class) } else { self }
+        if matches!(self, Self::Near(_) | Self::Processor) && class != TrafficClass::Normal {
+            Self::Class(class)
+        } else {
+            self
+        }
     }
 
     pub fn transport(self) -> Transport {
@@ -51,6 +56,7 @@ impl fmt::Display for Reason {
             Self::Silent => f.write_str("the target peer has stopped responding over UDP"),
             Self::Near(round_trip) => write!(f, "the RTT to the target peer is low ({:.1} ms)", ms(round_trip)),
             Self::Throttled(throttle) => write!(f, "{}, and TCP is faster", throttle.describe("the target peer")),
+            Self::Processor => f.write_str("the path has no loss, and this host's processor limits kcp"),
             Self::Far(round_trip) => write!(f, "the RTT to the target peer is high ({:.0} ms)", ms(round_trip)),
             Self::Bonded => f.write_str("this host or the target peer has named uplinks, which only kcp can bond"),
             Self::Class(class) => write!(f, "the class {class} has an effect only with kcp"),
@@ -86,6 +92,7 @@ impl Selector {
             _ if !self.is_far && !bypasses_relay => Reason::Near(round_trip),
             Some(throttle) => Reason::Throttled(throttle),
             None if bypasses_relay => Reason::BypassesRelay,
+            None if udp.is_some_and(|udp| udp.is_limited_by_processor) => Reason::Processor,
             None => Reason::Far(round_trip),
         }
     }
@@ -129,6 +136,16 @@ mod tests {
         let bonded = UdpHealth { is_bonded: true, ..udp(1) };
         let (silent, blocked) = (UdpHealth { is_silent: true, ..bonded }, UdpHealth { is_blocked: true, ..bonded });
         assert_eq!(choices([bonded, silent, bonded, blocked]), [Kcp; 4]);
+    }
+
+    #[test]
+    fn a_processor_that_limits_kcp_gives_tcp_unless_only_kcp_can_do_the_job() {
+        let limited = UdpHealth { is_limited_by_processor: true, ..udp(30) };
+        let bonded = UdpHealth { is_bonded: true, ..limited };
+        let (relayed, blocked) =
+            (UdpHealth { bypasses_relay: true, ..limited }, UdpHealth { lacks_tcp: true, ..limited });
+        assert_eq!(choices([limited, bonded, relayed, blocked, udp(30)]), [Tcp, Kcp, Kcp, Kcp, Kcp]);
+        assert_eq!(Reason::Processor.for_class(TrafficClass::Background).transport(), Kcp);
     }
 
     #[test]
