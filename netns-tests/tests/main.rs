@@ -57,6 +57,7 @@ mod macvlan;
 mod many_routes;
 mod monitoring;
 mod names_ports_marks;
+mod offloads;
 mod openings;
 mod operator;
 mod operator_verbs;

@@ -2,7 +2,7 @@
 
 pub use arctic_core::model::Way;
 
-use super::{egress, sockets};
+use super::{egress, segmentation, sockets};
 use arctic_core::model::InterfaceId;
 use arctic_host::env::{EgressWatch, no_uplinks};
 use quinn_udp::{BATCH_SIZE, RecvMeta, UdpSockRef, UdpSocketState};
@@ -209,16 +209,16 @@ impl Datagrams {
         }
         let unsegmented = control.len();
         egress::put_control(&mut control, libc::SOL_UDP, libc::UDP_SEGMENT, &[&(size as u16).to_ne_bytes()]);
-        match send(unsent, &control) {
-            // This interface does not support GSO, or not at this size, so send the datagrams one by one. GSO stays on for
-            // others.
-            Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE)) => {
-                unsent.chunks(size).try_for_each(|datagram| {
-                    send(datagram, &control[..unsegmented]).map(|()| *unsent = &unsent[datagram.len()..])
-                })
+        if segmentation::is_allowed() {
+            match send(unsent, &control) {
+                // This interface does not support GSO, or not at this size. GSO stays on for others.
+                Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE)) => {}
+                sent => return sent,
             }
-            sent => sent,
         }
+        unsent.chunks(size).try_for_each(|datagram| {
+            send(datagram, &control[..unsegmented]).map(|()| *unsent = &unsent[datagram.len()..])
+        })
     }
 
     /// Does nothing, because a rejected batch no longer disables GSO.

@@ -165,7 +165,7 @@ pub fn open_clone_device() -> io::Result<File> {
     File::options().read(true).write(true).custom_flags(libc::O_NONBLOCK).open("/dev/net/tun")
 }
 
-/// Enables checksum offload and, if the kernel supports it, UDP segmentation offload. Frames from the kernel may then
+/// Enables checksum offload and, if it is allowed and supported, UDP segmentation offload. Frames from the kernel may then
 /// lack a checksum or hold several datagrams. Returns whether segmentation offload is enabled.
 fn enable_offloads(file: &File) -> io::Result<bool> {
     let offer = |features: libc::c_uint| {
@@ -173,6 +173,9 @@ fn enable_offloads(file: &File) -> io::Result<bool> {
         let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(features)) };
         if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
     };
+    if !super::segmentation::is_allowed() {
+        return offer(libc::TUN_F_CSUM).map(|()| false);
+    }
     match offer(libc::TUN_F_CSUM | libc::TUN_F_USO4 | libc::TUN_F_USO6) {
         Ok(()) => Ok(true),
         Err(e) if e.raw_os_error() == Some(libc::EINVAL) => offer(libc::TUN_F_CSUM).map(|()| false),
@@ -229,14 +232,20 @@ fn os_error(error: KernelError) -> io::Error {
     error.errno.map_or_else(|| io::Error::other(error), io::Error::from_raw_os_error)
 }
 
-/// Attaches `file` to a new or parked device, and returns its name. Netlink cannot create TUN devices.
-pub(crate) fn attach_device(file: &File, name: &str, flags: libc::c_int) -> io::Result<String> {
+/// Returns an empty ioctl request about the interface with this name.
+pub(crate) fn request_for(name: &str) -> libc::ifreq {
     // SAFETY: all-zero is a valid ifreq.
     let mut request: libc::ifreq = unsafe { std::mem::zeroed() };
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         // `c_char` is signed on amd64 and unsigned on arm64.
         *to = libc::c_char::from_ne_bytes(from.to_ne_bytes());
     }
+    request
+}
+
+/// Attaches `file` to a new or parked device, and returns its name. Netlink cannot create TUN devices.
+pub(crate) fn attach_device(file: &File, name: &str, flags: libc::c_int) -> io::Result<String> {
+    let mut request = request_for(name);
     request.ifr_ifru.ifru_flags = flags as libc::c_short;
     // SAFETY: TUNSETIFF reads and writes one ifreq, which outlives the call; the descriptor is open.
     if unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) } < 0 {

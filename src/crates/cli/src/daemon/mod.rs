@@ -99,6 +99,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     // Take the host lock before reading or writing anything, because two agents would keep overwriting each other's
     // nftables tables.
     let claim = claim()?;
+    arctic_linux::segmentation::allow(config.segments_udp);
     let (engines, streams) = mpsc::channel(STREAMS_WAITING_MAX);
     let env = Env::new(
         Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),

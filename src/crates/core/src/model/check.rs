@@ -77,6 +77,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("bridge.netfilter", Warn, "TCP that arrives on a bridge can be captured"),
     ("kernel.expression", Fail, "the kernel supports every nftables expression that Arctic needs"),
     ("kernel.buffers", Warn, "the agent may set large socket buffers"),
+    ("kernel.offload", Warn, "no interface lacks an offload that its traffic would gain from"),
     ("kernel.cc", Warn, "the kernel supports BBR congestion control"),
     ("answers.unheard", Warn, "clients can tell when a destination port is closed"),
     ("flows.budget", Warn, "the agent has room for new connections"),

@@ -221,7 +221,15 @@ impl Engine {
         // An unprivileged engine has no TProxy ports and cannot create a TUN device, so it runs no IP tunnel.
         let packets = ports.map(|_| {
             let for_proxy = ForProxy { syns: gate.syns.clone(), firewall: exit.firewall.clone() };
-            Tunnel::start(host, source.protocols.clone(), source.shaper.clone(), for_proxy, tracking, state)
+            Tunnel::start(
+                host,
+                source.protocols.clone(),
+                source.shaper.clone(),
+                for_proxy,
+                tracking,
+                config.findings.clone(),
+                state,
+            )
         });
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
         sessions.start(Callees {

@@ -3,8 +3,9 @@
 //! This module keeps the device and reads it. `packets` takes each packet through the *gate*, which matches it to a service,
 //! drops what is not allowed and translates alias addresses, and then through the bandwidth limits. `exchanges` lists the flows
 //! that have passed. `treatment` finds a packet's flow and class. `tracking` and `saved` carry aliases and flows over to the next
-//! process. `origins` helps to tell TCP that is carried as packets from that for the proxy.
+//! process. `origins` helps to tell TCP that is carried as packets from that for the proxy. `bursts` suggests offloads.
 
+mod bursts;
 mod exchanges;
 mod origins;
 mod packets;
@@ -24,7 +25,7 @@ use crate::{
     syn_queue::SynQueue,
 };
 use arctic_core::{
-    model::{Family, LocalPort, PeerId, alias_network, lock, with_causes},
+    model::{Family, Findings, LocalPort, PeerId, alias_network, lock, with_causes},
     wire::ip::{TCP, UDP},
 };
 use arctic_host::{env::TunnelState, kernel::probe_alias};
@@ -36,6 +37,7 @@ use arctic_transport::{
         packet::Header,
     },
 };
+use bursts::Bursts;
 use packets::{Output, Packets, QueuedPacket};
 use std::{
     cell::RefCell,
@@ -95,6 +97,7 @@ pub(crate) struct Tunnel {
     device: Mutex<Option<Arc<Device>>>,
     packets: Mutex<Packets>,
     proxy: ForProxy,
+    findings: Findings,
     state: watch::Sender<TunnelState>,
 }
 
@@ -106,12 +109,13 @@ impl Tunnel {
         shaper: Arc<Shaper>,
         proxy: ForProxy,
         tracking: Tracking,
+        findings: Findings,
         state: watch::Sender<TunnelState>,
     ) -> Arc<Self> {
         // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
-        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, proxy, state });
+        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, proxy, findings, state });
         tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
         tunnel
     }
@@ -247,12 +251,16 @@ impl Tunnel {
         lock(&self.packets).follow(forwarding.borrow_and_update().clone());
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut frame, mut packet) = (vec![0; FRAME_MAX_BYTES], vec![0; PACKET_MAX_BYTES]);
+        let mut bursts = Bursts::new(self.findings.clone(), sessions.sockets.mark);
         loop {
             tokio::select! {
                 biased;
                 Ok(()) = forwarding.changed() => lock(&self.packets).follow(forwarding.borrow_and_update().clone()),
                 _ = check_timer.tick() => {
                     self.proxy.firewall.attach(&device, &forwarding.borrow());
+                    if device.joins_datagrams() && sessions.platform.has_tcp_proxy() {
+                        bursts.handle_second();
+                    }
                     let (device, index) = device.check().map_err(TunnelError::DeviceGone)?;
                     lock(&self.packets).handle_second();
                     let (silent, over_tcp) = self.protocols.silent();
@@ -267,7 +275,8 @@ impl Tunnel {
                 }),
                 ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
             }
-            let has_more = self.with_output(&device, |out| self.read_device(&device, out, &mut frame, &mut packet));
+            let has_more =
+                self.with_output(&device, |out| self.read_device(&device, out, &mut bursts, &mut frame, &mut packet));
             lock(&self.packets).count();
             if has_more.map_err(TunnelError::DeviceGone)? {
                 yield_now().await;
@@ -280,10 +289,12 @@ impl Tunnel {
         &self,
         device: &Device,
         out: &mut Output<'_>,
+        bursts: &mut Bursts,
         frame: &mut [u8],
         packet: &mut [u8],
     ) -> io::Result<bool> {
         let mut count = 0;
+        bursts.begin_batch();
         while count < BATCH_PACKETS {
             let len = match device.try_read(frame) {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(false),
@@ -302,7 +313,12 @@ impl Tunnel {
                             {
                                 self.queue_tcp(packet, header)
                             }
-                            Ok(header) => packets.take_from_device(out, packet, header),
+                            Ok(header) => {
+                                if header.protocol == UDP && segments.is_single() {
+                                    bursts.note(&header);
+                                }
+                                packets.take_from_device(out, packet, header);
+                            }
                             Err(reason) => packets.refuse(reason, None),
                         }
                     }

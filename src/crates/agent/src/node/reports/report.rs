@@ -11,7 +11,7 @@ const PROBLEMS_PER_CHECK_MAX: usize = 8;
 const TEXT_MAX_BYTES: usize = 400;
 const WORD_MAX_BYTES: usize = 32;
 /// The checks whose warnings describe how a host was set up, and not something that has gone wrong.
-const ADVISORY: [&str; 10] = [
+const ADVISORY: [&str; 11] = [
     "member.administrators",
     "policy.open",
     "fw.forward_open",
@@ -22,6 +22,7 @@ const ADVISORY: [&str; 10] = [
     "license.limits",
     "recovery.token",
     "kernel.buffers",
+    "kernel.offload",
 ];
 
 json_words! {

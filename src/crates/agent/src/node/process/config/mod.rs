@@ -45,6 +45,7 @@ pub const SETTINGS: &[(&str, &str, &str)] = &[
     ("PARITY", "on", "on, or off to save traffic on a metered link"),
     ("OUTER_DSCP", "copy", "copy the DSCP of datagrams to the uplink, or hide it"),
     ("USAGE_CLIENTS", "on", "off keeps clients and destinations out of the usage record"),
+    ("UDP_SEGMENTATION", "on", "off if the kernel or a card corrupts segmented UDP"),
 ];
 
 /// What happens to the kernel state when the agent shuts down cleanly.
@@ -89,6 +90,8 @@ pub struct Config {
     pub shows_dscp: bool,
     /// Whether the usage record holds the addresses of clients and destinations.
     pub records_clients: bool,
+    /// Whether several datagrams may be passed to the kernel as one (UDP segmentation offload).
+    pub segments_udp: bool,
     /// The name that this peer uses if the operator gives none, which is the host name.
     pub default_name: String,
 }
@@ -122,6 +125,7 @@ impl Default for Config {
             parity: true,
             shows_dscp: true,
             records_clients: true,
+            segments_udp: true,
             default_name: String::new(),
         }
     }
@@ -170,6 +174,7 @@ impl Config {
                 "PARITY" => config.parity = s.choose(&[("on", true), ("off", false)])?,
                 "OUTER_DSCP" => config.shows_dscp = s.choose(&[("copy", true), ("hide", false)])?,
                 "USAGE_CLIENTS" => config.records_clients = s.choose(&[("on", true), ("off", false)])?,
+                "UDP_SEGMENTATION" => config.segments_udp = s.choose(&[("on", true), ("off", false)])?,
                 other => unreachable!("the setting {other} is listed but has no parser"),
             }
         }
