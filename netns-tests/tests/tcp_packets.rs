@@ -231,6 +231,19 @@ fn the_command_test_agrees_with_a_client_of_such_a_route() {
     }
 }
 
+/// A firewall that saves and restores whole marks does this to a reply that arrives while a request is on its way.
+#[test]
+fn a_reply_that_is_given_the_fwmark_of_its_request_reaches_the_client() {
+    require!(PRODUCT);
+    let sites = Sites::with_packets("packets-restored", &[]);
+    let (gateway, mut stream) = (&sites.branch.gateway, sites.connect());
+    // This is the fwmark with which the first service of the branch leads into the tunnel.
+    add_rule(gateway, "restoring", "prerouting", r#"iifname "arctic-tun*" meta mark set 0x80100000"#);
+    echoes(&mut stream);
+    sites.branch.host.sh(&format!("ping -c 1 -w 30 {}", address(1, 2))).unwrap();
+    sites.assert_nothing_left_in_clear();
+}
+
 #[test]
 fn packets_pass_in_the_capture_mode_input_and_the_delivery_mode_output() {
     require!(PRODUCT);

@@ -137,7 +137,7 @@ impl Ruleset {
         Rule::new([own], Action::Accept, "skip a packet of the agent")
     }
 
-    fn clear_mark(&self) -> Action {
+    pub(super) fn clear_mark(&self) -> Action {
         Action::SetMark { value: 0, mask: self.mask.bits() }
     }
 

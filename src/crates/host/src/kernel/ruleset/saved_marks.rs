@@ -168,6 +168,22 @@ impl Ruleset {
         )
     }
 
+    /// Returns the rules that clear a service's fwmark for the tunnel from a packet that has come out of the tunnel and meets
+    /// `condition`. The firewall copies that mark from the connection while a packet of the other direction has saved it there,
+    /// and has not reached [`Self::repair_saved_marks`] yet. The packet would return to the device, and the proxy's listener
+    /// would answer a segment with a reset in the client's name, by plain routing.
+    pub(super) fn undo_restored_tunnel_mark(&self, tunnel: &Tunnel, condition: &Match) -> Vec<Rule> {
+        let rule = |(value, mask)| {
+            let restored = Match::Mark { value: value | self.mask.tunnel_bit(), mask };
+            Rule::new(
+                [Match::EnteredBy(tunnel.device.clone()), restored, condition.clone()],
+                self.clear_mark(),
+                "keep a packet from returning into the IP tunnel, even if it was given the mark of its connection",
+            )
+        };
+        self.mark_blocks().into_iter().map(rule).collect()
+    }
+
     /// Returns the rule that diverts a client's segment to its socket although it has the agent's fwmark. The firewall copies
     /// that mark from the connection until [`Self::repair_saved_marks`] has replaced it there.
     pub(super) fn divert_restored(&self) -> Rule {

@@ -180,6 +180,7 @@ impl Ruleset {
             let onward = [Match::Labelled, Match::Source(onward_network(family))];
             rules.push(Rule::new(onward, Action::Return, "apply the routes to a segment for another peer"));
         }
+        rules.extend(self.undo_restored_tunnel_mark(tunnel, &Match::Labelled));
         rules.push(Rule::new([Match::Labelled], Action::Accept, "deliver the segment"));
         // NAT skips an invalid segment, which would therefore reach the server with an alias as its source.
         rules.push(Rule::new([], Action::Drop, "discard a segment that conntrack does not track"));

@@ -41,6 +41,10 @@ impl Ruleset {
             output.extend(self.own_socket());
         }
         if let Some(tunnel) = &self.tunnel {
+            for family in Family::BOTH.into_iter().filter(|_| for_tcp.is_some()) {
+                let delivered = Match::SourceOutside(onward_network(family));
+                marking.splice(..0, self.undo_restored_tunnel_mark(tunnel, &delivered));
+            }
             marking.splice(..0, self.carry_from(tunnel));
             marking.splice(..0, has_tftp_helper.then(|| follow_tftp(tunnel)));
             marking.extend(self.divert_errors());
