@@ -133,8 +133,10 @@ impl Network {
         let (agents, operator) = self.form_cluster(&Grant::default())?;
         let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
         let fail_closed = format!("--fail-closed={}", settings.fails_closed);
-        let packets = format!("--tcp-as-packets={}", settings.tcp_as_packets);
-        serve_with(&operator, &["--transport", settings.transport, &fail_closed, &packets], &[&v4, &v6])?;
+        let mut flags = vec!["--transport", settings.transport, &fail_closed];
+        // Earlier releases lack this flag, and can be compared on the seeds that do not need it.
+        flags.extend(settings.tcp_as_packets.then_some("--tcp-as-packets"));
+        serve_with(&operator, &flags, &[&v4, &v6])?;
         if !settings.routes_everything {
             wait_for_route(&self.gateway, &v6)?;
         }
