@@ -17,6 +17,8 @@ pub enum Figure {
     AfterPause,
     /// The CPU seconds that the programs on both gateways use per GB transferred.
     SecondsPerGb,
+    /// How often the threads of those programs sleep and wake per MB transferred.
+    WakeUpsPerMb,
     /// The bytes sent on the WAN per byte of payload delivered.
     Wire,
     /// The payload that arrived, in percent of what the link can carry.

@@ -7,8 +7,10 @@
 // The benchmark measures real time, so it may use the system clock.
 #![allow(clippy::disallowed_methods)]
 
+mod cgroup;
 mod check;
 mod contention;
+mod cost;
 mod crowd;
 mod fairness;
 mod figures;
@@ -92,7 +94,9 @@ fn run(plan: &Plan) -> Result<()> {
     if let Some(faults) = plan.soak {
         return soak::run(faults, plan.seed.into());
     }
-    let failures = if let Some(traces) = &plan.uplinks {
+    let failures = if plan.cost {
+        cost::run(plan)?
+    } else if let Some(traces) = &plan.uplinks {
         over_uplinks(traces, plan)?
     } else if let Some(counts) = &plan.senders {
         office::senders::run(counts, plan)?

@@ -104,6 +104,10 @@ pub struct Plan {
     /// Score a voice call beside each program's download instead. With a VPN, the call runs inside it.
     #[arg(long, requires = "programs")]
     pub call: bool,
+    /// Measure the processor time, the wake-ups and the memory that a transfer costs instead, beside haproxy and wireguard-go
+    #[arg(long, conflicts_with_all = ["profiles", "trace", "generated", "with", "transports", "only"])]
+    #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks", "soak"])]
+    pub cost: bool,
     /// Measure idle fleets of this many sites instead; 10, 25 and 50 by default
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(10..=100), exclusive = true)]
     pub fleet: Option<Vec<u8>>,

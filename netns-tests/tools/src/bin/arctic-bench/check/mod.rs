@@ -3,7 +3,6 @@
 //! These claims hold only for a release build on a quiet machine, so no test asserts them. The tests verify the same
 //! algorithms in virtual time, and verify in network namespaces that the algorithms are connected to the kernel.
 
-mod cgroup;
 mod internet;
 mod limits;
 mod memory;

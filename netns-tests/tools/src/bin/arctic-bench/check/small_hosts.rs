@@ -16,7 +16,7 @@ use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 use netns_tests::world::{BULK_PORT, DEADLINE, World, wait};
 use socket2::{Domain, SockRef, Socket, Type};
 
-use super::cgroup::MemoryLimit;
+use crate::cgroup::MemoryLimit;
 use crate::verdicts::Verdicts;
 
 const LIMIT_MIB: u64 = 128;
