@@ -11,8 +11,8 @@
 # source ports below 1024, and /dev/net/tun to carry traffic other than TCP and to let the host's forward rules judge TCP.
 # To find out whether anything is missing, run `docker exec arctic arctic agent check`.
 #
-# The container cannot write to /proc/sys, so set net.ipv4.ip_forward=1, net.ipv6.conf.all.forwarding=1 and
-# net.ipv4.tcp_early_demux=0 on the host.
+# The container cannot write to /proc/sys, so the host needs the settings that docs/guide/install.md lists under
+# "Run in a container".
 #
 # Pass settings as environment variables, such as `--env API_PORT=9090`. The agent does not read agent.env here.
 #
@@ -25,6 +25,8 @@ RUN cargo install --locked --path . --root /built && strip /built/bin/arctic
 RUN packaging/notices >/built/THIRD-PARTY-NOTICES
 
 FROM debian:12-slim
+# The agent needs certificate authorities to post to an HTTPS webhook.
+RUN apt-get update && apt-get install --yes --no-install-recommends ca-certificates && rm -r /var/lib/apt/lists/*
 COPY --from=build /built/bin/arctic /usr/bin/arctic
 COPY --from=build /source/LICENSE /built/THIRD-PARTY-NOTICES /usr/share/doc/arctic/
 CMD ["arctic", "agent", "run"]

@@ -8,6 +8,7 @@ Release: 1
 Summary: Speeds up and encrypts traffic between sites
 License: Apache-2.0
 Requires(post): /usr/sbin/useradd
+Recommends: ca-certificates
 
 %description
 Arctic links Linux hosts into a cluster without a coordinator and carries chosen
