@@ -134,6 +134,21 @@ fn a_firewall_that_restores_marks_causes_no_reset_in_clear() {
     assert_eq!(plaintext.packets(), 0);
 }
 
+/// This rule does to every segment what a firewall that overwrites the mark does to one that another processor sends meanwhile.
+#[test]
+fn a_client_on_the_gateway_is_carried_while_its_connection_mark_is_erased() {
+    require!(PRODUCT);
+    let world = carrying("erased", "");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    let _services = [SERVER, SERVER_V6].map(|ip| TcpService::echo(&world.sites.server, at(ip, OWN_PORT)).unwrap());
+    let sessions = [SERVER, SERVER_V6].map(|server| connect(&world.sites.london, at(server, OWN_PORT)));
+    let erase =
+        format!("type filter hook output priority 150; tcp dport {OWN_PORT} ct mark set 0 meta priority set none");
+    world.sites.london.sh(&format!("nft 'table inet marks {{ chain erase {{ {erase}; }}; }}'")).unwrap();
+    sessions.iter().for_each(|session| pass(session, session).unwrap());
+    assert_eq!(plaintext.packets(), 0);
+}
+
 #[test]
 fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     require!(PRODUCT);

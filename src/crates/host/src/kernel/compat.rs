@@ -187,6 +187,7 @@ fn condition(condition: program::Match) -> Match {
         Own::SourceNotLocal
         | Own::LeavesByBridge
         | Own::Labelled
+        | Own::OfLocalClient
         | Own::Original
         | Own::Related
         | Own::DestForwarded
@@ -223,6 +224,7 @@ fn action(action: program::Action) -> Action {
         Own::JumpBy { map, key } => Action::JumpBy { map, key },
         Own::FollowTftp
         | Own::Label
+        | Own::LabelLocalClient
         | Own::TranslateTo(_)
         | Own::Jump(_)
         | Own::Return

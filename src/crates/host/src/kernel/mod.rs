@@ -40,8 +40,9 @@ pub use routing_lock::{
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR, PACKETS_LABEL,
-    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
+    LOCAL_CLIENT_LABEL, PACKETS_LABEL, PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP,
+    probe_alias, sets,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 

@@ -263,6 +263,8 @@ pub enum Match {
     Judged(Family),
     /// The packet's connection has the conntrack label of TCP that is carried as packets.
     Labelled,
+    /// The packet's connection has the conntrack label of a client on this host that is connected to the proxy.
+    OfLocalClient,
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
@@ -340,6 +342,8 @@ pub enum Action {
     FollowTftp,
     /// Gives the connection the label that [`Match::Labelled`] tests, and continues with the next rule.
     Label,
+    /// Like `Label`, for [`Match::OfLocalClient`].
+    LabelLocalClient,
     /// Applies destination NAT.
     TranslateTo(IpAddr),
     /// Like `Intercept`, for a packet that has no tracked connection.

@@ -44,6 +44,7 @@ pub(super) struct Surroundings {
     uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     has_flowtable: bool,
+    has_labels: bool,
     can_count: bool,
 }
 
@@ -67,6 +68,7 @@ impl Surroundings {
         let mut found = Self::default();
         if let Some(control) = kernel.leak_control() {
             found.has_flowtable = control.has_flowtable().await?;
+            found.has_labels = control.has_connection_labels().await?;
             found.can_count = control.observer().can_count().await?;
         }
         if query.has_default_routes {
@@ -152,6 +154,7 @@ impl Adapter<'_> {
             public_addresses,
             has_tftp_helper,
             has_flowtable: self.surroundings.has_flowtable,
+            has_labels: self.surroundings.has_labels,
             can_count: self.surroundings.can_count,
             ..Adaptation::default()
         };

@@ -29,10 +29,12 @@ pub struct Adaptation {
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
-    /// The services of the whole cluster that carry TCP as packets. While there is none, no rule uses a conntrack label.
+    /// The services of the whole cluster that carry TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
     pub has_flowtable: bool,
+    /// Whether rules can give labels to tracked connections.
+    pub has_labels: bool,
     /// Whether this process has ever carried TCP as packets. Such connections may outlast their service.
     pub has_had_tcp_packets: bool,
     /// Whether the kernel supports named counters.

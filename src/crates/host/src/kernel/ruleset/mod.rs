@@ -20,6 +20,7 @@ pub use forward::{REINJECTED_PRIORITY, TcpEntry};
 pub use gauges::Gauge;
 pub(super) use gauges::PRIORITY_BEFORE_SRCNAT;
 pub use rejudge::JUDGED_FOR;
+pub use saved_marks::LOCAL_CLIENT_LABEL;
 pub use tcp_packets::PACKETS_LABEL;
 
 use super::{
@@ -284,6 +285,9 @@ impl Ruleset {
         }
         self.rejudge_connections(&mut tunnel, adaptation);
         self.keep_connection_marks(&mut tcp);
+        if adaptation.has_labels {
+            self.label_local_clients([&mut tcp, &mut tunnel]);
+        }
         self.route_vouching_answers(&mut tunnel);
         self.capture_related_errors(&mut tunnel, shape);
         self.drop_misrouted(&mut tunnel, adaptation, shape);

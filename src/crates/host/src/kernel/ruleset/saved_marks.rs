@@ -13,6 +13,8 @@ use arctic_core::wire::ip::TCP;
 pub(super) const WAS_CAPTURED: u32 = 0xa7c9_0000;
 /// The packet priority of a segment that TProxy has given to the listener, after which the kernel refuses to forward it.
 pub(super) const HAS_LISTENER: u32 = 0xa7cb_0000;
+/// The conntrack label of a client on this host that is connected to the proxy, as a bitmap of all labels. nft shows it as 98.
+pub const LOCAL_CLIENT_LABEL: [u8; 16] = [0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 4, 0, 0, 0];
 pub(super) const SAVED_MARKS: &str = "saved_marks";
 pub(super) const PRIORITY_AFTER_CONNTRACK: i32 = -199;
 
@@ -107,6 +109,23 @@ impl Ruleset {
             Chain::base("erased_input", ChainKind::Filter, Hook::Input, PRIORITY_LAST, arriving),
             Chain::base("erased_postrouting", ChainKind::Filter, Hook::Postrouting, PRIORITY_LAST, leaving),
         ]);
+    }
+
+    /// Adds the rules that lead a local client's segments to the proxy by a conntrack label. A restored mark is not enough, because
+    /// another processor may send a segment between the rule that erases the mark and the one that restores it.
+    pub(super) fn label_local_clients(&self, [tcp, tunnel]: [&mut Table; 2]) {
+        if self.captures.is_empty() {
+            return;
+        }
+        // A NAT chain sees only the first packet of a connection.
+        let opening = [Match::LeavesBy(LOOPBACK.to_owned()), Match::Protocol(TCP), Match::DestForwarded];
+        tcp.prepend("source", [Rule::new(opening, Action::LabelLocalClient, "note that the client is on this host")]);
+        let deliver = Rule::new(
+            [Match::OfLocalClient, Match::Original, Match::Protocol(TCP), Match::NotOpening, Match::Alive],
+            Action::SetMark { value: self.mask.established(), mask: self.mask.bits() },
+            "deliver the segment of a local client to the proxy, even while its connection mark is erased",
+        );
+        tunnel.prepend("output", [deliver]);
     }
 
     /// Adds the rule of [`Self::undo_restored_mark`] for a SYN-ACK that enables the fast path. The rule that handles such a

@@ -136,6 +136,7 @@ fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route:
         Action::MarkConnection { .. }
         | Action::FollowTftp
         | Action::Label
+        | Action::LabelLocalClient
         | Action::Untrack
         | Action::SetPriority(_)
         | Action::Count(_)
@@ -212,7 +213,7 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         // The ICMPv6 type is stored in place of the destination port.
         Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
         // The chains that set the label are not evaluated.
-        Match::Labelled => false,
+        Match::Labelled | Match::OfLocalClient => false,
         Match::Reply => packet.reply,
         Match::Original => !packet.reply,
         Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),

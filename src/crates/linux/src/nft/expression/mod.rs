@@ -9,8 +9,8 @@ use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HEL
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
-    Action, Expression, Family, Hook, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin, PACKETS_LABEL,
-    PROBED_CLIENT_OFFSET, Rule, onward_network, sets,
+    Action, Expression, Family, Hook, Key, LOCAL_CLIENT_LABEL, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin,
+    PACKETS_LABEL, PROBED_CLIENT_OFFSET, Rule, onward_network, sets,
 };
 use ipnet::IpNet;
 use std::net::SocketAddr;
@@ -452,9 +452,9 @@ impl Expressions {
                 self.keep_leading_bits(family, net.prefix_len());
                 self.compare(CMP_EQ, &octets(net.network()));
             }
-            Match::Labelled => {
+            Match::Labelled | Match::OfLocalClient => {
                 self.connection(CT_LABELS, REG_1);
-                self.mask(&PACKETS_LABEL, &[0; 16]);
+                self.mask(if *m == Match::Labelled { &PACKETS_LABEL } else { &LOCAL_CLIENT_LABEL }, &[0; 16]);
                 self.compare(CMP_NEQ, &[0; 16]);
             }
             Match::Unconfirmed => {
@@ -596,8 +596,8 @@ impl Expressions {
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
             Action::NoteJudged(family) => self.note_judged(*family),
-            Action::Label => {
-                self.immediate(REG_1, &PACKETS_LABEL);
+            Action::Label | Action::LabelLocalClient => {
+                self.immediate(REG_1, if *action == Action::Label { &PACKETS_LABEL } else { &LOCAL_CLIENT_LABEL });
                 self.write_connection(CT_LABELS);
             }
             Action::TranslateTo(address) => {
