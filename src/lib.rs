@@ -102,8 +102,8 @@ pub mod api {
     };
     pub mod responses {
         pub use crate::released::responses::{
-            Route, RouteList, RouteListView, RouteView, Service, ServiceList, ServiceListView, ServiceView, Uplink,
-            UplinkList, UplinkListView, UplinkView,
+            Flow, FlowList, FlowListView, FlowView, Route, RouteList, RouteListView, RouteView, Service, ServiceList,
+            ServiceListView, ServiceView, Uplink, UplinkList, UplinkListView, UplinkView,
         };
         pub use arctic_agent::api::responses::{
             AddedRoutes, AddedRoutesView, Admission, AdmissionView, Applied, AppliedView, AuditEntry, AuditEntryView,
@@ -111,18 +111,18 @@ pub mod api {
             CheckListView, CheckView, ClearedLock, ClearedLockView, ClusterInit, ClusterInitView, ClusterLock,
             ClusterLockView, ClusterStatus, ClusterStatusView, Condition, ConditionView, Confirmed, ConfirmedView,
             ConnectionTest, ConnectionTestView, Credential, CredentialList, CredentialListView, CredentialView,
-            ErrorBody, ErrorView, Event, EventView, Explanation, ExplanationView, Field, Finding, FindingView, Flow,
-            FlowList, FlowListView, FlowView, FromJson, Identity, IdentityView, LicenseState, LicenseStateView,
-            Liveness, LivenessView, LockState, LockStateView, Malformed, Measurement, MeasurementView, NewCredential,
-            NewCredentialView, NewInvitation, NewInvitationView, NewPendingChange, NewPendingChangeView, Notices,
-            NoticesView, Offer, OfferView, Peer, PeerHistory, PeerHistoryView, PeerInterval, PeerIntervalView,
-            PeerList, PeerListView, PeerSummary, PeerSummaryView, PeerView, PendingChange, PendingChangeView,
-            PendingList, PendingListView, Perf, PerfView, Ping, PingView, Plane, PlaneView, Policy, PolicyRule,
-            PolicyRuleView, PolicyView, Readiness, ReadinessCheck, ReadinessCheckView, ReadinessView, Registry,
-            RegistryView, Response, RotatedCredential, RotatedCredentialView, ServiceTraffic, ServiceTrafficView,
-            SharedCredential, SharedCredentialView, Site, SiteList, SiteListView, SiteView, Synced, SyncedView, Token,
-            TokenView, Traffic, TrafficList, TrafficListView, TrafficView, Unapplied, UnappliedView, Usage, UsageView,
-            WaitingHost, WaitingHostList, WaitingHostListView, WaitingHostView, json_key, key,
+            ErrorBody, ErrorView, Event, EventView, Explanation, ExplanationView, Field, Finding, FindingView,
+            FromJson, Identity, IdentityView, LicenseState, LicenseStateView, Liveness, LivenessView, LockState,
+            LockStateView, Malformed, Measurement, MeasurementView, NewCredential, NewCredentialView, NewInvitation,
+            NewInvitationView, NewPendingChange, NewPendingChangeView, Notices, NoticesView, Offer, OfferView, Peer,
+            PeerHistory, PeerHistoryView, PeerInterval, PeerIntervalView, PeerList, PeerListView, PeerSummary,
+            PeerSummaryView, PeerView, PendingChange, PendingChangeView, PendingList, PendingListView, Perf, PerfView,
+            Ping, PingView, Plane, PlaneView, Policy, PolicyRule, PolicyRuleView, PolicyView, Readiness,
+            ReadinessCheck, ReadinessCheckView, ReadinessView, Registry, RegistryView, Response, RotatedCredential,
+            RotatedCredentialView, ServiceTraffic, ServiceTrafficView, SharedCredential, SharedCredentialView, Site,
+            SiteList, SiteListView, SiteView, Synced, SyncedView, Token, TokenView, Traffic, TrafficList,
+            TrafficListView, TrafficView, Unapplied, UnappliedView, Usage, UsageView, WaitingHost, WaitingHostList,
+            WaitingHostListView, WaitingHostView, json_key, key,
         };
     }
     pub mod tls {

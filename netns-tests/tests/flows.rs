@@ -62,6 +62,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
             assert_eq!((&flow["destination"], &flow["carrier"]), (&echo.to_string().into(), &carrier.into()));
             assert_eq!((&flow["target_peer_name"], &flow["protocol"]), (&"tokyo".into(), &"tcp".into()), "{flow}");
             assert!(flow["rtt_ms"].as_f64().is_some_and(|rtt| rtt > 0.0), "{flow}");
+            assert!(flow["treatment"].is_null(), "{flow}");
             assert!(is_within_1_percent(&flow["bytes_to_target"], counted[0]), "{flow}: {counted:?}");
             assert!(is_within_1_percent(&flow["bytes_to_source"], counted[1]), "{flow}: {counted:?}");
             println!("{carrier}: the kernel counts {counted:?}, {flow}");
@@ -80,6 +81,7 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     let asked = flows(operator, &["--filter", "carrier=tunnel"]);
     let asked = asked.iter().find(|f| f["client"].as_str().unwrap().starts_with(&format!("{CLIENT}:"))).unwrap();
     assert_eq!((&asked["destination"], &asked["protocol"]), (&at(SERVER, DNS).to_string().into(), &"udp".into()));
+    assert_eq!(asked["treatment"], "messages", "{asked}");
     assert_eq!(asked["bytes_to_target"], 8 + HEADERS, "{asked}");
 
     let mut follow = operator.command(&["flows", "-f"]).unwrap();

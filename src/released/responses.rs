@@ -1,9 +1,9 @@
-//! The responses for services, routes and uplinks of release 0.2.0. Their field `json` also holds the later keys.
+//! The responses for services, routes, flows and uplinks of earlier releases. Their field `json` also holds the later keys.
 
 use arctic_agent::api::responses::{
     self as own, ConditionView, Field, FromJson, Malformed, Response, TrafficView, read_field, read_object,
 };
-use arctic_core::model::{PeerId, RouteId, ServiceId, ServiceState, Transport, UnixTime};
+use arctic_core::model::{FlowCarrier, FlowState, PeerId, RouteId, ServiceId, ServiceState, Transport, UnixTime};
 use ipnet::IpNet;
 use serde_json::Value;
 use std::net::IpAddr;
@@ -113,6 +113,32 @@ view! {
 
     pub struct RouteListView => RouteList {
         routes: Vec<RouteView>,
+    }
+
+    pub struct FlowView => Flow {
+        id: String,
+        service_id: ServiceId,
+        service_name: Option<String>,
+        client: String,
+        destination: String,
+        protocol: String,
+        carrier: FlowCarrier,
+        target_peer_id: PeerId,
+        target_peer_name: Option<String>,
+        state: FlowState,
+        bytes_to_target: u64,
+        bytes_to_source: u64,
+        bps_to_target: u64,
+        bps_to_source: u64,
+        rtt_ms: Option<f64>,
+        started_at: UnixTime,
+        ended_at: Option<UnixTime>,
+        reason: Option<String>,
+    }
+
+    pub struct FlowListView => FlowList {
+        flows: Vec<FlowView>,
+        open: usize,
     }
 
     pub struct UplinkView => Uplink {

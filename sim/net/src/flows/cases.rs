@@ -82,7 +82,13 @@ impl FlowCase {
         let special = [
             case("cubic/clean", &clean, Mix::download(BULK)),
             case("quic/clean", &clean, Mix::download(QUIC)),
+            case("call-and-download/far", &lossy("far", 10.0, 160), Mix { has_call: true, ..Mix::download(LATER) }),
             case("game-stream/nearly-full", &lossy("lossy", 10.0, 80), Mix::media(GAME_STREAM, 8.7)),
+            case(
+                "video/overload",
+                &Link::constant("narrow", 1.5, 20),
+                Mix::media(Media { bytes: 1200, frames_per_second: 300, answers_per_second: 50, ..GAME_STREAM }, 2.88),
+            ),
             case("game-stream/overload", &Link::constant("narrow", 1.5, 20), Mix::media(GAME_STREAM, 3.0)),
             Self { has_outages: true, ..case("game-stream/outages", &clean, Mix::media(GAME_STREAM, 10.0)) },
             Self { has_outages: true, ..case("cubic/outages", &clean, Mix::download(BULK)) },

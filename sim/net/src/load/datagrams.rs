@@ -44,6 +44,8 @@ pub struct DatagramFlow {
     /// The replies that the receiver has yet to send, if it sends any.
     replies: Option<usize>,
     is_unasked: bool,
+    /// Whether the sender has stopped for good.
+    pub is_stopped: bool,
     pub class: TrafficClass,
     pub avoids_metered: bool,
     /// The number of packets that leave together, as those of a video frame do, and the time until the next ones.
@@ -116,7 +118,13 @@ impl DatagramFlow {
         if side != self.sender && self.replies > Some(0) {
             return Some(0);
         }
-        self.acks.front().map(|(at, ..)| *at).into_iter().chain(self.next_ns).min().filter(|_| side == self.sender)
+        self.acks
+            .front()
+            .map(|(at, ..)| *at)
+            .into_iter()
+            .chain(self.next_ns)
+            .min()
+            .filter(|_| side == self.sender && !self.is_stopped)
     }
 
     fn packets_due(&mut self, now: u64) -> u64 {
@@ -190,7 +198,7 @@ pub(super) fn serve(flows: &mut [DatagramFlow], now: Mono, side: usize, peer: &m
                 _ = peer.send_datagram(now, &flow.packet(index, REPLY_BYTES), index.into(), false);
             }
         }
-        if flow.sender != side || flow.is_unasked {
+        if flow.sender != side || flow.is_unasked || flow.is_stopped {
             continue;
         }
         for _ in 0..flow.packets_due(ns(now)) {

@@ -142,7 +142,7 @@ fn no_stale_packet_arrives_after_an_outage() {
     bond.run(seconds(8));
     bond.set_cut(0, false);
     let outcome = bond.run(seconds(5));
-    assert!(outcome.flows.iter().all(|flow| flow.delay_max <= ms(1100) && flow.delay <= ms(25)), "{outcome:?}");
+    assert!(outcome.flows.iter().all(|flow| flow.delay_max <= ms(20 + 30) && flow.delay <= ms(25)), "{outcome:?}");
 }
 
 #[test]

@@ -1,6 +1,7 @@
 //! The session on a small fixed set of links. `scripts/sweep --links` runs thousands.
 
 mod datagrams;
+mod flows;
 mod offices;
 mod programs;
 mod transfers;

@@ -103,8 +103,9 @@ fn a_call_and_a_video_never_wait_for_a_retransmission() {
     let mut bond = carrying(&[line], [call().answered(), video(5.0).answered(), video(5.0).answered()]);
     bond.flows[1].header = call().header;
     let outcome = after(3, 10, bond);
-    let [call, video, ordered] = &outcome.flows[..] else { unreachable!() };
-    assert!(call.delay_max < ms(160) && video.lost > 0 && video.delay < ms(90) && ordered.lost == 0, "{outcome:?}");
+    for flow in &outcome.flows {
+        assert!(flow.lost > 0 && flow.delay < ms(90) && flow.delay_max < ms(80 + 30), "{outcome:?}");
+    }
 }
 
 #[test]

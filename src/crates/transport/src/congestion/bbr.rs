@@ -55,8 +55,10 @@ const BELOW_RATE_SHARE: f64 = 0.8;
 /// time. A short path often has a short queue, which a longer burst would overflow.
 const CATCH_UP_MIN: Duration = Duration::from_millis(2);
 const CATCH_UP_MAX: Duration = Duration::from_millis(4);
+/// A sender whose host was paused catches up on the data of the RTT divided by this number.
+const PAUSE_RTT_DIVISOR: u32 = 8;
 /// The resolution of the hosts' timers.
-const TIMER: Duration = Duration::from_millis(1);
+pub(crate) const TIMER: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum State {
@@ -217,7 +219,14 @@ impl Bbr {
         // A full queue drops the tail of a burst, which would cost a slow sender far more than a fast one.
         let (bound, burst) =
             self.overflow.bound().map_or((f64::MAX, burst), |bound| (bound, rate * catch_up.as_secs_f64()));
-        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), bound, burst, only_bursts }
+        // The bottleneck was idle during a pause, so the data that was due can wait in its queue, unless that is short. A
+        // download inside UDP needs this, because it would take the backlog for congestion.
+        let pause = if self.round.has_download && !self.is_bounded() && self.known_rate().is_some() {
+            self.rtt() / PAUSE_RTT_DIVISOR
+        } else {
+            Duration::ZERO
+        };
+        Limits { rate, target, window: window.clamp(MIN_WINDOW, MAX_WINDOW), bound, burst, pause, only_bursts }
     }
 
     fn startup_limits(&self) -> (f64, f64, f64) {

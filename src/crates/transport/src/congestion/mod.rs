@@ -41,6 +41,7 @@ use crate::packet::{
 };
 use arctic_core::model::{Congestion, Mono};
 use bbr::Bbr;
+pub(crate) use bbr::TIMER;
 use mode::Mode;
 use pacer::Pacer;
 use random_loss::Tally;
@@ -211,6 +212,7 @@ impl CongestionController {
     pub fn set_exempt(&mut self, is_exempt: bool) {
         self.is_exempt = is_exempt;
         if is_exempt {
+            self.pacer.is_paced = false;
             self.sampler.on_app_limited(self.in_flight);
         }
     }
@@ -251,6 +253,7 @@ impl CongestionController {
 
     /// Records that the session has nothing to send. If the window has room, the next rate samples are application-limited.
     pub fn on_app_limited(&mut self) {
+        self.pacer.is_paced = false;
         if self.has_room() {
             self.sampler.on_app_limited(self.in_flight);
         }
@@ -312,6 +315,11 @@ impl CongestionController {
     /// Returns how long the latest packet waited on its way to the peer.
     pub fn queue_delay(&self) -> Duration {
         self.rtt.latest().saturating_sub(self.rtt.min()).min(self.mode.one_way.latest_queue().unwrap_or(Duration::MAX))
+    }
+
+    /// Returns whether the delay towards the peer is higher than the path's jitter explains.
+    pub fn has_standing_queue(&self) -> bool {
+        self.mode.one_way.reading().standing_for > 0.0
     }
 
     /// Updates the estimates after all packets of an ACK frame have been recorded. The peer held the frame back for

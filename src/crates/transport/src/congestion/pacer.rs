@@ -23,6 +23,8 @@ pub(super) struct Limits {
     pub bound: f64,
     /// The bytes that may leave at once after a pause.
     pub burst: f64,
+    /// The longest pause of the host that the sender makes up for, if it had data to send.
+    pub pause: Duration,
     /// Whether the sender waits for a whole `burst` when it has used up its rate.
     pub only_bursts: bool,
 }
@@ -36,11 +38,20 @@ pub(super) struct Pacer {
     next_batch: Mono,
     /// Whether the window was used up, and has no room for a batch yet.
     is_full: bool,
+    /// Whether only the pacing rate has held the sender back lately. If it is late then, its host did not run.
+    pub is_paced: bool,
 }
 
 impl Pacer {
     pub fn new(now: Mono) -> Self {
-        Self { limits: Limits::default(), credit: Duration::ZERO, next_send: now, next_batch: now, is_full: false }
+        Self {
+            limits: Limits::default(),
+            credit: Duration::ZERO,
+            next_send: now,
+            next_batch: now,
+            is_full: false,
+            is_paced: false,
+        }
     }
 
     pub fn set_limits(&mut self, limits: Limits, in_flight: u64) {
@@ -72,7 +83,8 @@ impl Pacer {
         let Limits { rate, target, window, .. } = self.limits;
         let room = window - in_flight as f64;
         let rate = if window > target { rate * (room / (window - target)).clamp(SLOWEST, 1.0) } else { rate };
-        let earliest = Mono::from_duration(now.since_start().saturating_sub(self.credit));
+        let credit = if self.is_paced { self.credit.max(self.limits.pause) } else { self.credit };
+        let earliest = Mono::from_duration(now.since_start().saturating_sub(credit));
         self.next_send = self.next_send.max(earliest) + Duration::from_nanos((bytes as f64 * 1e9 / rate) as u64);
         if self.next_send > now && self.limits.only_bursts {
             self.next_batch = self.next_send + self.credit;
@@ -80,5 +92,6 @@ impl Pacer {
             self.next_batch = self.next_send + BATCH;
         }
         self.is_full |= self.room(in_flight) < PACKET_BYTES;
+        self.is_paced = (self.is_paced || self.next_send > now) && !self.is_full;
     }
 }

@@ -1,26 +1,19 @@
 //! Copies the packets of calls to a second path while the first is doubtful, meaning that it may be failing or congested. A copy
 //! names its original's path and packet number, so the receiver delivers only the one that arrives first.
 
+use super::{DELAY_MAX, LONG_QUEUE, SETTLING};
 use crate::{
     multiplexer::{
         Multiplexer, PathId,
         space::{Space, Spaces},
     },
     packet::{
-        frame::{self, Frame},
+        frame::{self, COPY_OVERHEAD_BYTES, Frame},
         loss::SentFrames,
     },
 };
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, time::Duration};
-
-/// A packet that is older than this is not copied, because it would arrive too late to be played.
-const PLAYABLE_FOR: Duration = Duration::from_millis(150);
-/// A path is doubtful while an ACK is overdue on it, or while its packets are queued for this long on their way to the peer.
-const DOUBTFUL_DELAY: Duration = Duration::from_millis(80);
-/// How long a path stays doubtful after the cause has passed.
-const DOUBT_LASTS: Duration = Duration::from_secs(2);
-const COPY_OVERHEAD_BYTES: usize = 1 + 9 + 1;
+use std::collections::VecDeque;
 
 struct Original {
     path: PathId,
@@ -66,8 +59,9 @@ impl Space {
             && !self.datagram_queue.is_overloaded(now)
     }
 
+    /// Returns whether an ACK is overdue, or packets wait long on their way to the peer.
     fn is_troubled(&self) -> bool {
-        self.duty.is_suspect || (self.sent_packets.is_outstanding() && self.congestion.queue_delay() > DOUBTFUL_DELAY)
+        self.duty.is_suspect || (self.sent_packets.is_outstanding() && self.congestion.queue_delay() > LONG_QUEUE)
     }
 }
 
@@ -80,10 +74,10 @@ impl Spaces {
                 (all[index].is_troubled(), &mut all[index]);
             let Copies { originals, doubtful_until, .. } = &mut queue.copies;
             let mut is_over =
-                |old: &mut Original| now - old.sent_at > PLAYABLE_FOR || sent_packets.all_acked(old.number, 1);
+                |old: &mut Original| now - old.sent_at > DELAY_MAX || sent_packets.all_acked(old.number, 1);
             while originals.pop_front_if(&mut is_over).is_some() {}
             if is_troubled {
-                *doubtful_until = now + DOUBT_LASTS;
+                *doubtful_until = now + SETTLING;
             }
             for _ in 0..if now < *doubtful_until { originals.len() } else { 0 } {
                 let Some(original) = all[index].datagram_queue.copies.originals.pop_front() else { break };
@@ -104,7 +98,7 @@ impl Multiplexer {
     pub(crate) fn poll_call_copy(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         let space = &mut self.spaces[path];
         let original =
-            space.datagram_queue.copies.due.pop_front().filter(|original| now - original.sent_at <= PLAYABLE_FOR)?;
+            space.datagram_queue.copies.due.pop_front().filter(|original| now - original.sent_at <= DELAY_MAX)?;
         Frame::Copy { path: original.path.0, number: original.number, frames: &original.frames }.encode(out);
         space.presence.has_call = true;
         space.congestion.spare_next();

@@ -1,32 +1,36 @@
 //! Holds received datagrams until the caller takes them, and joins those that were split.
 
-use super::{resequencer::Resequencer, sequences::MEMORY_MAX_BYTES};
+use super::{
+    KEPT_BYTES, WAIT_MAX, behaviour::Order, flows::QUEUED_MAX_BYTES, resequencer::Resequencer,
+    sequences::MEMORY_MAX_BYTES,
+};
 use crate::{
     iptun::packet::{Ecn, Header},
     packet::frame::{Fragment, Frame},
 };
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, ops::Range, time::Duration};
+use std::{collections::VecDeque, ops::Range};
 
-/// The limits on what waits for the caller, who normally takes everything after each batch of packets.
-const WAITING_MAX_BYTES: usize = 8 << 20;
-const WAITING_MAX: usize = 1 << 16;
-/// The memory that an empty inbox keeps.
-const KEPT_BYTES: usize = 1 << 20;
-/// The limits on the number and the age of fragments that wait for the rest of their datagram.
+/// The most fragments that wait for the rest of their datagram.
 const PARTS_MAX: usize = 256;
-const PART_AGE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Arrival {
     pub is_repaired: bool,
     pub is_marked: bool,
+    /// Whether parity covers the packet, and so probably its neighbours.
+    pub has_parity: bool,
+    pub order: Option<Order>,
 }
 
 impl Arrival {
     /// Combines the flags of two parts of one datagram: it is repaired or marked if either part is.
     pub fn or(self, other: Self) -> Self {
-        Self { is_repaired: self.is_repaired || other.is_repaired, is_marked: self.is_marked || other.is_marked }
+        Self {
+            is_repaired: self.is_repaired || other.is_repaired,
+            is_marked: self.is_marked || other.is_marked,
+            ..self
+        }
     }
 }
 
@@ -59,6 +63,8 @@ struct Part {
 pub(super) struct Inbox {
     bytes: Vec<u8>,
     entries: Vec<Entry>,
+    /// The number of entries that `uncounted` has returned.
+    counted: usize,
     parts: VecDeque<Part>,
     pub resequencer: Resequencer,
     pub dropped: u64,
@@ -66,12 +72,14 @@ pub(super) struct Inbox {
 
 impl Inbox {
     pub fn push(&mut self, now: Mono, frame: &Frame<'_>, arrival: Arrival) {
-        let is_full = self.bytes.len() >= WAITING_MAX_BYTES || self.entries.len() >= WAITING_MAX;
+        // The caller normally takes everything after each batch of packets, which may hold all that the peer had queued.
+        let waiting = self.bytes.len() + self.entries.len() * size_of::<Entry>();
+        let is_full = waiting >= 2 * QUEUED_MAX_BYTES;
         match *frame {
             Frame::Datagram(_) | Frame::Fragment(_) if is_full => self.dropped += 1,
             Frame::Datagram(datagram) => append_to(&mut self.bytes, &mut self.entries)(datagram, arrival),
             Frame::Fragment(fragment) => self.push_fragment(now, fragment, arrival),
-            Frame::Piece(_) if self.bytes.len() >= WAITING_MAX_BYTES + MEMORY_MAX_BYTES => self.dropped += 1,
+            Frame::Piece(_) if waiting >= 2 * QUEUED_MAX_BYTES + MEMORY_MAX_BYTES => self.dropped += 1,
             Frame::Piece(piece) if !piece.data.is_empty() => {
                 self.resequencer.push(now, piece, arrival, append_to(&mut self.bytes, &mut self.entries))
             }
@@ -84,7 +92,7 @@ impl Inbox {
     }
 
     fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut arrival: Arrival) {
-        while self.parts.pop_front_if(|part| now - part.arrived > PART_AGE_MAX).is_some() {}
+        while self.parts.pop_front_if(|part| now - part.arrived > WAIT_MAX).is_some() {}
         let Fragment { id, index, count, data } = fragment;
         let datagram = (id, count);
         let find = |index| self.parts.iter().rfind(|part| (part.datagram, part.index) == (datagram, index));
@@ -103,13 +111,12 @@ impl Inbox {
         self.parts.retain(|part| part.datagram != datagram);
     }
 
-    pub fn len(&self) -> usize {
-        self.entries.len()
-    }
-
-    /// Returns the waiting datagrams and their headers, without the first `count`.
-    pub fn after(&self, count: usize) -> impl Iterator<Item = (&[u8], Option<&Header>)> {
-        self.entries[count..].iter().map(|entry| (&self.bytes[entry.at.clone()], entry.header.as_ref()))
+    /// Returns the waiting datagrams that no earlier call has returned.
+    pub fn uncounted(&mut self) -> impl Iterator<Item = (&[u8], Option<&Header>, Option<Order>)> {
+        let from = std::mem::replace(&mut self.counted, self.entries.len());
+        self.entries[from..]
+            .iter()
+            .map(|entry| (&self.bytes[entry.at.clone()], entry.header.as_ref(), entry.arrival.order))
     }
 
     pub fn take(&mut self, mut each: impl FnMut(&mut [u8], Received)) {
@@ -121,6 +128,7 @@ impl Inbox {
             each(packet, Received { header, is_repaired: arrival.is_repaired });
         }
         self.bytes.clear();
+        self.counted = 0;
         // Free the excess capacity, because filling a gap in a sequence can deliver many megabytes at once.
         self.bytes.shrink_to(KEPT_BYTES);
         self.entries.shrink_to(KEPT_BYTES / size_of::<Entry>());

@@ -3,40 +3,31 @@
 //! A sender of datagrams does not wait for a congestion window to grow, so holding it to one would drop packets that the
 //! path has room for. Datagrams therefore obey the controller only after the path has shown that it is full.
 
-use super::{calls::Kind, flows::Flow};
-use crate::packet::{MTU_BYTES, PacketCounts};
+use super::{
+    INTERVAL, LONG_QUEUE, MEMORY, SETTLING, SHORT_QUEUE,
+    behaviour::Kind,
+    flows::{Flow, LIGHT_RATE},
+};
+use crate::{
+    congestion::{CongestionController, RATE_LIFETIME},
+    packet::{MTU_BYTES, PacketCounts},
+};
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// A sample lasts for at least this time and this number of packets.
-const SAMPLE_TIME: Duration = Duration::from_millis(100);
+/// A sample lasts for at least `INTERVAL` and this number of packets.
 const SAMPLE_PACKETS: u64 = 12;
-/// The number of samples in a row that must show a full path.
-const FULL_SAMPLES: u32 = 2;
-/// Calls overload a path by themselves if it is full for this many samples, and loses this share. The other traffic needs
-/// time to make room for them, and the queue of another host's download drops less.
-const CALLS_FULL_SAMPLES: u32 = 15;
-const CALLS_LOSS: f64 = 0.06;
-/// The samples with that loss must outnumber the others by this many. A download's slow start drops as much, but in bursts.
-const CALLS_LOSSY_SAMPLES: u32 = 12;
-/// While a download runs beside a call, this queueing delay means a full path, and datagrams obey the controller for longer.
-const CALL_QUEUE: Duration = Duration::from_millis(10);
-const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
-/// A path is full if all packets of a sample wait longer than `LONG_QUEUE`. It is also full if they wait longer than
-/// `SHORT_QUEUE` and more than the share `OVERFLOW_LOSS` is lost.
-const LONG_QUEUE: Duration = Duration::from_millis(60);
-const SHORT_QUEUE: Duration = Duration::from_millis(5);
+/// A path is full even below `LONG_QUEUE` if all packets of a sample wait, and more than this share is lost.
 const OVERFLOW_LOSS: f64 = 0.02;
 /// Above this share of loss, a path is full even without queueing delay, because a policer has no queue.
 const POLICED_LOSS: f64 = 0.25;
-/// Above this mean loss, datagrams obey the controller during a download, because retransmission hides loss from its sender.
-const HIDDEN_LOSS: f64 = 0.04;
-/// How long datagrams obey the controller after the last sign of an overload.
-const LIMITED_FOR: Duration = Duration::from_secs(2);
-/// How long a queue without loss is ignored once it has proved to be that of other senders.
-const SHARED_FOR: Duration = Duration::from_secs(30);
-/// How long the rate of a full path is remembered.
-const CAPACITY_LIFETIME: Duration = Duration::from_secs(600);
+/// Calls overload a path by themselves if it is full for this many samples, nearly all of which lose this share. The other
+/// traffic needs time to make room for them, and another host's download drops less, or only in bursts.
+const CALLS_FULL_SAMPLES: u32 = 15;
+const CALLS_LOSS: f64 = 0.06;
+/// The room for parity begins this share below the rate of the full path, and grows by as much in three times `SETTLING`. That
+/// builds a queue so slowly that it is noticed while it is short.
+const ROOM_MARGIN: f64 = 0.06;
 
 /// The totals of a path at one time.
 #[derive(Clone, Copy, Default)]
@@ -71,55 +62,81 @@ pub(super) struct Load {
     shared_until: Mono,
     capacity: Option<(f64, Mono)>,
     pub packets_per_second: f64,
+    /// The time that a full packet takes at the rate of the last sample.
+    pub packet_time: Duration,
+    /// Whether all packets of the last sample have waited in the network.
+    pub has_queue: bool,
+    /// The bytes per second that the path carries without a queue.
+    room: Option<f64>,
+    /// Until when parity pauses because the path has overflowed, and the length of that pause.
+    overflow: (Mono, Duration),
 }
 
 impl Load {
-    /// Records an acknowledgement whose packet waited for `delay` on its way to the peer.
-    pub fn on_ack(&mut self, totals: Totals, min_rtt: Duration, delay: Duration, is_beside_call: bool) {
+    /// Records an acknowledgement whose packet the controller has just measured.
+    pub fn on_ack(&mut self, totals: Totals, congestion: &CongestionController) {
+        let (min_rtt, delay, is_beside_call) =
+            (congestion.rtt.min(), congestion.queue_delay(), congestion.cross_traffic().has_call);
         let (least, most) = self.delays.map_or((delay, delay), |(least, most)| (least.min(delay), most.max(delay)));
         self.delays = Some((least, most));
         let (time, packets) = (totals.at - self.start.at, totals.counts.settled - self.start.counts.settled);
-        if time < SAMPLE_TIME || packets < SAMPLE_PACKETS {
+        if time < INTERVAL || packets < SAMPLE_PACKETS {
             return;
         }
         let lost = totals.counts.lost.saturating_sub(self.start.counts.lost) as f64;
         let rate = (totals.acked_bytes - self.start.acked_bytes).max(1) as f64 / time.as_secs_f64();
         // On a slow path, a large packet takes longer than a small one even without a queue.
-        let queue = least.saturating_sub(Duration::from_secs_f64(MTU_BYTES as f64 / rate));
+        self.packet_time = Duration::from_secs_f64(MTU_BYTES as f64 / rate);
+        let queue = least.saturating_sub(self.packet_time);
         // Jitter delays packets unevenly, whereas a full queue delays them all alike.
         let overflows = queue > SHORT_QUEUE.max(3 * (most - least)) && lost > OVERFLOW_LOSS * packets as f64;
         let is_lossy = overflows || lost - lost.sqrt() > POLICED_LOSS * packets as f64;
         // If so large a queue remains while the controller limits datagrams, other senders cause it, so lift the limit.
         let was_held = self.held_since.is_some_and(|since| since + min_rtt + delay < self.start.at);
         if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
-            self.shared_until = totals.at + SHARED_FOR;
+            self.shared_until = totals.at + MEMORY;
             self.limited_until = totals.at;
         }
         let protects_call = std::mem::take(&mut self.has_download) && is_beside_call;
-        let long_queue = if protects_call { CALL_QUEUE } else { LONG_QUEUE };
+        let long_queue = if protects_call { 2 * SHORT_QUEUE } else { LONG_QUEUE };
         let is_full = is_lossy || (queue > long_queue && totals.at >= self.shared_until);
+        self.has_queue = queue > SHORT_QUEUE.max((most - least) / 2) && congestion.has_standing_queue();
+        self.review_room(time, rate, lost / packets as f64);
         self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(CALLS_FULL_SAMPLES) } else { 0 };
-        if self.full_samples >= FULL_SAMPLES {
-            self.capacity = Some((rate, totals.at + CAPACITY_LIFETIME));
-            self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
+        if self.stays_full() && is_lossy {
+            // A policer gives no warning before it drops, so each overflow that follows a pause makes the next pause longer.
+            let (until, pause) = self.overflow;
+            let pause = match totals.at - until {
+                Duration::ZERO => pause,
+                since if since < MEMORY => 4 * pause,
+                _ => SETTLING,
+            };
+            let pause = pause.clamp(SETTLING, MEMORY);
+            self.overflow = (totals.at + pause, pause);
+        }
+        if self.stays_full() {
+            self.capacity = Some((rate, totals.at + RATE_LIFETIME));
+            self.limited_until = totals.at + if protects_call { MEMORY } else { SETTLING };
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
         // Treat a single overflow as overload: it stalls a download until the retransmission, so its queue never lasts.
         let has_overflowed = lost > 0.0 && most > SHORT_QUEUE.max(min_rtt / 4);
+        // Heavy loss counts too, because retransmission hides it from the sender.
         if std::mem::take(&mut self.has_ordered)
-            && (has_overflowed || self.usual_loss > HIDDEN_LOSS || self.held_since.is_some())
+            && (has_overflowed || self.usual_loss > 2.0 * OVERFLOW_LOSS || self.held_since.is_some())
         {
             self.limit(totals.at);
         }
         self.is_beside_call = is_beside_call;
         let step = if lost > CALLS_LOSS * packets as f64 { 1 } else { -1 };
         self.lossy_samples = self.lossy_samples.saturating_add_signed(step).min(self.full_samples);
-        let keeps_losing = self.usual_loss > CALLS_LOSS && self.lossy_samples >= CALLS_LOSSY_SAMPLES;
-        let has_lasted = self.full_samples == CALLS_FULL_SAMPLES && keeps_losing;
+        let has_lasted = self.full_samples == CALLS_FULL_SAMPLES
+            && self.usual_loss > CALLS_LOSS
+            && 5 * self.lossy_samples >= 4 * CALLS_FULL_SAMPLES;
         // Make calls obey the controller too if a flood overloads the path, because a steady flood is later taken for a call.
-        let is_flooded = self.full_samples >= FULL_SAMPLES && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
+        let is_flooded = self.stays_full() && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
         if is_flooded || (has_lasted && self.call_majority > 0) {
-            self.calls_limited_until = totals.at + LIMITED_FOR;
+            self.calls_limited_until = totals.at + SETTLING;
         }
         self.usual_delay = (7 * self.usual_delay + self.delay) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
@@ -129,9 +146,35 @@ impl Load {
         self.call_majority = 0;
     }
 
+    fn review_room(&mut self, time: Duration, delivered: f64, loss: f64) {
+        if self.is_heavy && self.has_queue {
+            self.room = Some(delivered * (1.0 - ROOM_MARGIN));
+        } else if let Some(room) = &mut self.room {
+            // The room grows only while it is used up, because nothing else tests it.
+            if delivered > (1.0 - ROOM_MARGIN) * (1.0 - loss) * *room {
+                *room *= 1.0 + ROOM_MARGIN * time.div_duration_f64(3 * SETTLING).min(1.0);
+            }
+            *room = room.max((1.0 - 2.0 * ROOM_MARGIN) * delivered);
+        }
+    }
+
+    /// Returns whether parity would now displace data (RFC 8085 §3.1.11).
+    pub fn is_full(&self, now: Mono) -> bool {
+        self.held_since.is_some() || self.has_queue || now < self.overflow.0
+    }
+
+    /// Returns the bytes per second up to which parity may fill the path, if that has ever shown a queue.
+    pub fn room(&self) -> Option<f64> {
+        self.room.map(|room| room.max(LIGHT_RATE as f64))
+    }
+
     /// Returns whether the delay is so far above the usual one that an overflow explains the losses beside it.
-    pub fn is_peak(&self) -> bool {
-        self.delay > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
+    pub fn is_peak(&self, latest_delay: Duration) -> bool {
+        self.delay.max(latest_delay) > self.usual_delay * 9 / 8 + SHORT_QUEUE / 2
+    }
+
+    fn stays_full(&self) -> bool {
+        self.full_samples > 1
     }
 
     /// Records a packet beyond the allowance for light flows.
@@ -142,22 +185,21 @@ impl Load {
 
     /// Makes datagrams obey the controller for a while.
     pub fn limit(&mut self, now: Mono) {
-        self.limited_until = self.limited_until.max(now + LIMITED_FOR);
+        self.limited_until = self.limited_until.max(now + SETTLING);
     }
 
     /// Extends the time for which datagrams, and calls that are already limited, obey the controller. Called on a backlog.
     pub fn prolong(&mut self, now: Mono) {
         self.limit(now);
         if now < self.calls_limited_until {
-            self.calls_limited_until = now + LIMITED_FOR;
+            self.calls_limited_until = now + SETTLING;
         }
     }
 
     /// Returns whether a flow's packets are sent without waiting for the controller, so that other traffic must make room.
     pub fn spares(&self, now: Mono, flow: &Flow) -> bool {
         // Beside a call, the controller slows down at any queue. A flow with a fixed rate cannot, so it is exempt too.
-        let is_inelastic =
-            flow.kind == Kind::Call || (flow.kind == Kind::Other && self.is_beside_call && !flow.is_ordered());
+        let is_inelastic = flow.kind == Kind::Call || (flow.kind == Kind::Messages && self.is_beside_call);
         is_inelastic && now >= self.calls_limited_until.min(self.limited_until)
     }
 
@@ -167,7 +209,7 @@ impl Load {
 
     /// Returns whether the latest samples have found the path full.
     pub fn is_overloaded(&self, now: Mono) -> bool {
-        self.full_samples >= FULL_SAMPLES && self.is_limited(now)
+        self.stays_full() && self.is_limited(now)
     }
 
     /// Returns the bytes per second that the path delivered when datagrams last filled it.

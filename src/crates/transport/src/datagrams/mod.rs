@@ -2,9 +2,10 @@
 //!
 //! | Module | Job |
 //! |---|---|
-//! | `calls`, `features` | Recognize calls and downloads. |
-//! | `live` | Recognizes the flows that keep their rate. |
-//! | `sequences`, `resequencer` | Retransmit the packets of downloads, and restore their order. |
+//! | `exchanges` | Finds the state that both directions of a flow share. |
+//! | `behaviour`, `calls` | Judge whether a flow is a download, a stream or a call. |
+//! | `live` | Gives priority to the streams that fit. |
+//! | `sequences`, `resequencer` | Restore the order of a flow's packets, and retransmit those of downloads. |
 //! | `flows` | Queues the packets of each flow. |
 //! | `placement` | Chooses the path of each flow. |
 //! | `queue` | Builds the packets of one path, and shares it with the streams. |
@@ -13,9 +14,10 @@
 //! | `copies` | Copies calls to a second path while the first is doubtful. |
 //! | `inbox` | Holds received packets, and joins their fragments. |
 
+mod behaviour;
 mod calls;
 mod copies;
-mod features;
+mod exchanges;
 mod flows;
 mod inbox;
 mod live;
@@ -26,6 +28,8 @@ mod repair;
 mod resequencer;
 mod sequences;
 
+pub use behaviour::Treatment;
+pub use exchanges::ExchangeId;
 pub use inbox::Received;
 pub(crate) use queue::DatagramQueue;
 
@@ -33,32 +37,46 @@ use crate::{
     budget::{Budget, Pool, Share},
     iptun::{
         INNER_MTU,
-        packet::{DatagramId, Ecn, Header, Part, tos_of},
+        packet::{DatagramId, Header, Part, tos_of},
     },
-    multiplexer::{Multiplexer, PathId, uplink_load::Direction},
+    multiplexer::{Multiplexer, PathId},
     packet::{
         BASE_MTU_BYTES,
         frame::{self, Frame},
+        loss::SentFrame,
     },
 };
-use arctic_core::model::{Mono, TrafficClass};
-use calls::{Calls, Kind, Seen};
-use features::Features;
-use flows::Flows;
+use arctic_core::{
+    model::{Mono, TrafficClass},
+    wire::ip::TCP,
+};
+use behaviour::{Kind, Order, Sending, Verdict};
+use exchanges::{Exchanges, is_rtp, plain_size};
+use flows::{Flows, Marks};
 use inbox::{Arrival, Inbox};
 use sequences::{Sequences, persistence};
 use std::{sync::Arc, time::Duration};
 
-/// A datagram is dropped as stale after this wait.
+/// A shorter wait is no queue (RFC 8289 §4.3).
+const SHORT_QUEUE: Duration = Duration::from_millis(5);
+/// The longest wait that a stream tolerates, for a gap or in a queue that it shares with a download.
+const BRIEF_WAIT: Duration = Duration::from_millis(20);
+/// A path on which all packets wait for longer is full.
+const LONG_QUEUE: Duration = Duration::from_millis(60);
+/// The least time over which a queue is judged, because a burst drains sooner (RFC 8289 §4.2).
+const INTERVAL: Duration = Duration::from_millis(100);
+/// The most delay that a queue or a slower path may add, and the age at which speech is too late to be played.
+const DELAY_MAX: Duration = Duration::from_millis(150);
+/// A flow or a path counts as changed once it has behaved differently for this long.
+const SETTLING: Duration = Duration::from_secs(2);
+/// How long a finding holds that can only be checked by disturbing the traffic.
+const MEMORY: Duration = Duration::from_secs(30);
+/// A datagram is dropped as stale after this wait. It may wait `SETTLING` longer for the session's first path.
 const WAIT_MAX: Duration = Duration::from_secs(1);
-/// The longest wait while the session has yet to open its first path.
-const FIRST_WAIT_MAX: Duration = Duration::from_secs(3);
 /// The part of a UDP payload that is kept for the header, the tag and the frame headers.
 const OVERHEAD_BYTES: u16 = 32;
-/// The most pieces that a call inside WireGuard may overtake. Older kernels have a replay window of 2,048 packets.
-const OVERTAKEN_MAX: usize = 1500;
-/// A session may buffer this many bytes of pieces even if memory is short, because not waiting for a gap loses packets.
-const PIECES_MIN_BYTES: usize = 512 << 10;
+/// The size up to which each buffer of a session is kept when it is empty, or when the host is short of memory.
+const KEPT_BYTES: usize = 512 << 10;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum DatagramError {
@@ -88,9 +106,9 @@ pub struct DatagramCounts {
 
 #[derive(Default)]
 pub(crate) struct Datagrams {
-    calls: Calls,
+    exchanges: Exchanges,
     /// The latest first fragment, and how it was classified.
-    fragmented: Option<(DatagramId, (u64, TrafficClass, Seen))>,
+    fragmented: Option<(DatagramId, (u64, TrafficClass, ExchangeId))>,
     flows: Flows,
     /// The ID of the last datagram that was split.
     last_split: u32,
@@ -99,6 +117,7 @@ pub(crate) struct Datagrams {
     /// The memory of the pieces that wait for an acknowledgement or for their turn, while there are any.
     memory: Option<Share>,
     has_extensions: bool,
+    has_brief_pieces: bool,
     shows_dscp: bool,
     pub sent_tos: u8,
     /// Whether a router has marked the packet that is being received.
@@ -107,29 +126,33 @@ pub(crate) struct Datagrams {
 }
 
 impl Datagrams {
-    /// Returns the flow and the class in which a packet travels. Later fragments have no ports, so they follow the first.
-    fn classify(
+    /// Returns the flow, the class and the exchange of a packet. Later fragments have no ports, so they follow the first.
+    fn identify(
         &mut self,
-        now: Mono,
         packet: &[u8],
         header: Option<&Header>,
-        features: Features,
         flow: u64,
         class: TrafficClass,
-    ) -> (u64, TrafficClass, Seen) {
+    ) -> (u64, TrafficClass, ExchangeId) {
         let fragment = header.and_then(|header| Some((header.datagram_id(packet)?, header.part)));
         if let Some((_, first)) = self.fragmented.filter(|(id, _)| fragment == Some((*id, Part::Later))) {
             return first;
         }
-        let mut seen = self.calls.count(now, Direction::Out, packet.len(), features);
-        if seen.overtakes && self.sequences.has(flow) && self.sequences.span() > OVERTAKEN_MAX {
-            seen = Seen { kind: Kind::Download, wants_order: true, overtakes: false, ..seen };
-        }
-        let classified = (if seen.overtakes { !flow } else { flow }, class, seen);
+        let identity = (flow, class, ExchangeId::of(packet, header));
         if let Some((id, Part::First)) = fragment {
-            self.fragmented = Some((id, classified));
+            self.fragmented = Some((id, identity));
         }
-        classified
+        identity
+    }
+
+    /// Returns the order that a packet gets, as far as the peer and the memory allow.
+    fn order_for(&self, flow: u64, verdict: Verdict) -> Option<Order> {
+        let order = match verdict.order? {
+            // A peer without brief waits would reorder a download's first packets, which could then never show its growth.
+            Order::Brief if !self.has_brief_pieces => (verdict.kind == Kind::New).then_some(Order::Reliable)?,
+            order => order,
+        };
+        (self.has_extensions && !self.inbox.resequencer.is_short && self.sequences.admits(flow)).then_some(order)
     }
 
     pub fn handle_timeout(&mut self, now: Mono, budget: &Arc<Budget>) {
@@ -140,7 +163,7 @@ impl Datagrams {
         let bytes = sequences.bytes + inbox.resequencer.bytes;
         *memory = (bytes > 0).then(|| memory.take().unwrap_or_else(|| budget.share(Pool::Streams)));
         inbox.resequencer.is_short =
-            memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > PIECES_MIN_BYTES;
+            memory.as_mut().is_some_and(|share| !share.try_set_backlog(bytes, 1.0)) && bytes > KEPT_BYTES;
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {
@@ -158,8 +181,9 @@ impl Datagrams {
 
 impl Multiplexer {
     /// Turns on ordered delivery and retransmission for downloads. If `shows_dscp`, the outer header carries each datagram's
-    /// DSCP. The peer must understand PIECE and LATEST frames.
-    pub fn use_extensions(&mut self, shows_dscp: bool) {
+    /// DSCP. The peer must understand PIECE and LATEST frames, and BRIEF_PIECE if `has_brief_pieces`.
+    pub fn use_extensions(&mut self, shows_dscp: bool, has_brief_pieces: bool) {
+        self.datagrams.has_brief_pieces = has_brief_pieces;
         self.datagrams.has_extensions = true;
         self.datagrams.shows_dscp = shows_dscp;
     }
@@ -178,36 +202,53 @@ impl Multiplexer {
         avoids_metered: bool,
         class: TrafficClass,
     ) -> Result<(), DatagramError> {
-        let features = Features::of(packet, header);
-        let (flow, class, seen) = self.datagrams.classify(now, packet, header, features, flow, class);
-        let Datagrams { sequences, inbox, has_extensions, .. } = &self.datagrams;
-        // Keep a packet with a DSCP in its flow's order. In IPsec, overtaking would push a download out of the replay window.
-        let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(flow));
-        let may_order = *has_extensions && !is_urgent && !inbox.resequencer.is_short;
-        let ordered_in = (may_order && seen.wants_order && sequences.admits(flow)).then_some(flow);
-        let (spaces, flows, key) = (&mut self.spaces, &mut self.datagrams.flows, flows::key(flow, avoids_metered));
+        let (id, class, exchange) = self.datagrams.identify(packet, header, flow, class);
+        let (spaces, key) = (&mut self.spaces, flows::key(id, avoids_metered));
         if avoids_metered && spaces.first_choice(true).is_none() && spaces.first_choice(false).is_some() {
             return Err(DatagramError::Metered);
         }
         self.last_data = Some(now);
+        let Datagrams { flows, exchanges, sequences, .. } = &mut self.datagrams;
         flows.sweep(now);
+        let known = flows.all.get(&key);
+        let space = known.and_then(|flow| spaces.get(flow.path?)).or_else(|| spaces.first_choice(avoids_metered));
+        let has_backlog = known.is_some_and(|flow| flow.waited(now) > BRIEF_WAIT)
+            || space.is_some_and(|space| space.datagram_queue.load.has_queue);
+        let is_light = known.is_none_or(|flow| flow.allowance.is_left(now));
+        let (rtt, is_tcp) =
+            (space.map_or(WAIT_MAX, |space| space.congestion.rtt.min()), header.is_some_and(|h| h.protocol == TCP));
+        let behaviour = exchanges.entry(now, exchange);
+        let mut verdict =
+            behaviour.on_sent(now, Sending { bytes: plain_size(packet, header), rtt, has_backlog, is_tcp });
+        let is_busy = verdict.kind != Kind::Messages;
+        // Keep a packet with a DSCP in its flow's order. In IPsec, overtaking would push a download out of the replay window.
+        let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(id));
+        verdict.kind = match (class, verdict.kind) {
+            (TrafficClass::Realtime, Kind::Messages) => Kind::Call,
+            (TrafficClass::Realtime, Kind::New | Kind::Download | Kind::Mixed) if is_urgent => Kind::Stream,
+            (TrafficClass::Background, Kind::Messages | Kind::Call) => Kind::Stream,
+            (_, kind) => kind,
+        };
+        verdict.order.take_if(|_| is_urgent || (verdict.kind == Kind::Call && is_light));
+        behaviour.on_treated(now, verdict.kind);
+        let is_steady = behaviour.is_steady(now) && class != TrafficClass::Background && verdict.kind != Kind::Download;
+        let wait = match space.filter(|space| space.timeouts == 0) {
+            Some(_) if is_steady => 2 * DELAY_MAX,
+            // The packet would be stale when the outage ends.
+            None if is_steady => BRIEF_WAIT,
+            _ if spaces.all.iter().any(|space| space.is_measured) => WAIT_MAX,
+            _ => WAIT_MAX + SETTLING,
+        };
+        let order = self.datagrams.order_for(id, verdict);
+        let flows = &mut self.datagrams.flows;
         if !flows.make_room(key) {
             return Err(DatagramError::QueueFull);
         }
         let flow = flows.all.entry(key).or_default();
-        let wait = if spaces.all.iter().any(|space| space.is_measured) { WAIT_MAX } else { FIRST_WAIT_MAX };
-        flow.push(now, now + wait, packet, features, ordered_in, &mut flows.buffers);
-        if seen.is_tunnelled && !seen.overtakes {
-            flow.on_speech(now);
-        }
+        let marks = Marks { exchange, ordered_in: order.map(|order| (id, order)), expires: now + wait };
+        flow.push(now, packet, marks, &mut flows.buffers);
         flow.allowance.spend(now, packet.len());
-        flow.class = class;
-        flow.looks_elastic = seen.wants_order || Ecn::of(packet) != Ecn::NotCapable;
-        flow.kind = match (class, seen.kind) {
-            (TrafficClass::Realtime, Kind::Other) => Kind::Call,
-            (TrafficClass::Realtime | TrafficClass::Normal, kind) => kind,
-            (TrafficClass::Background, _) => Kind::Download,
-        };
+        (flow.class, flow.kind) = (class, verdict.kind);
         flow.path = flow.path.or_else(|| Some(spaces.first_choice(avoids_metered)?.id));
         if !spaces.is_single() {
             if !spaces.spread(now, key, flow) {
@@ -226,16 +267,36 @@ impl Multiplexer {
             flow.review_rate(now, packet.len(), capacity, &mut space.datagram_queue.live_rate);
             // Limit a download from its start if it shares a queue with live media or a call, as slow start would overflow it.
             let shares_queue = space.datagram_queue.live_rate.is_heavy() || space.congestion.cross_traffic().has_call;
-            if ordered_in.is_some() && !flow.is_live && !flow.allowance.is_left(now) && shares_queue {
+            if flow.kind.is_elastic() && !flow.allowance.is_left(now) && shares_queue {
                 space.datagram_queue.load.limit(now);
             }
             space.datagram_queue.list(path, key, flow);
-            space.presence.has_call |= seen.is_tunnelled && class != TrafficClass::Background;
             // A real-time DSCP counts as a call only in a busy flow, so that occasional packets like NTP's do not slow transfers.
-            space.presence.has_call |= seen.kind != Kind::Other
-                && ((flow.kind == Kind::Call && seen.is_interactive) || class == TrafficClass::Realtime);
+            space.presence.has_call |= match class {
+                TrafficClass::Realtime => is_busy,
+                TrafficClass::Normal => verdict.has_call(is_rtp(packet, header)),
+                TrafficClass::Background => false,
+            };
         }
         Ok(())
+    }
+
+    /// Returns how an exchange is treated, unless it has been idle for long.
+    pub fn treatment(&self, now: Mono, exchange: ExchangeId) -> Option<Treatment> {
+        self.datagrams.exchanges.treatment(now, exchange)
+    }
+
+    /// Tells the flows whose pieces were in `packets` lost packets, if those are more than parity repairs.
+    pub(crate) fn judge_loss(&mut self, now: Mono, path: PathId, frames: &[SentFrame], packets: usize) {
+        let Datagrams { sequences, exchanges, .. } = &mut self.datagrams;
+        for frame in frames.iter().filter(|_| packets > self.spaces[path].datagram_queue.repairable()) {
+            if let SentFrame::Piece(index) = *frame
+                && let Some(piece) = sequences.get(index)
+                && let Some(behaviour) = exchanges.get_mut(piece.origin.exchange)
+            {
+                behaviour.on_gap(now, piece.origin.order);
+            }
+        }
     }
 
     /// Passes each received datagram to `each`.
@@ -280,7 +341,12 @@ impl Multiplexer {
         is_rebuilt: bool,
     ) {
         let is_marked = std::mem::take(&mut self.datagrams.is_marked);
-        let arrival = |is_repaired| Arrival { is_repaired, is_marked: is_marked && !is_repaired };
+        let arrival = |is_repaired, has_parity| Arrival {
+            is_repaired,
+            is_marked: is_marked && !is_repaired,
+            has_parity,
+            order: None,
+        };
         let (space, inbox) = (&mut self.spaces[path], &mut self.datagrams.inbox);
         if !frames.iter().any(Frame::is_for_datagrams) || !space.delivered.is_fresh(number) {
             return;
@@ -288,26 +354,38 @@ impl Multiplexer {
         space.delivered.mark(number);
         self.last_data = Some(now);
         inbox.resequencer.gap_timeout = persistence(space.round_trip());
-        let (repairer, known) = (&mut space.datagram_queue.repairer, inbox.len());
+        let repairer = &mut space.datagram_queue.repairer;
         for frame in frames {
             let deliver = |frames: &[u8], is_repaired: bool| {
                 frame::decode_padded(frames)
-                    .for_each(|frame| inbox.push(now, &frame, arrival(is_rebuilt || is_repaired)));
+                    .for_each(|frame| inbox.push(now, &frame, arrival(is_rebuilt || is_repaired, true)));
             };
             match *frame {
                 Frame::Protected { number, frames } => {
                     repairer.get_or_insert_default().on_protected(number, frames, deliver)
                 }
                 Frame::Repair(parity) => repairer.get_or_insert_default().on_parity(parity, deliver),
-                _ => inbox.push(now, frame, arrival(is_rebuilt)),
+                _ => inbox.push(now, frame, arrival(is_rebuilt, false)),
             }
         }
-        for (packet, header) in inbox.after(known).filter(|(_, header)| header.is_none_or(|h| h.part != Part::Later)) {
-            let seen = self.datagrams.calls.count(now, Direction::In, packet.len(), Features::of(packet, header));
+        self.count_received(now, path);
+    }
+
+    /// Counts the datagrams that have become ready since the last call.
+    fn count_received(&mut self, now: Mono, path: PathId) {
+        let (space, Datagrams { inbox, exchanges, has_extensions, .. }) = (&mut self.spaces[path], &mut self.datagrams);
+        for (packet, header, order) in
+            inbox.uncounted().filter(|(_, header, _)| header.is_none_or(|h| h.part != Part::Later))
+        {
+            let verdict = exchanges.entry(now, ExchangeId::of(packet, header)).on_received(
+                now,
+                plain_size(packet, header),
+                order,
+            );
             let dscp = tos_of(packet) >> 2;
-            space.presence.has_call |= seen.kind == Kind::Call
-                && (seen.is_interactive || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
-            if dscp != 0 && self.datagrams.has_extensions {
+            space.presence.has_call |=
+                verdict.has_call(is_rtp(packet, header) || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
+            if dscp != 0 && *has_extensions {
                 space.acks.expect_overtaking(now);
             }
         }

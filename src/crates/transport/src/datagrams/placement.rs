@@ -1,35 +1,32 @@
 //! Chooses the path of each datagram flow. A flow uses several paths at once only if the receiver restores its order.
 
-use super::Datagrams;
 use super::flows::{Flow, FlowKey};
-use crate::multiplexer::space::{Space, Spaces};
+use super::{DELAY_MAX, Datagrams, SHORT_QUEUE};
+use crate::multiplexer::{
+    space::{Space, Spaces},
+    uplink_load::PERIOD,
+};
 use arctic_core::model::Mono;
 use smallvec::SmallVec;
-use std::time::Duration;
 
-/// The least time between two moves away from a path that works.
-const MOVE_PAUSE: Duration = Duration::from_millis(500);
-/// A flow moves only to a path that is better by this factor, and a light flow only if it also gains this time.
+/// A flow moves only to a path that is better by this factor, and a light flow only if it also gains `SHORT_QUEUE`.
 const GAIN_FACTOR: f64 = 1.25;
-const GAIN_TIME: Duration = Duration::from_millis(5);
-
-/// An ordered flow also uses paths whose RTT exceeds its own path's by at most this, because the slowest path delays it all.
-const SPREAD_RTT: Duration = Duration::from_millis(120);
 
 impl Spaces {
-    /// Lets other paths send the packets of a heavy ordered flow that wait on its own path. Returns whether any path is eligible.
+    /// Lets other paths send the packets of a heavy download that wait on its own path. Returns whether any path is eligible.
     pub(super) fn spread(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) -> bool {
-        let Some(own) = flow.path.filter(|_| flow.is_ordered() && !flow.allowance.is_left(now)) else { return false };
-        let longest = self[own].congestion.rtt.min() + SPREAD_RTT;
+        let Some(own) = flow.path.filter(|_| flow.is_reliable() && !flow.allowance.is_left(now)) else { return false };
+        // The slowest path delays the whole download.
+        let longest = self[own].congestion.rtt.min() + DELAY_MAX;
         let others = self
             .for_datagrams(key.1)
             .filter(|other| other.id != own && other.congestion.rtt.min() <= longest && !other.holds_back());
         let others: SmallVec<[_; 4]> = others.map(|other| other.id).collect();
         // Apply congestion control, so that the backlog forms here, where other paths can take it, and not in the network.
-        if !others.is_empty() && !flow.is_live {
+        if !others.is_empty() {
             self[own].datagram_queue.load.limit(now);
         }
-        let is_held = flow.packets.front().is_some_and(|packet| now - packet.queued_at > GAIN_TIME);
+        let is_held = flow.waited(now) > SHORT_QUEUE;
         for &path in others.iter().filter(|_| is_held) {
             self[path].datagram_queue.load.limit(now);
             self[path].datagram_queue.list(path, key, flow);
@@ -54,14 +51,14 @@ impl Spaces {
         self.for_datagrams(false).min_by_key(|space| space.mtu.confirmed())
     }
 
-    /// Moves a light flow to a quicker path, or a heavy flow from a full path to one with more room.
+    /// Moves a light flow to a quicker path, or a heavy flow from a full path to one with more room, at most once a period.
     pub(super) fn review(&mut self, now: Mono, key: FlowKey, flow: &mut Flow) {
         let Some(current) = flow.path.map(|path| &self[path]) else { return };
         let (from, is_light) = (current.id, flow.allowance.is_left(now));
-        let better = if is_light && now - flow.placed_at >= MOVE_PAUSE {
+        let better = if is_light && now - flow.placed_at >= PERIOD {
             flow.placed_at = now;
             let handicapped =
-                |other: &Space| (other.cost(), other.congestion.rtt.min().mul_f64(GAIN_FACTOR) + GAIN_TIME);
+                |other: &Space| (other.cost(), other.congestion.rtt.min().mul_f64(GAIN_FACTOR) + SHORT_QUEUE);
             self.first_choice(key.1).filter(|best| handicapped(best) < (current.cost(), current.congestion.rtt.min()))
         } else if !is_light
             && now >= current.datagram_queue.next_move
@@ -77,7 +74,7 @@ impl Spaces {
         let Some(to) = better.map(|space| space.id) else { return };
         let queue = &mut self[from].datagram_queue;
         queue.retain(|other| *other != key);
-        queue.next_move = now + MOVE_PAUSE;
+        queue.next_move = now + PERIOD;
         flow.path = Some(to);
         flow.placed_at = now;
         flow.listed_on &= !(1 << from.0);

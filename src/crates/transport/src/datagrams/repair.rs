@@ -3,37 +3,28 @@
 //! Streams can retransmit what their parity groups fail to rebuild. Most datagrams cannot wait for that, so they use the sliding-window code,
 //! in which several parity packets cover each packet. The packets that it covers have numbers of their own.
 
+use super::{BRIEF_WAIT, SETTLING, behaviour::DATA_MIN_BYTES};
 use crate::{
     iptun::parity::{COVERAGE, Parity, Solver, Window},
-    packet::{PacketCounts, datagram_bytes, frame::Frame},
+    packet::{
+        PacketCounts, datagram_bytes,
+        frame::{Frame, REPAIR_OVERHEAD_BYTES},
+    },
     replay::Replay,
 };
 use arctic_core::model::Mono;
-use std::time::Duration;
 
-/// The longest time between a packet and the first parity that covers it.
-const PARITY_DELAY: Duration = Duration::from_millis(10);
 /// The ratio of parity to data is `2 * loss + MARGIN * sqrt(loss)`, which leaves a few packets in 10,000 unrepaired.
 const MARGIN: f64 = 0.57;
 const RATIO_MAX: f64 = 0.5;
-/// How much longer a REPAIR frame can be than the frames that it covers.
-pub(super) const OVERHEAD_BYTES: usize = 11;
-/// Packets up to this size get separate parity, because parity is as long as the longest packet that it covers.
-const SMALL_MAX_BYTES: usize = 512;
-/// The loss rate is that of about this many packets. A path that has lost fewer than `CLEAN_BELOW` of them is clean.
-const LOSS_MEMORY: f64 = 2048.0;
-const CLEAN_BELOW: f64 = 2.0;
-/// The loss estimate restarts from the latest packets if this many of them are lost, at over three times the known rate.
-const SUDDEN_LOST: f64 = 4.0;
+/// The loss rate is that of about this many packets, and is updated after each `LATEST_PACKETS`.
+const LOSS_MEMORY: f64 = 1024.0;
 const LATEST_PACKETS: f64 = 128.0;
-/// The bounds of the pause in heavy flows' parity on a full path. It grows fourfold if the path refills within `PAUSE_MAX`.
-const PAUSE_MIN: Duration = Duration::from_secs(2);
-const PAUSE_MAX: Duration = Duration::from_secs(32);
-
-/// A path is taken to lose this share until it has carried this many packets. One early loss would cost a download its slow
+/// Fewer lost packets than this may be chance, so they do not make a path lossy.
+const LOST_MIN: f64 = 2.0;
+/// A path is taken to lose this share until it has carried `LOSS_MEMORY` packets. One early loss would cost a download its slow
 /// start, and a DNS lookup five seconds.
 const ASSUMED_LOSS: f64 = 0.02;
-const KNOWN_FROM: u64 = 768;
 
 /// What a packet holds, which decides how much parity it gets.
 #[derive(Clone, Copy)]
@@ -41,15 +32,26 @@ pub(super) enum Content {
     Light {
         has_message: bool,
     },
-    Heavy,
-    /// Pieces of a download. Their parity never pauses, because waiting for retransmissions would double the RTT that the sender
-    /// sees. It is sized only for the loss that the congestion controller has found to be random.
-    Ordered {
-        random_loss: Option<f64>,
-        is_held: bool,
+    /// Packets of a stream, or of a flow that `is_new` and may be a download. Their parity uses only room that the path has.
+    Stream {
+        is_new: bool,
     },
-    /// Pieces of a VPN that carries a call beside a download. They get extra parity, because each retransmission stalls the call.
-    OrderedWithCall,
+    /// Pieces of a download. Their parity is sized only for the loss that the congestion controller has found to be random.
+    Download {
+        random_loss: Option<f64>,
+    },
+    /// Pieces of a download that shares its flow with a stream. They get extra parity, because they are not retransmitted.
+    Mixed,
+}
+
+/// The state of the path when a packet is sent.
+#[derive(Clone, Copy)]
+pub(super) struct PathState {
+    /// The bytes per second that data and parity may take together, if there is a known limit.
+    pub room: Option<f64>,
+    /// Whether the controller is holding datagrams back, or the network queues or drops them.
+    pub is_full: bool,
+    pub packets_per_rtt: f64,
 }
 
 #[derive(Default)]
@@ -64,7 +66,7 @@ struct SizeClass {
 
 impl SizeClass {
     fn parity_bytes(&self) -> f64 {
-        datagram_bytes(self.window.longest() + OVERHEAD_BYTES) as f64
+        datagram_bytes(self.window.longest() + REPAIR_OVERHEAD_BYTES) as f64
     }
 }
 
@@ -75,8 +77,11 @@ pub(super) struct Protector {
     older: (f64, f64),
     latest: (f64, f64),
     loss: f64,
-    pause: Duration,
-    paused_until: Mono,
+    /// The seconds of the path's room that are unused, which is negative if more has been sent, and when that was so.
+    credit: (f64, Mono),
+    /// The ratio of parity to data for the latest large packet.
+    ratio: f64,
+    has_download_until: Mono,
     classes: [SizeClass; 2],
     next_number: u64,
     row: u8,
@@ -92,9 +97,10 @@ impl Protector {
         if lost <= COVERAGE as f64 && !is_peak {
             *latest = (latest.0 + packets, latest.1 + lost);
         }
-        let rate = |(packets, lost): (f64, f64)| if lost < CLEAN_BELOW { 0.0 } else { lost / packets };
+        let rate = |(packets, lost): (f64, f64)| if lost < LOST_MIN { 0.0 } else { lost / packets };
         let sudden = (latest.0.max(LATEST_PACKETS / 2.0), latest.1);
-        if latest.1 >= SUDDEN_LOST && rate(sudden) > 3.0 * rate(*older) {
+        // The estimate restarts from the latest packets if they lose far more.
+        if latest.1 >= 2.0 * LOST_MIN && rate(sudden) > 3.0 * rate(*older) {
             *older = sudden;
         } else if latest.0 >= LATEST_PACKETS {
             let weight = if older.0 > LOSS_MEMORY { 0.5 } else { 1.0 };
@@ -106,44 +112,76 @@ impl Protector {
         self.loss = rate(*older);
     }
 
-    /// Stops the parity of heavy flows, because on a full path it would displace data (RFC 8085 §3.1.11).
-    pub fn pause(&mut self, now: Mono) {
-        if now >= self.paused_until {
-            let has_recurred = now - self.paused_until < PAUSE_MAX;
-            self.pause = if has_recurred { (4 * self.pause).clamp(PAUSE_MIN, PAUSE_MAX) } else { PAUSE_MIN };
-        }
-        self.paused_until = now + self.pause;
+    /// Returns the most packets in a row that parity repairs.
+    pub fn repairable(&self) -> usize {
+        (self.ratio * COVERAGE as f64).ceil() as usize
     }
 
-    fn ratio_for(&self, now: Mono, content: Content, bytes: usize) -> f64 {
-        let is_new = self.counted.settled < KNOWN_FROM;
+    /// Returns whether the packets so far have left some of the path's room unused.
+    pub fn has_credit(&self, now: Mono) -> bool {
+        self.credit.0 + (now - self.credit.1).as_secs_f64() > 0.0
+    }
+
+    pub fn has_download(&self, now: Mono) -> bool {
+        now < self.has_download_until
+    }
+
+    /// Counts a packet of data or parity against the path's room.
+    pub fn on_sent(&mut self, now: Mono, bytes: u64, room: Option<f64>) {
+        let (credit, most) = (self.credit.0 + (now - self.credit.1).as_secs_f64(), BRIEF_WAIT.as_secs_f64());
+        self.credit = (room.map_or(most, |rate| (credit.min(most) - bytes as f64 / rate).max(-most)), now);
+    }
+
+    fn ratio_for(&self, content: Content, bytes: usize, path: PathState, has_room: bool) -> f64 {
+        let is_new = (self.counted.settled as f64) < LOSS_MEMORY;
         let feared = if is_new { self.loss.max(ASSUMED_LOSS) } else { self.loss };
-        let loss = match content {
-            Content::Light { has_message: true } if bytes <= SMALL_MAX_BYTES => feared,
-            Content::Heavy if now < self.paused_until => 0.0,
-            Content::Light { .. } | Content::Heavy => self.loss,
-            Content::Ordered { random_loss: Some(random), is_held } if is_held || !is_new => random.min(self.loss),
-            Content::Ordered { .. } => feared,
-            Content::OrderedWithCall => 3.0 * feared,
-        };
-        (2.0 * loss + MARGIN * loss.sqrt()).min(RATIO_MAX)
+        let ratio = |loss: f64| (2.0 * loss + MARGIN * loss.sqrt()).min(RATIO_MAX);
+        // On a full path parity displaces data. Without it, each loss would stall a download for one RTT.
+        let pays = |loss: f64| loss * path.packets_per_rtt > ratio(loss);
+        ratio(match content {
+            Content::Light { has_message: true } if has_room && bytes < DATA_MIN_BYTES => feared,
+            Content::Light { .. } if has_room => self.loss,
+            Content::Stream { is_new: true } if has_room => feared,
+            Content::Stream { .. } if has_room => self.loss,
+            Content::Download { random_loss } => {
+                let known = random_loss.map_or(self.loss, |random| random.min(self.loss));
+                let loss = if has_room && (is_new || random_loss.is_none()) { feared } else { known };
+                if pays(loss) || (has_room && path.room.is_none()) { loss } else { 0.0 }
+            }
+            Content::Mixed if has_room || pays(self.loss) => 2.0 * feared,
+            Content::Light { .. } | Content::Stream { .. } | Content::Mixed => 0.0,
+        })
     }
 
     /// Wraps the frames from `start` on in a PROTECTED frame, which the next parity covers, if they need that.
-    pub fn protect(&mut self, now: Mono, content: Content, dscp: u8, out: &mut Vec<u8>, start: usize) {
+    pub fn protect(&mut self, now: Mono, content: Content, path: PathState, dscp: u8, out: &mut Vec<u8>, start: usize) {
         let (end, frames) = (out.len(), &out[start..]);
-        let ratio = self.ratio_for(now, content, frames.len());
+        let credit = if path.room.is_some() { self.credit.0 + (now - self.credit.1).as_secs_f64() } else { f64::MAX };
+        if matches!(content, Content::Download { .. } | Content::Mixed) {
+            self.has_download_until = now + SETTLING;
+        }
+        // A download makes room for the parity of light flows.
+        let is_light = matches!(content, Content::Light { .. });
+        let has_room = if is_light { credit > 0.0 || self.has_download(now) } else { credit > 0.0 && !path.is_full };
+        let ratio = self.ratio_for(content, frames.len(), path, has_room);
+        // Small packets get separate parity, because parity is as long as the longest packet that it covers.
+        let is_large = frames.len() >= DATA_MIN_BYTES;
+        self.ratio = if is_large { ratio } else { self.ratio };
         if ratio == 0.0 {
             return;
         }
-        let class = &mut self.classes[usize::from(frames.len() > SMALL_MAX_BYTES)];
+        let class = &mut self.classes[usize::from(is_large)];
         class.window.push(now, self.next_number, frames);
         class.owed += ratio * datagram_bytes(frames.len()) as f64;
-        // Wait longer while a download is held back by a full path, because early parity would displace much of its data.
-        let delay =
-            if matches!(content, Content::Ordered { is_held: true, .. }) { 4 * PARITY_DELAY } else { PARITY_DELAY };
-        class.due = if class.owed >= class.parity_bytes() { Some(now) } else { class.due.or(Some(now + delay)) };
-        class.is_light = matches!(content, Content::Light { .. });
+        // Parity that has not been earned yet needs ample room, because at a low rate there is one for each packet.
+        let is_early =
+            is_light || matches!(content, Content::Mixed) || (2.0 * credit > BRIEF_WAIT.as_secs_f64() && !path.is_full);
+        class.due = if class.owed >= class.parity_bytes() {
+            Some(now)
+        } else {
+            class.due.or(is_early.then(|| now + BRIEF_WAIT / 2))
+        };
+        class.is_light = is_light;
         class.dscp = dscp;
         Frame::Protected { number: self.next_number as u32, frames: &[] }.encode(out);
         out[start..].rotate_left(end - start);

@@ -1,22 +1,22 @@
 //! Puts the received pieces of each sequence in order, and joins them to datagrams.
 
 use super::{
+    BRIEF_WAIT, MEMORY,
+    behaviour::Order,
     inbox::Arrival,
-    sequences::{MEMORY_MAX_BYTES, PERSISTENCE_MAX},
+    sequences::{MEMORY_MAX_BYTES, PERSISTENCE_MAX, SEQUENCES_MAX, persistence},
 };
-use crate::packet::frame::Piece;
+use crate::{congestion::TIMER, iptun::parity::COVERAGE, packet::frame::Piece};
 use arctic_core::model::Mono;
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, VecDeque},
+    time::Duration,
+};
 
-/// A sequence is forgotten long after its sender has left it. The limit covers all that a sender can begin in that time.
-const IDLE_MAX: Duration = PERSISTENCE_MAX.saturating_mul(4);
-const SEQUENCES_MAX: usize = 16_384;
-const DATAGRAM_MAX_BYTES: usize = u16::MAX as usize;
 /// The pieces that have waited behind a gap are delivered in up to this many steps, each of at least this many pieces. A single
 /// burst would overflow the receiver's socket.
 const STEPS_MAX: usize = 64;
 const STEP_MIN_PIECES: usize = 3;
-const STEP: Duration = Duration::from_millis(1);
 
 struct Held {
     data: Vec<u8>,
@@ -32,8 +32,33 @@ impl Held {
     }
 }
 
+/// Consecutive pieces of one datagram.
+struct Run {
+    numbers: std::ops::Range<u64>,
+    data: Vec<u8>,
+    is_first: bool,
+    is_last: bool,
+    arrival: Arrival,
+}
+
+impl Run {
+    fn of(Piece { number, is_first, is_last, data, .. }: Piece<'_>, arrival: Arrival) -> Self {
+        Self { numbers: number..number + 1, data: data.to_vec(), is_first, is_last, arrival }
+    }
+
+    fn precedes(&self, number: u64, is_first: bool, bytes: usize) -> bool {
+        self.numbers.end == number && !self.is_last && !is_first && self.data.len() + bytes <= u16::MAX.into()
+    }
+
+    fn extend(&mut self, end: u64, data: &[u8], is_last: bool, arrival: Arrival) {
+        self.data.extend_from_slice(data);
+        (self.numbers.end, self.is_last, self.arrival) = (end, is_last, self.arrival.or(arrival));
+    }
+}
+
 #[derive(Default)]
 struct Sequence {
+    is_brief: bool,
     next: u64,
     held: BTreeMap<u64, Held>,
     held_bytes: usize,
@@ -41,33 +66,41 @@ struct Sequence {
     step_pieces: usize,
     credit: usize,
     step_ends: Mono,
-    /// The pieces so far of the next datagram.
-    begun: Option<(Vec<u8>, Arrival)>,
+    /// The latest incomplete datagrams. In a brief sequence, a piece that has missed its turn can still complete one.
+    begun: VecDeque<Run>,
     used_at: Mono,
 }
 
 impl Sequence {
     fn memory(&self) -> usize {
-        self.held_bytes + self.begun.as_ref().map_or(0, |(bytes, _)| bytes.len())
+        self.held_bytes + self.begun.iter().map(|run| run.data.len()).sum::<usize>()
     }
 
     fn join(&mut self, piece: Piece<'_>, arrival: Arrival, deliver: &mut impl FnMut(&[u8], Arrival)) {
-        let begun = self.begun.take().filter(|_| piece.number == self.next);
-        self.next = piece.number + 1;
+        self.next = self.next.max(piece.number + 1);
+        let arrival = Arrival { order: Some(if self.is_brief { Order::Brief } else { Order::Reliable }), ..arrival };
         if piece.is_first && piece.is_last {
             return deliver(piece.data, arrival);
         }
-        let begun = if piece.is_first { Some((vec![], arrival)) } else { begun };
-        let Some((mut bytes, before)) = begun.filter(|(bytes, _)| bytes.len() + piece.data.len() <= DATAGRAM_MAX_BYTES)
-        else {
-            return;
+        let before = self.begun.iter().rposition(|run| run.precedes(piece.number, piece.is_first, piece.data.len()));
+        let mut run = match before.and_then(|at| self.begun.remove(at)) {
+            Some(mut run) => {
+                run.extend(piece.number + 1, piece.data, piece.is_last, arrival);
+                run
+            }
+            None => Run::of(piece, arrival),
         };
-        bytes.extend_from_slice(piece.data);
-        if piece.is_last {
-            deliver(&bytes, before.or(arrival));
-        } else {
-            self.begun = Some((bytes, before.or(arrival)));
+        let after = self.begun.iter().position(|rest| run.precedes(rest.numbers.start, rest.is_first, rest.data.len()));
+        if let Some(rest) = after.and_then(|at| self.begun.remove(at)) {
+            run.extend(rest.numbers.end, &rest.data, rest.is_last, rest.arrival);
         }
+        if run.is_first && run.is_last {
+            return deliver(&run.data, run.arrival);
+        }
+        if self.begun.len() >= if self.is_brief { COVERAGE as usize } else { 1 } {
+            self.begun.pop_front();
+        }
+        self.begun.push_back(run);
     }
 
     /// Delivers the held pieces that are next in order or have timed out, or all if `is_forced`. Returns when to call it again.
@@ -75,20 +108,24 @@ impl Sequence {
         self.step_pieces = if self.held.is_empty() { 0 } else { self.step_pieces.max(self.held.len() / STEPS_MAX) };
         if now >= self.step_ends {
             self.credit = self.step_pieces.max(STEP_MIN_PIECES);
-            self.step_ends = now + STEP;
+            self.step_ends = now + TIMER;
         }
         loop {
             let first = self.held.first_entry()?;
             if !is_forced && *first.key() != self.next && now < first.get().until {
                 return Some(first.get().until);
-            } else if !is_forced && self.credit == 0 {
+            } else if !is_forced && !self.is_brief && self.credit == 0 {
                 return Some(self.step_ends);
             }
             self.credit = self.credit.saturating_sub(1);
             let (number, held) = first.remove_entry();
             self.held_bytes -= held.memory();
             let Held { data, is_first, is_last, arrival, .. } = held;
-            self.join(Piece { sequence: 0, number, is_first, is_last, data: &data }, arrival, deliver);
+            self.join(
+                Piece { sequence: 0, number, is_brief: self.is_brief, is_first, is_last, data: &data },
+                arrival,
+                deliver,
+            );
         }
     }
 }
@@ -101,7 +138,7 @@ pub(super) struct Resequencer {
     pub bytes: usize,
     /// Whether the host has no memory for further pieces that would have to wait.
     pub is_short: bool,
-    /// How long a piece waits for those before it.
+    /// How long a piece of a download waits for those before it.
     pub gap_timeout: Duration,
     pub due: Option<Mono>,
     swept_at: Mono,
@@ -110,23 +147,33 @@ pub(super) struct Resequencer {
 impl Resequencer {
     pub fn push(&mut self, now: Mono, piece: Piece<'_>, arrival: Arrival, mut deliver: impl FnMut(&[u8], Arrival)) {
         let is_full = self.is_short || self.bytes >= MEMORY_MAX_BYTES;
+        // A sequence is forgotten long after its sender has left it. The limit covers all that a sender can begin in that time.
+        let most = SEQUENCES_MAX * MEMORY.div_duration_f32(persistence(Duration::ZERO)) as usize;
         if !self.sequences.contains_key(&piece.sequence)
-            && (piece.sequence < self.forgotten_to || self.sequences.len() >= SEQUENCES_MAX)
+            && (piece.sequence < self.forgotten_to || self.sequences.len() >= most)
         {
             return;
         }
-        let sequence = self.sequences.entry(piece.sequence).or_default();
-        if piece.number < sequence.next || sequence.held.contains_key(&piece.number) {
+        let sequence = self
+            .sequences
+            .entry(piece.sequence)
+            .or_insert_with(|| Sequence { is_brief: piece.is_brief, ..Sequence::default() });
+        // A brief piece is sent only once, so a late one is no duplicate.
+        if (piece.number < sequence.next && !sequence.is_brief) || sequence.held.contains_key(&piece.number) {
             return;
         }
         sequence.used_at = now;
         self.bytes -= sequence.memory();
-        if piece.number == sequence.next {
+        if piece.number <= sequence.next {
             sequence.join(piece, arrival, &mut deliver);
         } else {
+            let wait = match sequence.is_brief {
+                true if arrival.has_parity => BRIEF_WAIT,
+                true => Duration::ZERO,
+                false => self.gap_timeout,
+            };
             // Take over the deadline of the next held piece, so that filling part of a gap does not extend the wait.
-            let until =
-                sequence.held.range(piece.number..).next().map_or(now + self.gap_timeout, |(_, later)| later.until);
+            let until = sequence.held.range(piece.number..).next().map_or(now + wait, |(_, later)| later.until);
             let held =
                 Held { data: piece.data.to_vec(), is_first: piece.is_first, is_last: piece.is_last, arrival, until };
             sequence.held_bytes += held.memory();
@@ -134,7 +181,9 @@ impl Resequencer {
             sequence.credit += 1;
         }
         let due = sequence.release(now, is_full, &mut deliver);
-        sequence.begun.take_if(|_| self.bytes >= MEMORY_MAX_BYTES);
+        if self.bytes >= MEMORY_MAX_BYTES {
+            sequence.begun.clear();
+        }
         self.due = self.due.into_iter().chain(due).min();
         self.bytes += sequence.memory();
     }
@@ -145,7 +194,7 @@ impl Resequencer {
         }
         self.swept_at = now;
         self.due = self.sequences.values_mut().filter_map(|sequence| sequence.release(now, false, &mut deliver)).min();
-        let forgotten = self.sequences.extract_if(.., |_, sequence| now - sequence.used_at > IDLE_MAX);
+        let forgotten = self.sequences.extract_if(.., |_, sequence| now - sequence.used_at > MEMORY);
         self.forgotten_to = forgotten.fold(self.forgotten_to, |to, (id, _)| to.max(id + 1));
         self.bytes = self.sequences.values().map(Sequence::memory).sum();
     }
@@ -155,7 +204,7 @@ impl Resequencer {
 mod tests {
     use super::*;
 
-    /// Pushes a piece whose only byte is its number, and returns what that delivers.
+    /// Pushes a piece whose only byte is its number, and returns what that delivers. Sequence 9 is brief.
     fn push(to: &mut Resequencer, ms: u64, sequence: u64, number: u8, [is_first, is_last]: [bool; 2]) -> Vec<Vec<u8>> {
         let (now, mut delivered) = (Mono::from_ms(ms), vec![]);
         let mut deliver = |datagram: &[u8], _| delivered.push(datagram.to_vec());
@@ -163,30 +212,40 @@ mod tests {
         to.handle_timeout(now, &mut deliver);
         to.push(
             now,
-            Piece { sequence, number: number.into(), is_first, is_last, data: &[number] },
-            Arrival::default(),
+            Piece { sequence, number: number.into(), is_brief: sequence == 9, is_first, is_last, data: &[number] },
+            Arrival { has_parity: true, ..Arrival::default() },
             deliver,
         );
         delivered
     }
 
-    const WHOLE: [bool; 2] = [true; 2];
+    #[test]
+    fn a_brief_sequence_skips_a_gap_soon_and_still_delivers_what_comes_late() {
+        let to = &mut Resequencer::default();
+        for (number, ends) in [(1, [true, false]), (3, [false, true]), (4, [true; 2])] {
+            assert!(push(to, 0, 9, number, ends).is_empty());
+        }
+        assert_eq!(push(to, 20, 9, 5, [true; 2]), [[4], [5]]);
+        assert_eq!(push(to, 30, 9, 0, [true; 2]), [[0]]);
+        assert_eq!(push(to, 30, 9, 2, [false; 2]), [[1, 2, 3]]);
+        assert_eq!(to.bytes, 0);
+    }
 
     #[test]
     fn a_gap_holds_up_only_its_own_sequence_and_nothing_arrives_twice() {
         let to = &mut Resequencer::default();
-        assert!(push(to, 0, 1, 1, WHOLE).is_empty());
-        assert_eq!(push(to, 0, 2, 0, WHOLE), [[0]]);
-        assert_eq!(push(to, 100, 1, 0, WHOLE), [[0], [1]]);
-        assert!([200, 60_000].iter().all(|ms| push(to, *ms, 1, 0, WHOLE).is_empty()));
+        assert!(push(to, 0, 1, 1, [true; 2]).is_empty());
+        assert_eq!(push(to, 0, 2, 0, [true; 2]), [[0]]);
+        assert_eq!(push(to, 100, 1, 0, [true; 2]), [[0], [1]]);
+        assert!([200, 60_000].iter().all(|ms| push(to, *ms, 1, 0, [true; 2]).is_empty()));
         assert_eq!((to.bytes, to.sequences.len()), (0, 0));
     }
 
     #[test]
     fn a_filled_gap_does_not_release_everything_at_once() {
         let to = &mut Resequencer::default();
-        (1..200).for_each(|number| assert!(push(to, number.into(), 1, number, WHOLE).is_empty()));
-        let steps = Vec::from_iter((200..270).map(|ms| push(to, ms, 1, 0, WHOLE).len()));
+        (1..200).for_each(|number| assert!(push(to, number.into(), 1, number, [true; 2]).is_empty()));
+        let steps = Vec::from_iter((200..270).map(|ms| push(to, ms, 1, 0, [true; 2]).len()));
         assert!(steps.iter().all(|count| *count < 10) && steps.iter().sum::<usize>() == 200, "{steps:?}");
     }
 
@@ -199,6 +258,6 @@ mod tests {
         assert_eq!(to.due, Some(Mono::from_ms(500)));
         assert_eq!(push(to, 500, 1, 5, [false, true]), [[4, 5]]);
         to.is_short = true;
-        assert_eq!(push(to, 500, 1, 9, WHOLE), [[9]]);
+        assert_eq!(push(to, 500, 1, 9, [true; 2]), [[9]]);
     }
 }

@@ -1,8 +1,9 @@
-//! Numbers the packets of downloads, and keeps them for retransmission (docs/internals/transport.md).
+//! Numbers the packets of ordered flows, and keeps those of downloads for retransmission (docs/internals/transport.md).
 //!
 //! Each flow has a *sequence* of its own, so that it never waits for another's gap. Its packets are cut into *pieces* that
-//! fill the session's packets. If a piece is given up, the flow goes on in a new sequence, which has no gap.
+//! fill the session's packets. If a piece is given up or the order changes, the flow goes on in a new sequence, which has no gap.
 
+use super::{behaviour::Order, exchanges::ExchangeId};
 use crate::packet::frame::{Frame, Piece, stream_overhead};
 use arctic_core::model::Mono;
 use std::{
@@ -11,7 +12,7 @@ use std::{
 };
 
 /// The limits on sequences and on their memory. Beyond them, packets are sent like other datagrams, without retransmission.
-const SEQUENCES_MAX: usize = 256;
+pub(super) const SEQUENCES_MAX: usize = 256;
 pub(super) const MEMORY_MAX_BYTES: usize = 32 << 20;
 /// A packet is not cut to fill less room than this.
 const PIECE_MIN_BYTES: usize = 64;
@@ -24,6 +25,7 @@ pub(super) fn persistence(round_trip: Duration) -> Duration {
 
 struct Sequence {
     id: u64,
+    order: Order,
     next: u64,
     /// When its latest piece expires.
     expires: Mono,
@@ -33,6 +35,8 @@ struct Sequence {
 #[derive(Clone, Copy)]
 pub(super) struct Origin {
     pub flow: u64,
+    pub exchange: ExchangeId,
+    pub order: Order,
     pub tos: u8,
     pub avoids_metered: bool,
     pub expires: Mono,
@@ -40,6 +44,7 @@ pub(super) struct Origin {
 
 pub(super) struct Unacked {
     pub origin: Origin,
+    /// The frame, which is empty if it is not retransmitted.
     pub frame: Vec<u8>,
     /// Whether the piece waits to be sent again.
     pub is_due: bool,
@@ -63,11 +68,6 @@ impl Sequences {
         self.by_flow.contains_key(&flow)
     }
 
-    /// Returns the number of pieces since the oldest one that is not acknowledged.
-    pub fn span(&self) -> usize {
-        self.pieces.len()
-    }
-
     pub fn admits(&self, flow: u64) -> bool {
         self.bytes < MEMORY_MAX_BYTES && (self.by_flow.len() < SEQUENCES_MAX || self.has(flow))
     }
@@ -81,21 +81,28 @@ impl Sequences {
         room: usize,
         out: &mut Vec<u8>,
     ) -> Option<(u64, usize)> {
-        let Sequence { id, next, expires } = self.by_flow.entry(origin.flow).or_insert_with(|| {
+        let mut begin = || {
             self.last_id += 1;
-            Sequence { id: self.last_id, next: 0, expires: origin.expires }
-        });
-        let (start, rest) = (out.len(), &packet[offset..]);
-        let data = &rest[..rest.len().min(room.checked_sub(start + stream_overhead(*id, *next))?)];
+            Sequence { id: self.last_id, order: origin.order, next: 0, expires: origin.expires }
+        };
+        let sequence = self.by_flow.entry(origin.flow).or_insert_with(&mut begin);
+        if sequence.order != origin.order {
+            *sequence = begin();
+        }
+        let (Sequence { id, next, expires, .. }, is_brief) = (sequence, origin.order == Order::Brief);
+        let (start, rest, room) = (out.len(), &packet[offset..], room.checked_sub(stream_overhead(*id, *next))?);
+        let data = &rest[..rest.len().min(room.checked_sub(start)?)];
         let (is_first, is_last) = (offset == 0, data.len() == rest.len());
-        if !is_last && data.len() < PIECE_MIN_BYTES {
+        // Without retransmission, a packet that is cut is twice as likely to be lost.
+        if !is_last && (data.len() < PIECE_MIN_BYTES || (is_brief && packet.len() <= room)) {
             return None;
         }
-        Frame::Piece(Piece { sequence: *id, number: *next, is_first, is_last, data }).encode(out);
+        Frame::Piece(Piece { sequence: *id, number: *next, is_brief, is_first, is_last, data }).encode(out);
         *next += 1;
         *expires = origin.expires.max(*expires);
-        self.bytes += out.len() - start;
-        self.pieces.push_back(Some(Unacked { origin, frame: out[start..].to_vec(), is_due: false, sequence: *id }));
+        let frame = if is_brief { vec![] } else { out[start..].to_vec() };
+        self.bytes += frame.len();
+        self.pieces.push_back(Some(Unacked { origin, frame, is_due: false, sequence: *id }));
         Some((self.base + self.pieces.len() as u64 - 1, data.len()))
     }
 
@@ -113,13 +120,16 @@ impl Sequences {
     }
 
     pub fn on_lost(&mut self, index: u64) {
-        if self.get(index).is_some_and(|piece| !std::mem::replace(&mut piece.is_due, true)) {
+        if self.get(index).is_some_and(|piece| piece.origin.order == Order::Brief) {
+            self.remove(index);
+        } else if self.get(index).is_some_and(|piece| !std::mem::replace(&mut piece.is_due, true)) {
             self.lost.push(index);
         }
     }
 
     fn give_up(&mut self, index: u64) {
         if let Some(Unacked { origin, sequence, .. }) = self.remove(index)
+            && origin.order == Order::Reliable
             && self.by_flow.get(&origin.flow).is_some_and(|current| current.id == sequence)
         {
             self.by_flow.remove(&origin.flow);

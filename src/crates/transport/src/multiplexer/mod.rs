@@ -364,6 +364,7 @@ impl Multiplexer {
         {
             self.spaces[path].retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
         }
+        self.judge_loss(now, path, &report.lost, report.lost_packets.len());
         for frame in &report.lost {
             self.retransmit(*frame);
         }

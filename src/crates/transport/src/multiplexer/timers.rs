@@ -79,7 +79,10 @@ impl Multiplexer {
                 space.sent_packets.on_parity_sent(base, data.into(), 0);
             }
             match space.sent_packets.oldest().map(<[SentFrame]>::to_vec) {
-                Some(frames) => frames.into_iter().for_each(|frame| self.retransmit(frame)),
+                Some(frames) => {
+                    self.judge_loss(now, path, &frames, usize::MAX);
+                    frames.into_iter().for_each(|frame| self.retransmit(frame));
+                }
                 None => {
                     space.mtu.on_datagram_timeout();
                     space.ping_due = true;

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-pub(super) const PERIOD: Duration = Duration::from_millis(500);
+pub(crate) const PERIOD: Duration = Duration::from_millis(500);
 /// A call counts for this many periods after its last packet, which bridges the pauses of a speaker.
 const CALL_PERIODS: u64 = 10;
 /// An uplink counts as crowded (overloaded by several peers) until this many periods after it last had several transfers.

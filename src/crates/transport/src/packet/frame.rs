@@ -73,6 +73,8 @@ pub(crate) struct Fragment<'a> {
 pub(crate) struct Piece<'a> {
     pub sequence: u64,
     pub number: u64,
+    /// Whether the piece is never retransmitted, so that later ones wait for it only briefly.
+    pub is_brief: bool,
     pub is_first: bool,
     pub is_last: bool,
     pub data: &'a [u8],
@@ -159,6 +161,7 @@ const COPY: u8 = 19;
 const CROWDED: u8 = 20;
 const PIECE: u8 = 21;
 const LATEST: u8 = 22;
+const BRIEF_PIECE: u8 = 23;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -168,6 +171,9 @@ pub(crate) const STREAM_OVERHEAD_BYTES: usize = 1 + 9 + 9 + 2;
 /// The maximum sizes of the headers of DATAGRAM and FRAGMENT frames.
 pub(crate) const DATAGRAM_OVERHEAD_BYTES: usize = 1 + 2;
 pub(crate) const FRAGMENT_OVERHEAD_BYTES: usize = 1 + 5 + 2 + 2;
+pub(crate) const COPY_OVERHEAD_BYTES: usize = 1 + 9 + 1;
+/// How much longer a REPAIR frame can be than the frames that it covers.
+pub(crate) const REPAIR_OVERHEAD_BYTES: usize = 11;
 /// The most parts of a datagram, which is enough for the largest IP packet.
 pub(crate) const FRAGMENTS_MAX: u8 = 64;
 
@@ -195,9 +201,9 @@ impl Frame<'_> {
         match self {
             Frame::Ping => out.push(PING),
             Frame::Latest(number) => put_all(out, LATEST, &[*number]),
-            Frame::Piece(Piece { sequence, number, is_first, is_last, data }) => {
+            Frame::Piece(Piece { sequence, number, is_brief, is_first, is_last, data }) => {
                 let length = 4 * data.len() as u64 + 2 * u64::from(*is_first) + u64::from(*is_last);
-                put_all(out, PIECE, &[*sequence, *number, length]);
+                put_all(out, if *is_brief { BRIEF_PIECE } else { PIECE }, &[*sequence, *number, length]);
                 out.extend_from_slice(data);
             }
             Frame::Crowded => out.push(CROWDED),
@@ -278,7 +284,8 @@ pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         frames.push(match kind {
             PING => Frame::Ping,
             CROWDED => Frame::Crowded,
-            PIECE => Frame::Piece(take_piece(input)?),
+            PIECE => Frame::Piece(take_piece(input, false)?),
+            BRIEF_PIECE => Frame::Piece(take_piece(input, true)?),
             LATEST => Frame::Latest(take(input)?),
             COPY => Frame::Copy { number: take(input)?, path: take_bytes(input, 1)?[0], frames: std::mem::take(input) },
             UPLINKS => Frame::Uplinks(take_uplinks(input)?),
@@ -329,15 +336,16 @@ pub(crate) fn decode_padded(mut input: &[u8]) -> impl Iterator<Item = Frame<'_>>
     std::iter::from_fn(move || match *input.split_off_first()? {
         DATAGRAM => take_counted(&mut input).ok().map(Frame::Datagram),
         FRAGMENT => take_fragment(&mut input).ok().map(Frame::Fragment),
-        PIECE => take_piece(&mut input).ok().map(Frame::Piece),
+        PIECE => take_piece(&mut input, false).ok().map(Frame::Piece),
+        BRIEF_PIECE => take_piece(&mut input, true).ok().map(Frame::Piece),
         _ => None,
     })
 }
 
-fn take_piece<'a>(input: &mut &'a [u8]) -> Result<Piece<'a>, FrameError> {
+fn take_piece<'a>(input: &mut &'a [u8], is_brief: bool) -> Result<Piece<'a>, FrameError> {
     let (sequence, number, length) = (take(input)?, take(input)?, take(input)?);
     let data = take_bytes(input, usize::try_from(length / 4).map_err(|_| FrameError::Number)?)?;
-    Ok(Piece { sequence, number, is_first: length & 2 != 0, is_last: length & 1 != 0, data })
+    Ok(Piece { sequence, number, is_brief, is_first: length & 2 != 0, is_last: length & 1 != 0, data })
 }
 
 fn take_fragment<'a>(input: &mut &'a [u8]) -> Result<Fragment<'a>, FrameError> {

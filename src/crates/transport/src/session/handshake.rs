@@ -69,11 +69,20 @@ pub(super) struct Hello {
     pub keeps_previous: bool,
     /// Whether the sender understands the frames PIECE and LATEST, which version 0.3.0 does not.
     pub has_extensions: bool,
+    /// Whether the sender understands the frame BRIEF_PIECE, which version 0.5.0 does not.
+    pub has_brief_pieces: bool,
 }
 
 impl Hello {
     fn encode(&self) -> Vec<u8> {
-        let flags = [self.aes, self.parity, self.keeps_previous, self.receiver.is_some(), self.has_extensions];
+        let flags = [
+            self.aes,
+            self.parity,
+            self.keeps_previous,
+            self.receiver.is_some(),
+            self.has_extensions,
+            self.has_brief_pieces,
+        ];
         let mut out = vec![flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set))];
         out.extend(self.index.to_be_bytes());
         for tag in std::iter::once(self.sender).chain(self.receiver) {
@@ -84,10 +93,11 @@ impl Hello {
 
     fn decode(mut input: &[u8]) -> Option<Self> {
         let ([flags], index) = (take(&mut input)?, u32::from_be_bytes(take(&mut input)?));
-        let [aes, parity, keeps_previous, has_receiver, has_extensions] = [1, 2, 4, 8, 16].map(|bit| flags & bit != 0);
+        let [aes, parity, keeps_previous, has_receiver, has_extensions, has_brief_pieces] =
+            [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
         let mut tag = || Some(Tag { instance: Instance(take(&mut input)?), random: take(&mut input)? });
         let (sender, receiver) = (tag()?, if has_receiver { Some(tag()?) } else { None });
-        Some(Self { index, sender, receiver, aes, parity, keeps_previous, has_extensions })
+        Some(Self { index, sender, receiver, aes, parity, keeps_previous, has_extensions, has_brief_pieces })
     }
 }
 

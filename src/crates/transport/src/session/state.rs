@@ -145,7 +145,7 @@ impl Session {
             self.peer = Some(phase.hello);
             self.multiplexer.set_parity(facts.identity.parity && phase.hello.parity);
             if phase.hello.has_extensions {
-                self.multiplexer.use_extensions(facts.identity.shows_dscp);
+                self.multiplexer.use_extensions(facts.identity.shows_dscp, phase.hello.has_brief_pieces);
             }
             self.paths.on_established(now, facts);
         }

@@ -83,6 +83,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         let (target, client, to) = (flow.ends.target, flow.ends.client.ip(), Destination::tcp(flow.ends.destination));
         let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
+        let reason = flow.reason.map(String::from);
+        let (treatment, reason) = if flow.state == FlowState::Open { (reason, None) } else { (None, reason) };
         FlowView {
             id: format!("{}-{}", r.node().start_id(), flow.number),
             service_id: flow.ends.service,
@@ -101,7 +103,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             rtt_ms: flow.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
             started_at: flow.started_at,
             ended_at: flow.ended_at,
-            reason: rule.flatten().or(flow.reason.map(Into::into)),
+            reason: rule.flatten().or(reason),
+            treatment,
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();

@@ -236,6 +236,8 @@ view! {
         ended_at: Option<UnixTime>,
         /// Reason why the flow ended or was refused
         reason: Option<String>,
+        /// How the IP tunnel treats an open flow: download, stream, call or messages
+        treatment: Option<String>,
     }
 
     pub struct FlowListView => FlowList {

@@ -33,6 +33,7 @@ const FLOW: Noun<Flow> = Noun {
         // For a flow that ended or was refused, shows the reason, which implies the state.
         Column::new("STATE", key!(Flow.state), |flow, _, _| or_else(&flow.reason, &flow.state)),
         Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
+        Column::new("TREATMENT", key!(Flow.treatment), cell_plain),
         Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
         Column::wide("TARGET", key!(Flow.target_peer_name), cell_plain),
         Column::wide("RTT", key!(Flow.rtt_ms), cell_rtt),
@@ -158,6 +159,7 @@ mod tests {
         ended["reason"] = json!("closed");
         ended["bytes_to_source"] = json!(1_234_567);
         let mut ping = ended.clone();
+        ping["treatment"] = json!("messages");
         ping["protocol"] = json!("icmpv6");
         ping["client"] = json!("[fd91::2]:4711");
         ping["destination"] = json!("[fd92::10]:0");

@@ -168,7 +168,15 @@ impl LowDelay {
         let rate = if self.is_draining { DRAIN_GAIN * self.rate } else { self.rate };
         let flight = WINDOW_GAIN * (reading.rtt + 2.0 * reading.rtt_deviation) + WINDOW_QUEUE;
         let window = self.rate * flight + 3.0 * PACKET_BYTES;
-        Limits { rate, target: f64::MAX, window, bound: f64::MAX, burst: rate * CATCH_UP, only_bursts: false }
+        Limits {
+            rate,
+            target: f64::MAX,
+            window,
+            bound: f64::MAX,
+            burst: rate * CATCH_UP,
+            pause: Duration::ZERO,
+            only_bursts: false,
+        }
     }
 
     /// Stops draining once the queue should be empty. Returns true if it has just stopped, so that the caller updates the pacer.

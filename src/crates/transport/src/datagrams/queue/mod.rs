@@ -3,8 +3,10 @@
 mod packing;
 
 use super::{
+    BRIEF_WAIT, DELAY_MAX, INTERVAL, SHORT_QUEUE,
+    behaviour::Kind,
     copies::Copies,
-    flows::{Allowance, CodelParams, Flow, FlowKey},
+    flows::{Allowance, CodelParams, Flow, FlowKey, LIGHT_BURST},
     live::Rate,
     load::{Load, Totals},
     repair::{Protector, Repairer},
@@ -18,20 +20,18 @@ use crate::{
     packet::{MTU_BYTES, loss::SentFrames},
 };
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, time::Duration};
+use std::collections::VecDeque;
 
-/// The bounds of CoDel's target. Between them it is half of the RTT, which a CUBIC sender needs to keep the path full.
-const TARGET_MIN: Duration = Duration::from_millis(10);
-const TARGET_MAX: Duration = Duration::from_millis(150);
-const INTERVAL_MIN: Duration = Duration::from_millis(100);
-/// How far light flows may run ahead of the pacer, which bounds how long they can keep streams waiting.
-const OVERDRAFT_MAX: Duration = Duration::from_millis(250);
 /// Live flows may send this many bytes for each byte of the streams.
 const LIVE_WEIGHT: u64 = 9;
+
 /// The lists of flows, in the order in which they are served.
-const LIGHT: usize = 0;
-const LIVE: usize = 1;
-const HEAVY: usize = 2;
+#[derive(Clone, Copy, PartialEq)]
+enum Rank {
+    Light,
+    Live,
+    Heavy,
+}
 
 /// The datagram flows that wait for one path, and the state with which that path sends and repairs datagrams.
 #[derive(Default)]
@@ -74,18 +74,21 @@ impl DatagramQueue {
         if let Some(packet) = flow.packets.back().filter(|_| flow.listed_on & (1 << path.0) == 0) {
             flow.listed_on |= 1 << path.0;
             flow.turn_bytes = 0;
-            let rank =
-                if flow.allowance.is_left(packet.queued_at) { LIGHT } else { self.rank_of(packet.queued_at, flow) };
-            self.lists[rank].push_back(key, flow.class);
+            let rank = if flow.allowance.is_left(packet.queued_at) {
+                Rank::Light
+            } else {
+                self.rank_of(packet.queued_at, flow)
+            };
+            self.lists[rank as usize].push_back(key, flow.class);
         }
     }
 
     /// Returns the list for a flow that is busy.
-    fn rank_of(&self, now: Mono, flow: &Flow) -> usize {
+    fn rank_of(&self, now: Mono, flow: &Flow) -> Rank {
         match flow.is_live {
-            _ if self.load.spares(now, flow) => LIGHT,
-            true => LIVE,
-            false => HEAVY,
+            _ if self.load.spares(now, flow) => Rank::Light,
+            true => Rank::Live,
+            false => Rank::Heavy,
         }
     }
 
@@ -94,11 +97,14 @@ impl DatagramQueue {
     }
 
     pub(super) fn busy_flows(&self) -> usize {
-        self.lists[LIVE].len() + self.lists[HEAVY].len()
+        self.lists[Rank::Live as usize].len() + self.lists[Rank::Heavy as usize].len()
     }
 
     fn has_packets(&self) -> bool {
-        !self.lists[LIGHT].is_empty() || self.busy_flows() > 0 || !self.fragments.is_empty() || !self.lost.is_empty()
+        !self.lists[Rank::Light as usize].is_empty()
+            || self.busy_flows() > 0
+            || !self.fragments.is_empty()
+            || !self.lost.is_empty()
     }
 
     pub fn has_work(&self, now: Mono) -> bool {
@@ -111,6 +117,10 @@ impl DatagramQueue {
 
     pub fn is_overloaded(&self, now: Mono) -> bool {
         self.load.is_overloaded(now)
+    }
+
+    pub(super) fn repairable(&self) -> usize {
+        self.protector.repairable()
     }
 
     /// Drops unsent fragments and pending parity after an outage. If the path has new addresses (`is_new`), resets `load` too.
@@ -131,17 +141,12 @@ impl Space {
     pub(crate) fn measure_load(&mut self, now: Mono) {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
-        self.datagram_queue.load.on_ack(
-            totals,
-            rtt.min(),
-            self.congestion.queue_delay(),
-            self.congestion.cross_traffic().has_call,
-        );
-        self.datagram_queue.load.delay = rtt.smoothed().saturating_sub(rtt.min());
-        self.datagram_queue.protector.on_ack(counts, self.datagram_queue.load.is_peak());
-        if self.datagram_queue.is_overloaded(now) {
-            self.datagram_queue.protector.pause(now);
-        }
+        self.datagram_queue.load.on_ack(totals, &self.congestion);
+        let DatagramQueue { load, protector, .. } = &mut self.datagram_queue;
+        load.delay = rtt.smoothed().saturating_sub(rtt.min());
+        // A download's bursts overflow a short queue before the smoothed RTT shows them.
+        let latest = if protector.has_download(now) { rtt.latest().saturating_sub(rtt.min()) } else { load.delay };
+        protector.on_ack(counts, load.is_peak(latest) || load.is_overloaded(now));
     }
 
     /// Returns when datagrams or their parity can next be sent.
@@ -157,7 +162,15 @@ impl Space {
 
     fn codel_params(&self) -> CodelParams {
         let rtt = self.round_trip();
-        CodelParams { target: (rtt / 2).clamp(TARGET_MIN, TARGET_MAX), interval: (3 * rtt).max(INTERVAL_MIN) }
+        // On a slow path, a packet waits for the one or two before it without any congestion (RFC 8289 §4.3).
+        let packets = 2 * self.datagram_queue.load.packet_time;
+        // A CUBIC sender needs half of the RTT to keep the path full.
+        let target = (rtt / 2).max(packets).clamp(2 * SHORT_QUEUE, DELAY_MAX);
+        CodelParams {
+            target,
+            mixed_target: target.min((2 * BRIEF_WAIT).max(packets)),
+            interval: (3 * rtt).max(INTERVAL),
+        }
     }
 }
 
@@ -175,22 +188,28 @@ impl Multiplexer {
             let space = &self.spaces[path];
             let (has_rival, is_free) = (self.has_work(space), self.has_free_datagrams(now, space));
             let codel = (!is_free).then(|| space.codel_params());
-            let may_overdraw = is_free || space.congestion.next_send() <= now + OVERDRAFT_MAX;
+            let may_overdraw = is_free || space.congestion.next_send() <= now + LIGHT_BURST;
             let queue = &mut self.spaces[path].datagram_queue;
             let parity = queue.protector.due().filter(|(due, _)| *due <= now);
-            let is_light = (!queue.lists[LIGHT].is_empty() || parity.is_some_and(|(_, is_light)| is_light))
+            let is_light = (!queue.lists[Rank::Light as usize].is_empty()
+                || parity.is_some_and(|(_, is_light)| is_light))
                 && queue.allowance.is_left(now);
-            let first = queue.lists[LIGHT].front().and_then(|key| self.datagrams.flows.all.get(key));
-            let is_spared = ((parity.is_some() || !queue.fragments.is_empty()) && queue.was_spared)
+            let first = queue.lists[Rank::Light as usize].front().and_then(|key| self.datagrams.flows.all.get(key));
+            // Beside a call the controller stays far below a varying rate, which the flow of the call itself would pay for.
+            let next = queue.lists.iter().find_map(|list| self.datagrams.flows.all.get(list.front()?));
+            let fits_room = queue.load.room().is_some() && queue.protector.has_credit(now) && !has_rival;
+            let is_spared = (fits_room && next.is_some_and(|flow| matches!(flow.kind, Kind::Call | Kind::Mixed)))
+                || ((parity.is_some() || !queue.fragments.is_empty()) && queue.was_spared)
                 || first.is_some_and(|flow| queue.load.spares(now, flow));
             queue.is_ready =
                 is_spared || (is_light && may_overdraw) || (may_send && (!has_rival || queue.advance <= 0));
             if !queue.is_ready {
                 return None;
             }
-            let live = queue.lists[LIVE].front_class();
-            let [own, rival] = [live.or(queue.lists[HEAVY].front_class()), self.streams.sendable.front_class()]
-                .map(|class| cost(class.unwrap_or_default()));
+            let live = queue.lists[Rank::Live as usize].front_class();
+            let [own, rival] =
+                [live.or(queue.lists[Rank::Heavy as usize].front_class()), self.streams.sendable.front_class()]
+                    .map(|class| cost(class.unwrap_or_default()));
             let rival = if live.is_some() { LIVE_WEIGHT * rival } else { rival };
             queue.was_spared = is_spared;
             let frames = match parity {
@@ -206,7 +225,8 @@ impl Multiplexer {
             }
             if !out.is_empty() {
                 // Without a call, a one-way stream still counts against the pacer, because BBR's rate includes that stream.
-                let congestion = &mut self.spaces[path].congestion;
+                let Space { congestion, datagram_queue: queue, mtu, .. } = &mut self.spaces[path];
+                queue.protector.on_sent(now, mtu.wire_bytes(out.len()), queue.load.room());
                 if is_spared && (is_light || congestion.cross_traffic().has_call || !may_overdraw) {
                     congestion.spare_next();
                 }

@@ -1,19 +1,19 @@
 //! Fills one packet with datagrams.
 
-use super::{DatagramQueue, HEAVY, Holds, LIGHT, LIVE, TARGET_MAX, TARGET_MIN};
+use super::{DatagramQueue, Holds, Rank};
 use crate::{
     datagrams::{
-        Datagrams,
-        calls::Kind,
+        DELAY_MAX, Datagrams, SHORT_QUEUE,
+        behaviour::{Kind, Order},
         flows::{CodelParams, Flows},
-        repair::{self, Content},
+        repair::{Content, PathState},
         sequences::{Origin, Sequences, persistence},
     },
     iptun::packet::tos_of,
     multiplexer::{Multiplexer, PathId, space::Space},
     packet::{
         MTU_BYTES,
-        frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame},
+        frame::{DATAGRAM_OVERHEAD_BYTES, FRAGMENT_OVERHEAD_BYTES, Fragment, Frame, REPAIR_OVERHEAD_BYTES},
         loss::{SentFrame, SentFrames},
     },
 };
@@ -34,10 +34,9 @@ struct Packing<'a> {
     pieces_expire: Mono,
     tos: u8,
     pieces: SentFrames,
-    /// Whether the packet holds a datagram of an exchange that is neither a call nor a download.
+    /// The kind of its last datagram, and whether any is a message.
+    kind: Kind,
     has_message: bool,
-    /// Whether a call waits for the pieces.
-    delays_call: bool,
 }
 
 impl Packing<'_> {
@@ -60,6 +59,7 @@ impl DatagramQueue {
                 packing.out.extend_from_slice(&piece.frame);
                 packing.pieces.push(SentFrame::Piece(index));
                 packing.tos = piece.origin.tos;
+                packing.kind = Kind::Download;
                 piece.is_due = false;
                 self.holds.avoids_metered |= piece.origin.avoids_metered;
             }
@@ -76,35 +76,50 @@ impl DatagramQueue {
         codel: Option<CodelParams>,
         packing: &mut Packing<'_>,
     ) {
-        let Datagrams { flows: Flows { all, buffers, .. }, sequences, last_split, shows_dscp, .. } = datagrams;
-        let rank = self.lists.iter().position(|list| !list.is_empty()).unwrap_or(LIVE);
-        if rank != LIGHT && self.fragments.is_empty() && !self.put_lost(sequences, packing) {
+        let Datagrams { flows: Flows { all, buffers, .. }, exchanges, sequences, last_split, shows_dscp, .. } =
+            datagrams;
+        let rank = [Rank::Light, Rank::Live, Rank::Heavy]
+            .into_iter()
+            .find(|rank| !self.lists[*rank as usize].is_empty())
+            .unwrap_or(Rank::Live);
+        if rank != Rank::Light && self.fragments.is_empty() && !self.put_lost(sequences, packing) {
             return;
         }
         while self.fragments.is_empty() {
-            let Some((key, flow)) = self.lists[rank].front().and_then(|key| Some((*key, all.get_mut(key)?))) else {
+            let Some((key, flow)) = self.lists[rank as usize].front().and_then(|key| Some((*key, all.get_mut(key)?)))
+            else {
                 return;
             };
             // Live flows get CoDel's highest target, because the queue behind a video's key frame drains by itself.
-            let relaxed = |usual| if rank == LIVE { CodelParams { target: TARGET_MAX, ..usual } } else { usual };
+            let relaxed = |usual| if rank == Rank::Live { CodelParams { target: DELAY_MAX, ..usual } } else { usual };
             flow.prune(now, codel.map(relaxed), buffers);
-            let holds_call = flow.holds_call(now);
+            if let Some(behaviour) = flow.signalled.take().and_then(|id| exchanges.get_mut(id)) {
+                behaviour.on_congestion(now);
+            }
             if let Some(packet) = flow.packets.front_mut() {
                 let (bytes, waited) = (DATAGRAM_OVERHEAD_BYTES + packet.bytes.len(), now - packet.queued_at);
                 let tos = tos_of(&packet.bytes) & if *shows_dscp { u8::MAX } else { 0b11 };
                 if !packing.accepts(tos) {
                     return;
                 }
-                if let Some(flow) = packet.ordered_in {
+                if let Some((id, order)) = packet.marks.ordered_in {
                     // A new sequence must begin with a whole packet.
-                    if !sequences.has(flow) {
+                    if !sequences.has(id) {
                         packet.sent_bytes = 0;
                     }
-                    let origin = Origin { flow, tos, avoids_metered: key.1, expires: packing.pieces_expire };
+                    let exchange = packet.marks.exchange;
+                    let origin = Origin {
+                        flow: id,
+                        exchange,
+                        order,
+                        tos,
+                        avoids_metered: key.1,
+                        expires: packing.pieces_expire,
+                    };
                     let put = sequences.put(origin, &packet.bytes, packet.sent_bytes, packing.piece_room, packing.out);
                     let Some((index, length)) = put else { return };
                     packing.pieces.push(SentFrame::Piece(index));
-                    packing.delays_call |= holds_call;
+                    packing.kind = if order == Order::Reliable { Kind::Download } else { flow.kind };
                     packing.tos = tos;
                     packet.sent_bytes += length;
                     self.holds.avoids_metered |= key.1;
@@ -112,7 +127,7 @@ impl DatagramQueue {
                         return;
                     }
                 } else if packing.out.len() + bytes <= packing.room {
-                    packing.tos = tos;
+                    (packing.tos, packing.kind) = (tos, flow.kind);
                     Frame::Datagram(&packet.bytes).encode(packing.out);
                 } else if packing.out.is_empty() {
                     *last_split = last_split.wrapping_add(1);
@@ -120,29 +135,28 @@ impl DatagramQueue {
                 } else {
                     return;
                 }
-                if rank == HEAVY || (rank == LIVE && self.lists[HEAVY].is_empty()) {
-                    let is_held = codel.is_some() && waited > TARGET_MIN;
+                if rank == Rank::Heavy || (rank == Rank::Live && self.lists[Rank::Heavy as usize].is_empty()) {
+                    let is_held = codel.is_some() && waited > 2 * SHORT_QUEUE;
                     self.load.held_since = is_held.then(|| self.load.held_since.unwrap_or(now));
                 }
                 if codel.is_some_and(|codel| waited > codel.target) {
                     self.load.prolong(now);
-                    self.protector.pause(now);
                 }
                 flow.turn_bytes += bytes;
-                packing.has_message |= flow.kind == Kind::Other && rank == LIGHT && !packet.features.is_media;
-                self.load.has_download |= flow.kind == Kind::Download;
+                packing.has_message |= flow.kind == Kind::Messages && rank == Rank::Light;
+                self.load.has_download |= !matches!(flow.kind, Kind::Messages | Kind::Call);
                 self.holds.has_call |= flow.kind == Kind::Call;
                 self.holds.avoids_metered |= key.1;
                 flow.pop(buffers);
             }
             if flow.packets.is_empty() {
-                self.lists[rank].remove(0);
+                self.lists[rank as usize].remove(0);
                 flow.listed_on &= !(1 << packing.path.0);
-            } else if flow.turn_bytes >= MTU_BYTES && (rank == LIGHT || codel.is_some()) {
+            } else if flow.turn_bytes >= MTU_BYTES && (rank == Rank::Light || codel.is_some()) {
                 // While nothing has to wait, a flow's packets stay together, so that the receiver can coalesce them.
                 flow.turn_bytes %= MTU_BYTES;
-                self.lists[rank].remove(0);
-                self.lists[self.rank_of(now, flow)].push_back(key, flow.class);
+                self.lists[rank as usize].remove(0);
+                self.lists[self.rank_of(now, flow) as usize].push_back(key, flow.class);
             }
         }
         if let Some((frame, tos)) = self.fragments.pop_front_if(|_| packing.out.is_empty()) {
@@ -154,7 +168,7 @@ impl DatagramQueue {
 
 /// Returns FRAGMENT frames of about equal size, which leave room for parity in a payload of `room` bytes.
 fn split(id: u32, packet: &[u8], room: usize) -> impl Iterator<Item = Vec<u8>> {
-    let count = packet.len().div_ceil(room - FRAGMENT_OVERHEAD_BYTES - repair::OVERHEAD_BYTES);
+    let count = packet.len().div_ceil(room - FRAGMENT_OVERHEAD_BYTES - REPAIR_OVERHEAD_BYTES);
     packet.chunks(packet.len().div_ceil(count)).zip(0..).map(move |(data, index)| {
         let mut frame = Vec::with_capacity(FRAGMENT_OVERHEAD_BYTES + data.len());
         Frame::Fragment(Fragment { id, index, count: count as u8, data }).encode(&mut frame);
@@ -179,7 +193,7 @@ impl Multiplexer {
         let (start, room) = (out.len(), self.spaces[path].mtu.payload_max());
         let narrowest = self.spaces.narrowest().map_or(room, |space| space.mtu.payload_max().min(room));
         let (piece_room, pieces_expire) =
-            (narrowest - repair::OVERHEAD_BYTES, now + persistence(self.spaces[path].round_trip()));
+            (narrowest - REPAIR_OVERHEAD_BYTES, now + persistence(self.spaces[path].round_trip()));
 
         let mut packing = Packing {
             path,
@@ -191,31 +205,34 @@ impl Multiplexer {
             tos: 0,
             pieces: SentFrames::new(),
             has_message: false,
-            delays_call: false,
+            kind: Kind::default(),
         };
-        let Space { datagram_queue: queue, mtu, congestion, .. } = &mut self.spaces[path];
+        let Space { datagram_queue: queue, mtu, congestion, loss, .. } = &mut self.spaces[path];
         queue.put_frames(now, &mut self.datagrams, codel, &mut packing);
-        let Packing { tos, pieces, has_message, delays_call, .. } = packing;
+        let Packing { tos, pieces, has_message, kind, .. } = packing;
         self.datagrams.sent_tos = tos;
         if !queue.fragments.is_empty() {
             mtu.want_exact();
         }
-        if !pieces.is_empty() && !is_light {
+        if kind.is_elastic() && !is_light {
             queue.load.has_ordered = true;
             congestion.on_download();
         }
-        let content = if delays_call {
-            Content::OrderedWithCall
-        } else if !pieces.is_empty() {
-            Content::Ordered { random_loss: congestion.loss_for_parity(), is_held: queue.load.held_since.is_some() }
-        } else if is_light {
-            Content::Light { has_message }
-        } else {
-            Content::Heavy
+        let content = match kind {
+            // Parity repairs few of the packets of a burst.
+            Kind::Download if loss.comes_in_bursts() => {
+                Content::Download { random_loss: congestion.loss_for_parity().map(|_| 0.0) }
+            }
+            Kind::Download => Content::Download { random_loss: congestion.loss_for_parity() },
+            Kind::Mixed => Content::Mixed,
+            Kind::Messages | Kind::Call | Kind::Stream if is_light => Content::Light { has_message },
+            _ => Content::Stream { is_new: kind == Kind::New },
         };
         let is_affordable = is_light || queue.load.packets_per_second <= PARITY_RATE_MAX;
-        if self.sends_parity && is_affordable && (start + 1..=room - repair::OVERHEAD_BYTES).contains(&out.len()) {
-            queue.protector.protect(now, content, tos >> 2, out, start);
+        if self.sends_parity && is_affordable && (start + 1..=room - REPAIR_OVERHEAD_BYTES).contains(&out.len()) {
+            let packets_per_rtt = queue.load.packets_per_second * congestion.rtt.min().as_secs_f64();
+            let state = PathState { room: queue.load.room(), is_full: queue.load.is_full(now), packets_per_rtt };
+            queue.protector.protect(now, content, state, tos >> 2, out, start);
         }
         let Holds { has_call, avoids_metered } =
             if queue.fragments.is_empty() { std::mem::take(&mut queue.holds) } else { queue.holds };

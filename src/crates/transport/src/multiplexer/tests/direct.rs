@@ -112,6 +112,30 @@ fn a_flow_that_avoids_metered_paths_takes_one_for_streams_or_is_refused() {
 }
 
 #[test]
+fn tcp_is_a_download_from_its_first_answered_segment() {
+    use crate::{
+        datagrams::{ExchangeId, Treatment},
+        iptun::packet::Header,
+    };
+    let mut pair = Pair::new();
+    pair.open(PATH, DUTY);
+    pair.ends.iter_mut().for_each(|end| end.use_extensions(true, true));
+    for (from, bytes) in [(0, 60u16), (1, 1400)] {
+        let (own, other) = (1 + from as u8, 2 - from as u8);
+        let [high, low] = bytes.to_be_bytes();
+        let mut packet =
+            vec![0x45, 0, high, low, 0, 0, 0, 0, 64, 6, 0, 0, 10, 0, 0, own, 10, 0, 0, other, 0, own, 0, other];
+        packet.resize(bytes.into(), 0x50);
+        pair.ends[from]
+            .send_datagram(pair.now, &packet, Some(&Header::parse(&packet).unwrap()), 1, false, Normal)
+            .unwrap();
+        pair.run(5);
+    }
+    let id = ExchangeId::new(6, [1, 2].map(|end| ([10, 0, 0, end], end.into()).into()));
+    assert_eq!(pair.ends.each_ref().map(|end| end.treatment(pair.now, id)), [Some(Treatment::Download); 2]);
+}
+
+#[test]
 fn a_running_flow_of_datagrams_does_not_allocate() {
     let (mut pair, mut arrived) = (Pair::new(), 0);
     pair.open(PATH, DUTY);

@@ -102,6 +102,7 @@ impl Peer {
             parity: identity.parity,
             keeps_previous,
             has_extensions: true,
+            has_brief_pieces: true,
         }
     }
 }

@@ -1,0 +1,87 @@
+//! Flows that the session must judge by their behaviour (dataplane.md §3). `scripts/sweep --links --flows` runs many more.
+
+use super::{datagrams::*, *};
+use arctic_core::model::TrafficClass;
+use arctic_transport::datagrams::{ExchangeId, Treatment};
+
+fn case(name: &str) -> FlowCase {
+    FlowCase::named().into_iter().find(|case| case.name == name).expect("the case has a name")
+}
+
+fn assert_no_worse(names: &[&str]) {
+    for name in names {
+        let comparison = case(name).compare(1, seconds(12));
+        assert!(comparison.harm() <= 1.0, "{comparison}");
+    }
+}
+
+#[test]
+fn a_stream_never_waits_for_a_retransmission_and_is_not_stale_after_an_outage() {
+    assert_no_worse(&["game-stream/bursts", "video/bursts", "game/bursts", "game-stream/outages"]);
+}
+
+#[test]
+fn parity_leaves_a_slow_or_nearly_full_line_to_the_data() {
+    assert_no_worse(&["cubic/slow", "quic/slow", "bbr/slow", "game-stream/nearly-full"]);
+}
+
+#[test]
+fn a_flow_changes_its_kind_and_a_class_wins() {
+    let mut bond = carrying(&[link((10, 60))], []);
+    let id = ExchangeId::new(17, [([0, 0, 0, 0], 0).into(); 2]);
+    let mut treated = |flow: DatagramFlow, time| {
+        // Nothing of the earlier flow is under way any more when the next one takes its addresses.
+        bond.flows.iter_mut().for_each(|flow| flow.is_stopped = true);
+        bond.run(seconds(1));
+        bond.flows = vec![flow.answered()];
+        bond.run(seconds(time));
+        let now = bond.world.now;
+        [(HUB, SITE), (SITE, HUB)].map(|(host, other)| bond.world.session(host, other).treatment(now, id))
+    };
+    assert_eq!(treated(video(6.0), 3), [Some(Treatment::Stream); 2]);
+    assert_eq!(treated(DatagramFlow::cubic(1400, ms(60)), 3), [Some(Treatment::Download); 2]);
+    assert_eq!(treated(video(6.0), 13), [Some(Treatment::Stream); 2]);
+    assert_eq!(treated(call(), 5), [Some(Treatment::Call); 2]);
+    let mut urgent = DatagramFlow::cubic(1400, ms(60));
+    urgent.class = TrafficClass::Realtime;
+    assert_eq!(treated(urgent, 3), [Some(Treatment::Stream); 2]);
+}
+
+#[test]
+fn a_peer_without_brief_pieces_still_gets_downloads_repaired_and_streams_on_time() {
+    let bursts = link((10, 80)).with(|both| both.burst = Some(path::Burst { enter: 0.002, leave: 0.2, loss: 1.0 }));
+    let [download, stream] = [DatagramFlow::cubic(1400, ms(80)), video(5.0)].map(|flow| {
+        let mut bond = carrying(std::slice::from_ref(&bursts), [flow.answered()]);
+        bond.world.session(HUB, SITE).use_extensions(true, false);
+        after(4, 6, bond).flows.remove(0)
+    });
+    assert!(download.mbps >= 7.0 && download.reordered == 0, "{download:?}");
+    // Parity may still repair a packet late, but sooner than a retransmission would.
+    assert!(stream.delay_max < ms(40 + 80), "{stream:?}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn downloads_of_every_shape_stay_fast_on_lossy_links() {
+        for name in ["quic/ocean", "small-packets/bursts", "paced/bursts", "segments/ocean"] {
+            let comparison = case(name).compare(1, seconds(15));
+            assert!(comparison.arctic.mbps >= 0.75 * comparison.ideal.mbps, "{comparison}");
+        }
+    }
+
+    #[test]
+    fn a_download_beside_a_call_in_one_flow_is_faster_and_the_call_no_worse() {
+        let comparison = case("call-and-download/far").compare(3, seconds(20));
+        assert!(comparison.harm() <= 1.0 && comparison.arctic.mbps >= 0.5 * comparison.ideal.mbps, "{comparison}");
+    }
+
+    #[test]
+    fn paused_gateways_keep_three_quarters_of_a_downloads_rate() {
+        for kind in ["cubic", "quic"] {
+            let [paused, usual] = ["pauses", "ocean"].map(|link| case(&format!("{kind}/{link}")).carry(1, seconds(15)));
+            assert!(paused.mbps >= 0.75 * usual.mbps, "{kind}: {paused:?} {usual:?}");
+        }
+    }
+}

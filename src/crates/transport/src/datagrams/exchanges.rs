@@ -1,0 +1,100 @@
+//! Finds the exchange of a datagram: the packets of both directions that have the same addresses, protocol and ports.
+
+use super::behaviour::{Behaviour, Treatment};
+use crate::iptun::packet::{Header, Part};
+use arctic_core::{
+    model::Mono,
+    wire::ip::{TCP, UDP},
+};
+use std::{
+    net::{IpAddr, SocketAddr},
+    ops::Range,
+};
+
+/// Exchanges are hashed to sets of this size. There are as many sets as a byte has values.
+const SET_SIZE: usize = 4;
+/// The bytes that identify the exchange of a datagram that is no IP packet. A test call has its token there.
+const TOKEN_AT: Range<usize> = 12..20;
+
+/// A hash that is the same for both directions of an exchange.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub struct ExchangeId(u32);
+
+impl ExchangeId {
+    /// The ports count only for TCP and UDP.
+    pub fn new(protocol: u8, ends: [SocketAddr; 2]) -> Self {
+        let [first, second] = ends.map(|end| {
+            let port = if [TCP, UDP].contains(&protocol) { end.port() } else { 0 };
+            let ip = match end.ip() {
+                IpAddr::V4(ip) => ip.to_bits().into(),
+                IpAddr::V6(ip) => mix((ip.to_bits() >> 64) as u64) ^ ip.to_bits() as u64,
+            };
+            mix(mix(ip) ^ (u64::from(port) << 8) ^ u64::from(protocol))
+        });
+        Self(first.wrapping_add(second) as u32)
+    }
+
+    pub(super) fn of(packet: &[u8], header: Option<&Header>) -> Self {
+        let Some(header) = header else {
+            let token = packet.get(TOKEN_AT).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
+            return Self(mix(u64::from_be_bytes(token)) as u32);
+        };
+        let ports = transport_of(packet, header).first_chunk().copied().unwrap_or([0; 4]);
+        let [from, to] = [0, 2].map(|at| u16::from_be_bytes([ports[at], ports[at + 1]]));
+        Self::new(header.protocol, [(header.source, from).into(), (header.dest, to).into()])
+    }
+
+    fn set(self) -> usize {
+        usize::from(self.0 as u8)
+    }
+}
+
+fn mix(value: u64) -> u64 {
+    let product = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    product ^ (product >> 32)
+}
+
+fn transport_of<'a>(packet: &'a [u8], header: &Header) -> &'a [u8] {
+    packet.get(header.transport..header.len).filter(|_| header.part != Part::Later).unwrap_or_default()
+}
+
+/// Returns the size that a packet would have with IPv4's header, so that sizes mean the same in both versions.
+pub(super) fn plain_size(packet: &[u8], header: Option<&Header>) -> usize {
+    header.map_or(packet.len(), |header| packet.len().saturating_sub(header.transport) + 20)
+}
+
+/// Returns whether a packet has the version of RTP. Nothing else tells a call in one direction from a log that trickles.
+pub(super) fn is_rtp(packet: &[u8], header: Option<&Header>) -> bool {
+    header.is_some_and(|header| {
+        header.protocol == UDP && matches!(transport_of(packet, header).get(8), Some(0x80..=0xbf))
+    })
+}
+
+#[derive(Default)]
+pub(super) struct Exchanges(Vec<Vec<(ExchangeId, Behaviour)>>);
+
+impl Exchanges {
+    /// Returns the behaviour of an exchange. In a full set, a new exchange replaces the least busy one.
+    pub fn entry(&mut self, now: Mono, id: ExchangeId) -> &mut Behaviour {
+        self.0.resize_with(usize::from(u8::MAX) + 1, Vec::new);
+        let set = &mut self.0[id.set()];
+        let at = set.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
+            let least = (0..set.len()).min_by_key(|at| set[*at].1.worth(now));
+            if let Some(at) = least.filter(|at| set.len() == SET_SIZE || set[*at].1.is_idle(now)) {
+                set.swap_remove(at);
+            }
+            set.reserve_exact(1);
+            set.push((id, Behaviour::default()));
+            set.len() - 1
+        });
+        &mut set[at].1
+    }
+
+    pub fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Behaviour> {
+        self.0.get_mut(id.set())?.iter_mut().find(|(known, _)| *known == id).map(|(_, behaviour)| behaviour)
+    }
+
+    pub fn treatment(&self, now: Mono, id: ExchangeId) -> Option<Treatment> {
+        self.0.get(id.set())?.iter().find(|(known, _)| *known == id)?.1.treatment(now)
+    }
+}
