@@ -127,7 +127,7 @@ fn main() -> ExitCode {
     let is_selected = |link: &Link| link.capacity_bytes(time) * 8e-6 / time.as_secs_f64() <= options.up_to;
     if options.flows {
         let named = FlowCase::named().into_iter().filter(|_| options.named);
-        let cases = named.chain(links.iter().flat_map(FlowCase::all_on)).chain(seeds.map(FlowCase::generated));
+        let cases = named.chain(links.iter().flat_map(FlowCase::recorded)).chain(seeds.map(FlowCase::generated));
         let cases = Vec::from_iter(cases.filter(|case| is_selected(&case.link) && case.name.contains(&options.only)));
         return report_flows(run_all(&cases, |case| case.compare(options.runs.get(), time)), options.worst);
     }
@@ -250,6 +250,7 @@ fn report_flows(mut results: Vec<FlowComparison>, worst: usize) -> ExitCode {
         let missed = results.iter().filter(|result| result.harm() > 1.0).count();
         println!("{:<20} {missed:4} of {:<4} {share}", kind(&results[0]).unwrap_or_default(), results.len());
     }
+    println!("\nTo repeat a flow on the link generated-N, run `scripts/sweep --links --flows --from N --generated 1`.");
     ExitCode::SUCCESS
 }
 

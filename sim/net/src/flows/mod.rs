@@ -1,4 +1,4 @@
-//! Compares one flow through a session with the same flow by plain routing. Its payload has no header that would tell its kind.
+//! Compares one flow through a session with the same flow by plain routing.
 
 mod cases;
 mod program;
@@ -12,9 +12,10 @@ use crate::{
     Call, Link, Transfer,
     load::{HUB, SITE},
     path::{Path, Verdict},
+    trace::Trace,
     world::ns,
 };
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 /// A stream's delay and loss count from this time on, and its packets have this long to arrive.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -33,6 +34,8 @@ pub struct Mix {
     pub download: Option<Download>,
     pub media: Option<Media>,
     pub has_call: bool,
+    /// Whether each packet begins like WireGuard's. Otherwise nothing in it tells its kind.
+    pub is_wireguard: bool,
 }
 
 #[derive(Debug, Clone)]
@@ -44,6 +47,8 @@ pub struct FlowCase {
     pub has_outages: bool,
     /// Whether each gateway is paused for 20 ms ten times a second.
     pub has_pauses: bool,
+    /// Whether the link's trace applies to the return path too, so that acknowledgements arrive in bursts.
+    pub is_mirrored: bool,
 }
 
 /// What the flow's parts have got. The figures of a part that it lacks are zero.
@@ -94,11 +99,16 @@ impl FlowCase {
         self.has_outages && second % 5 == 4
     }
 
+    fn return_trace(&self) -> Option<Arc<Trace>> {
+        self.link.trace.clone().filter(|_| self.is_mirrored)
+    }
+
     /// Runs the flow through a session that has been idle so far.
     pub fn carry(&self, seed: u64, time: Duration) -> FlowFigures {
         let mut session = Transfer::bonded(std::slice::from_ref(&self.link), seed);
         let now = ns(session.world.now);
         session.size = 0;
+        session.world.hosts[SITE].lines[0].path(false).set_trace(now, self.return_trace());
         session.world.application[0].program = Some(Program::new(self.mix, now, self.link.rtt(), seed));
         for host in [SITE, HUB].into_iter().filter(|_| self.has_pauses) {
             session.world.timing(host, 1 - host).pause(Duration::from_millis(20), Duration::from_millis(80));
@@ -119,6 +129,7 @@ impl FlowCase {
         let mut program = Program::new(self.mix, 0, link.rtt(), seed);
         let mut paths = [Path::new(link.up, !seed), Path::new(link.down, seed)];
         paths[HUB].set_trace(0, link.trace.clone());
+        paths[SITE].set_trace(0, self.return_trace());
         let (mut flights, mut count, mut now) = (BTreeMap::<(u64, u64), Vec<u8>>::new(), 0, 0);
         while now < time.as_nanos() as u64 {
             while let Some(flight) = flights.first_entry().filter(|flight| flight.key().0 <= now) {
@@ -201,6 +212,8 @@ impl fmt::Display for FlowComparison {
         if case.mix.has_call {
             write!(f, " score {:.2} ({:.2}),", arctic.score, plain.score)?;
         }
-        write!(f, " {:.0} % parity; {}", 100.0 * arctic.parity, case.link)
+        let outages = if case.has_outages { ", outages" } else { "" };
+        let pauses = if case.has_pauses { ", paused gateways" } else { "" };
+        write!(f, " {:.0} % parity; {}{outages}{pauses}", 100.0 * arctic.parity, case.link)
     }
 }

@@ -9,6 +9,7 @@ use crate::{
 use std::time::Duration;
 
 const HEADERS_BYTES: usize = 28;
+const NUMBER_AT: usize = HEADERS_BYTES + 4;
 const INPUT_BYTES: usize = 88;
 /// A call's packets inside a VPN.
 const SPEECH_BYTES: usize = Call::VOICE.bytes + 60;
@@ -27,6 +28,8 @@ pub struct Media {
     pub key_frame: f64,
     /// The number of packets that the receiver sends in a second, such as a player's input or RTCP.
     pub answers_per_second: u64,
+    /// Whether the receiver sends each packet back. Its delay and its loss are then those of the round trip.
+    pub is_echoed: bool,
 }
 
 #[derive(Clone, Copy)]
@@ -35,6 +38,8 @@ pub(super) enum Message {
     Ack(usize),
     /// A packet of the stream or the call, with its index in [`Program::timed`].
     Timed(usize),
+    /// A packet that the site sends back as `Timed`.
+    Echoed(usize),
     Other,
 }
 
@@ -101,7 +106,9 @@ impl Program {
     }
 
     fn push_timed(&mut self, sent_ns: u64, is_speech: bool, bytes: usize) {
-        self.outboxes[HUB].push((Message::Timed(self.timed.len()), bytes));
+        let is_echoed = !is_speech && self.mix.media.is_some_and(|media| media.is_echoed);
+        let message = if is_echoed { Message::Echoed } else { Message::Timed };
+        self.outboxes[HUB].push((message(self.timed.len()), bytes));
         self.timed.push(Timed { is_speech, sent_ns, delay_ns: None });
     }
 
@@ -141,7 +148,8 @@ impl Program {
             let mut packet = vec![0; bytes];
             (packet[0], packet[9], packet[15 + 4 * side], packet[19 - 4 * side]) = (0x45, 17, 1, 2);
             packet[2..4].copy_from_slice(&(bytes as u16).to_be_bytes());
-            packet[HEADERS_BYTES..][..8].copy_from_slice(&(self.messages.len() as u64).to_be_bytes());
+            packet[HEADERS_BYTES] = if self.mix.is_wireguard { 4 } else { 0 };
+            packet[NUMBER_AT..][..8].copy_from_slice(&(self.messages.len() as u64).to_be_bytes());
             self.messages.push(Some(message));
             packet
         };
@@ -152,9 +160,10 @@ impl Program {
     ///
     /// Panics if the packet has arrived before.
     pub fn on_packet(&mut self, now: u64, packet: &[u8]) {
-        let index = u64::from_be_bytes(*packet[HEADERS_BYTES..].first_chunk().expect("a packet has a number"));
+        let index = u64::from_be_bytes(*packet[NUMBER_AT..].first_chunk().expect("a packet has a number"));
         match (self.messages[index as usize].take().expect("no packet arrives twice"), &mut self.transfer) {
             (Message::Timed(index), _) => self.timed[index].delay_ns = Some(now - self.timed[index].sent_ns),
+            (Message::Echoed(index), _) => self.outboxes[SITE].push((Message::Timed(index), packet.len())),
             (Message::Data(number), Some(transfer)) => transfer.on_data(now, number, &mut self.outboxes[SITE]),
             (Message::Ack(count), Some(transfer)) => transfer.on_ack(now, count),
             _ => {}
