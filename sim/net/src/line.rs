@@ -43,6 +43,8 @@ pub enum Condition {
 
 pub struct Line {
     pub public: IpAddr,
+    /// A further address of a host without a NAT, such as that of a gateway's LAN interface.
+    pub alias: Option<IpAddr>,
     pub nat: Nat,
     pub role: UplinkRole,
     pub delay: Duration,
@@ -66,6 +68,7 @@ impl Line {
     pub fn new(nat: Nat, role: UplinkRole, delay_ms: u64) -> Self {
         Self {
             public: LEASED,
+            alias: None,
             nat,
             role,
             delay: Duration::from_millis(delay_ms),

@@ -126,8 +126,9 @@ impl<A: Application> World<A> {
                 let line = &mut lines[index];
                 if line.condition == Condition::Portal {
                     self.deliver(now + PORTAL_DELAY, task, transmit.path, datagram);
-                } else if local.is_none_or(|local| local == line.address()) {
-                    let from = line.translate_out(now, port, remote, &mut self.rng)?;
+                } else if local.is_none_or(|local| local == line.address()) || local == line.alias {
+                    let mut from = line.translate_out(now, port, remote, &mut self.rng)?;
+                    from.set_ip(line.alias.filter(|_| local == line.alias).unwrap_or(from.ip()));
                     let expedited = line.expedited_delay.filter(|_| transmit.tos >> 2 != 0).map(|delay| now + delay);
                     // An expedited packet still takes its part of the line's rate.
                     let crossed = expedited.or(line.cross(now, false, datagram.len(), &mut self.rng));
@@ -155,13 +156,15 @@ impl<A: Application> World<A> {
     fn enter_line(&mut self, Flight { task, from, to, datagram }: Flight) -> Option<()> {
         let [host, _] = self.tasks[task].hosts;
         let Host { lines, spares, .. } = &mut self.hosts[host];
-        let (uplink, line) = (1..).zip(lines).find(|(_, line)| line.public == to.ip())?;
+        let (uplink, line) =
+            (1..).zip(lines).find(|(_, line)| line.public == to.ip() || line.alias == Some(to.ip()))?;
         let crossed = line.cross(self.now, true, datagram.len(), &mut self.rng)?;
         let port = match line.translate_in(self.now, to.port(), from)? {
             PORT => LocalPort::Main,
             port => LocalPort::Spare(*spares.get(usize::from(port).checked_sub(1)?).filter(|number| **number != 0)?),
         };
-        let path = Path::Udp { uplink: Some(uplink), local: Some(line.address()), port, remote: from };
+        let local = line.alias.filter(|alias| *alias == to.ip()).or(Some(line.address()));
+        let path = Path::Udp { uplink: Some(uplink), local, port, remote: from };
         if let Some(attacker) = &mut self.attacker {
             for (host, path, copy) in attacker.on_datagram(host, path, &datagram) {
                 self.receive(host, path, &copy);

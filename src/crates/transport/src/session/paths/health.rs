@@ -42,7 +42,8 @@ pub(super) struct Validated {
     pub pinged_at: Mono,
     /// Other addresses between the same uplinks that have been validated, with their RTT.
     pub alternative: Option<(Path, Duration)>,
-    pub arrives_by_alternative: bool,
+    /// Since when the peer's packets have been arriving by those addresses.
+    pub alternative_since: Option<Mono>,
     pub figures: Figures,
     pub quality: Quality,
     /// Why the path is degraded according to this end or, failing that, according to the peer.
@@ -146,10 +147,12 @@ impl Paths {
 
     fn on_overdue(&mut self, cx: &mut Context<'_>, at: usize) {
         let known = &mut self.all[at];
-        if let Some((path, round_trip)) = known.alternative.filter(|_| known.arrives_by_alternative) {
+        let Figures { first_unanswered_at, round_trip, last_acked, .. } = known.figures;
+        // The two ends may prefer different addresses for good. The peer has moved only if the acknowledgements ended with that.
+        let has_moved = known.alternative_since.is_some_and(|since| last_acked < since + 2 * round_trip);
+        if let Some((path, round_trip)) = known.alternative.filter(|_| has_moved) {
             return known.reopen(cx, path, round_trip);
         }
-        let Figures { first_unanswered_at, round_trip, last_acked, .. } = known.figures;
         // Backdate the silence by at most `LATE_MAX`, because this process may have been paused while the path worked.
         let due = (first_unanswered_at.unwrap_or(cx.now) + round_trip).max(last_acked).max(earlier(cx.now, LATE_MAX));
         known.suspect(due.min(cx.now));

@@ -176,7 +176,7 @@ impl Paths {
             return self.reply(cx, id, arrival);
         };
         let alternative = known.alternative.filter(|(path, _)| is_same(*path, arrival));
-        known.arrives_by_alternative = alternative.is_some();
+        known.alternative_since = alternative.map(|_| known.alternative_since.unwrap_or(cx.now));
         match alternative {
             _ if is_same(known.path, arrival) => {}
             _ if known.silence.is_some() => self.reply(cx, id, arrival),
@@ -233,7 +233,10 @@ impl Paths {
         }
         if let Some(known) = self.all.iter_mut().find(|known| known.id == id) {
             let is_other = !is_same(known.path, path);
-            let has_failed = known.silence.is_some() && (is_other || !known.works(cx.now));
+            // A path that has acknowledged data since the challenge left is only slow. Opening it again, or another address behind
+            // the same queue, would retransmit all that waits there.
+            let is_slow = cx.multiplexer.figures(id).is_some_and(|latest| cx.now - latest.last_acked < round_trip);
+            let has_failed = known.silence.is_some() && !is_slow && (is_other || !known.works(cx.now));
             let is_earlier = peer_slot == UNNAMED && cx.facts.place(path) < cx.facts.place(known.path);
             let is_better = is_earlier || (has_restricted_relay(known.path) && !has_restricted_relay(path));
             self.moves = self.moves.wrapping_add(is_earlier.into());
@@ -241,8 +244,8 @@ impl Paths {
             if !known.is_open || is_better || (has_failed && known.opened_at + round_trip < cx.now) {
                 known.reopen(cx, path, round_trip);
             } else if is_other {
-                known.alternative = Some((path, round_trip));
-                known.arrives_by_alternative = false;
+                let before = known.alternative.replace((path, round_trip));
+                known.alternative_since.take_if(|_| !before.is_some_and(|(before, _)| is_same(before, path)));
             }
             return;
         }
@@ -260,7 +263,7 @@ impl Paths {
             working_since: cx.now,
             pinged_at: cx.now,
             alternative: None,
-            arrives_by_alternative: false,
+            alternative_since: None,
             figures,
             quality: Quality::default(),
             degradation: None,
