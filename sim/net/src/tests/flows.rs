@@ -1,8 +1,8 @@
 //! Flows that the session must judge by their behaviour (dataplane.md §3). `scripts/sweep --links --flows` runs many more.
 
 use super::{datagrams::*, *};
-use arctic_core::model::TrafficClass;
-use arctic_transport::datagrams::{ExchangeId, Treatment};
+use crate::{trace::Trace, world::PORT};
+use arctic_core::model::{ExchangeId, TrafficClass, Treatment};
 
 fn case(name: &str) -> FlowCase {
     FlowCase::named().into_iter().find(|case| case.name == name).expect("the case has a name")
@@ -26,6 +26,38 @@ fn parity_leaves_a_slow_or_nearly_full_line_to_the_data() {
 }
 
 #[test]
+fn a_stream_at_twice_the_lines_rate_loses_only_what_does_not_fit() {
+    let comparison = case("echo/overload").compare(1, seconds(12));
+    assert!(comparison.arctic.worst_second_loss <= comparison.plain.worst_second_loss + 0.12, "{comparison}");
+}
+
+#[test]
+fn a_black_hole_is_found_by_one_packet_that_is_not_retransmitted() {
+    let mut bond = carrying(&[link((10, 40))], [DatagramFlow::constant(1400, 1).answered()]);
+    bond.run(ms(4500));
+    bond.set_link(0, &link((10, 40)).with(|both| both.mtu_bytes = Some(1300)));
+    let flow = &bond.run(seconds(6)).flows[0];
+    assert!(flow.lost == 1 && flow.arrived == 5, "{flow:?}");
+}
+
+#[test]
+fn a_link_that_pauses_does_not_move_the_session_between_two_addresses() {
+    let pausing = Trace::parse("900 4 50 0\n400 0 50 0\n300 1 50 0\n700 0 50 0").unwrap();
+    let mut bond = carrying(&[link((4, 100))], []);
+    for (host, other) in [(SITE, HUB), (HUB, SITE)] {
+        let (now, line) = (bond.world.now, &mut bond.world.hosts[host].lines[0]);
+        let addresses = [*line.alias.insert([10, 71, host as u8, 1].into()), line.public];
+        bond.world.peer(other, host).set_addresses(now, addresses.map(|ip| (ip, PORT).into()).into());
+    }
+    bond.flows = vec![DatagramFlow::cubic(1400, ms(100)).answered()];
+    bond.run(seconds(4));
+    bond.set_link(0, &Link::traced("pausing", pausing));
+    bond.world.history.clear();
+    bond.run(seconds(12));
+    assert!(!bond.world.history.iter().any(|line| line.contains("challenge")), "{:#?}", bond.world.history);
+}
+
+#[test]
 fn a_flow_changes_its_kind_and_a_class_wins() {
     let mut bond = carrying(&[link((10, 60))], []);
     let id = ExchangeId::new(17, [([0, 0, 0, 0], 0).into(); 2]);
@@ -36,7 +68,7 @@ fn a_flow_changes_its_kind_and_a_class_wins() {
         bond.flows = vec![flow.answered()];
         bond.run(seconds(time));
         let now = bond.world.now;
-        [(HUB, SITE), (SITE, HUB)].map(|(host, other)| bond.world.session(host, other).treatment(now, id))
+        [(HUB, SITE), (SITE, HUB)].map(|(host, other)| bond.world.session(host, other).treatments(now).remove(&id))
     };
     assert_eq!(treated(video(6.0), 3), [Some(Treatment::Stream); 2]);
     assert_eq!(treated(DatagramFlow::cubic(1400, ms(60)), 3), [Some(Treatment::Download); 2]);
@@ -75,6 +107,23 @@ mod slow {
     fn a_download_beside_a_call_in_one_flow_is_faster_and_the_call_no_worse() {
         let comparison = case("call-and-download/far").compare(3, seconds(20));
         assert!(comparison.harm() <= 1.0 && comparison.arctic.mbps >= 0.5 * comparison.ideal.mbps, "{comparison}");
+    }
+
+    #[test]
+    fn a_download_beside_a_call_in_wireguard_stays_fast_and_the_call_no_worse() {
+        for name in ["call-in-wireguard/bursts", "call-in-wireguard/ocean"] {
+            let comparison = case(name).compare(3, seconds(20));
+            assert!(comparison.harm() <= 1.0 && comparison.arctic.mbps >= 0.6 * comparison.ideal.mbps, "{comparison}");
+        }
+    }
+
+    #[test]
+    fn a_download_keeps_its_window_while_a_mobile_link_is_slow() {
+        let trace = Trace::parse("3000 8 50 0\n3000 1 50 0").unwrap();
+        for case in FlowCase::recorded(&Link::traced("mobile", trace)).take(2) {
+            let comparison = case.compare(1, seconds(30));
+            assert!(comparison.harm() <= 1.0, "{comparison}");
+        }
     }
 
     #[test]

@@ -52,7 +52,7 @@ pub use encoding::{EncodingError, decode};
 pub use endpoint::{DEFAULT_API_PORT, ENDPOINTS_MAX, Endpoint, EndpointError};
 pub use family::{Family, alias_network, onward_network};
 pub use finding::{Finding, Findings};
-pub use flow::{FlowCarrier, FlowState};
+pub use flow::{ExchangeId, FlowCarrier, FlowState, Treatment};
 pub use id::{ClientId, ClusterId, CustomerId, IdError, LicenseId, PeerId, RequestId, ServiceId, looks_like_id};
 pub use invitation::{Invitation, InvitationError};
 pub(crate) use key::base64_bytes;

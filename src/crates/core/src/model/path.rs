@@ -1,6 +1,6 @@
 //! The paths of the session with a peer, and what the session reports about them (docs/internals/session.md).
 
-use super::{PeerId, UPLINKS_MAX, Uplink, UplinkPaths, text::json_words};
+use super::{ExchangeId, PeerId, Treatment, UPLINKS_MAX, Uplink, UplinkPaths, text::json_words};
 use ipnet::IpNet;
 use std::{
     collections::BTreeMap,
@@ -167,6 +167,8 @@ pub struct SessionReport {
     pub uplink_bytes: BTreeMap<InterfaceId, u64>,
     /// The congestion control of the preferred path.
     pub congestion: Option<Congestion>,
+    /// How the session treats each recent flow of the IP tunnel.
+    pub treatments: BTreeMap<ExchangeId, Treatment>,
 }
 
 impl SessionReport {

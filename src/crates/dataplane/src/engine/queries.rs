@@ -2,14 +2,13 @@
 
 use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
 use arctic_core::{
-    model::{Accounts, FlowCarrier, FlowState, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
+    model::{Accounts, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
     wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
-    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, Flow, FlowFilter, Flows, NotOpened,
-    Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
+    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
+    Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
-use arctic_transport::datagrams::ExchangeId;
 use std::{
     collections::BTreeMap,
     net::SocketAddr,
@@ -46,18 +45,7 @@ impl Questions for Queries {
     }
 
     fn flows(&self, filter: &FlowFilter) -> Flows {
-        let Some(source) = self.source.upgrade() else { return Flows::default() };
-        let (mut found, sessions) = (source.counters.flows.read(filter, Instant::now()), &source.protocols.sessions);
-        for Flow { ends, state, reason, .. } in &mut found.flows {
-            if (*state, ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel) {
-                let (now, exchange) = (sessions.now(), ExchangeId::new(ends.protocol, [ends.client, ends.destination]));
-                let treatment = sessions
-                    .driver(ends.target)
-                    .and_then(|driver| driver.with_session(|session| session.treatment(now, exchange))?);
-                *reason = treatment.map(|treatment| treatment.text().into());
-            }
-        }
-        found
+        self.source.upgrade().map(|source| source.counters.flows.read(filter, Instant::now())).unwrap_or_default()
     }
 
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {

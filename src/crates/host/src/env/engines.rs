@@ -259,7 +259,7 @@ pub struct Flow {
     pub round_trip: Option<Duration>,
     pub started_at: UnixTime,
     pub ended_at: Option<UnixTime>,
-    /// How the flow ended, or why it was rejected. For an open flow of the IP tunnel, it is how its packets are treated.
+    /// How the flow ended, or why it was rejected.
     pub reason: Option<Cow<'static, str>>,
 }
 

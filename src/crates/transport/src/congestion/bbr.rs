@@ -256,6 +256,10 @@ impl Bbr {
         true
     }
 
+    pub fn has_download(&self) -> bool {
+        self.round.has_download
+    }
+
     pub fn on_download(&mut self) {
         self.round.has_download = true;
     }

@@ -142,7 +142,9 @@ impl Mode {
 
 /// Starts the low-delay loop as soon as there is an estimate of the link's rate.
 fn take_over(now: Mono, reading: &Reading, bbr: &Bbr, cross_traffic: CrossTraffic) -> Option<LowDelay> {
-    let arrives = if reading.is_app_limited { 0.0 } else { reading.paced_rate / reading.stretch.max(1.0) };
+    // A download inside UDP has its own window, so it looks application-limited even while it fills the path.
+    let is_idle = reading.is_app_limited && !(bbr.has_download() && reading.queue > reading.tolerance + STARTUP_QUEUE);
+    let arrives = if is_idle { 0.0 } else { reading.paced_rate / reading.stretch.max(1.0) };
     let measured = (arrives > 0.0 && reading.queue > reading.tolerance + STARTUP_QUEUE).then_some(arrives);
     Some(LowDelay::new(now, bbr.known_rate().or(measured)?, arrives.min(bbr.max_bw()), reading.rtt, cross_traffic))
 }

@@ -11,12 +11,15 @@
 //! Only the sending peer judges. A wrong verdict of `Stream` leaves a download as slow as by plain routing, whereas a wrong
 //! verdict of `Download` stalls a stream. So a flow must earn that verdict, and each stall tests it.
 
-use super::{MEMORY, SETTLING, calls::Cadence};
+use super::{
+    MEMORY, SETTLING,
+    calls::{Cadence, FULL_PACKET_BYTES},
+};
 use crate::{
     multiplexer::uplink_load::{Direction, period_of},
     packet::MTU_BYTES,
 };
-use arctic_core::model::Mono;
+use arctic_core::model::{Mono, Treatment};
 use std::time::Duration;
 
 /// Smaller packets hold acknowledgements, speech or a game's state. Every link carries 576 bytes, so a download has no reason
@@ -55,26 +58,6 @@ impl Kind {
     }
 }
 
-/// How a session treats an exchange, in the direction that gets the most protection.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Treatment {
-    Messages,
-    Call,
-    Stream,
-    Download,
-}
-
-impl Treatment {
-    pub fn text(self) -> &'static str {
-        match self {
-            Self::Messages => "messages",
-            Self::Call => "call",
-            Self::Stream => "stream",
-            Self::Download => "download",
-        }
-    }
-}
-
 /// How long a packet waits at the receiver for those before it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Order {
@@ -90,6 +73,8 @@ pub(super) struct Verdict {
     /// Whether the other end sends too, so that somebody probably waits for each packet. Nobody does for a log.
     pub is_interactive: bool,
     pub has_speech: bool,
+    /// Whether the packet is speech that may pass the download in its flow.
+    pub overtakes: bool,
 }
 
 impl Verdict {
@@ -110,6 +95,8 @@ pub(super) struct Sending {
     pub has_backlog: bool,
     /// Whether the protocol waits for each gap by itself, so that there is nothing to judge.
     pub is_tcp: bool,
+    /// Whether the flow's receiver accepts packets that many later ones have overtaken.
+    pub allows_overtaking: bool,
 }
 
 #[derive(Clone, Copy, Default, PartialEq)]
@@ -132,7 +119,7 @@ struct Round {
 }
 
 /// Watches for two rounds how a flow reacts to a lost packet, or to the stall while that is retransmitted.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Trial {
     is_stall: bool,
     start: Mono,
@@ -143,6 +130,7 @@ struct Trial {
     silence: Duration,
     /// Whether a packet has found no backlog.
     has_drained: bool,
+    has_begun: bool,
 }
 
 #[derive(Default)]
@@ -157,6 +145,8 @@ pub(super) struct Behaviour {
     /// The data packets of the last round, and the size of the latest one.
     packets_before: u32,
     size: usize,
+    /// A bit for each of the latest data packets, which is set if it was clearly shorter than the one before.
+    shortened: u32,
     round_length: Duration,
     /// The rates of the last rounds, newest first, and how many of them in a row have grown.
     rates: [f64; 3],
@@ -168,10 +158,14 @@ pub(super) struct Behaviour {
     is_acknowledged: bool,
     /// Whether the last round looked like a transfer: its packets had one size, and were acknowledged.
     is_suspect: bool,
+    /// Whether the last round ended with a long pause, as after a game's occasional snapshot.
+    is_intermittent: bool,
     trial: Option<Trial>,
     /// Until when the flow is taken to have a part that keeps its rate.
     has_stream_until: Mono,
     data_at: Option<Mono>,
+    /// Whether the data has had a full packet, or two in one round. Single smaller packets are whole messages.
+    has_flight: bool,
     answered_at: Option<Mono>,
     /// For each direction, how it was last treated and when.
     treated: [Option<(Treatment, Mono)>; 2],
@@ -179,15 +173,16 @@ pub(super) struct Behaviour {
 
 impl Behaviour {
     pub fn on_sent(&mut self, now: Mono, sending: Sending) -> Verdict {
-        self.cadence.count(period_of(now), Direction::Out, sending.bytes);
+        let may_be_speech = self.cadence.count(period_of(now), Direction::Out, sending.bytes);
         if sending.bytes >= DATA_MIN_BYTES {
             self.on_data(now, sending);
         }
-        let has_data = self.has_data(now) && self.answered_at.is_some();
+        let has_data = self.has_data(now) && self.has_flight && self.answered_at.is_some();
         let has_speech = self.cadence.has_speech(Direction::Out);
+        let is_mixed = (has_speech && !sending.allows_overtaking) || now < self.has_stream_until;
         let kind = match self.state {
             _ if has_data && sending.is_tcp => Kind::Download,
-            State::Elastic if has_data && (has_speech || now < self.has_stream_until) => Kind::Mixed,
+            State::Elastic if has_data && is_mixed => Kind::Mixed,
             State::Elastic if has_data => Kind::Download,
             _ if self.is_call(now) => Kind::Call,
             State::New if has_data => Kind::New,
@@ -195,7 +190,9 @@ impl Behaviour {
             _ => Kind::Messages,
         };
         let order = has_data.then_some(if kind == Kind::Download { Order::Reliable } else { Order::Brief });
-        Verdict { kind, order, is_interactive: self.answered_at.is_some_and(|at| now - at < ELASTIC_FOR), has_speech }
+        let overtakes = sending.allows_overtaking && has_speech && may_be_speech && kind == Kind::Download;
+        let is_interactive = self.answered_at.is_some_and(|at| now - at < ELASTIC_FOR);
+        Verdict { kind, order, is_interactive, has_speech, overtakes }
     }
 
     /// Records how a sent packet is treated, after its class has had its say.
@@ -222,7 +219,7 @@ impl Behaviour {
         };
         self.treated[Direction::In as usize] = Some((treatment, now));
         let is_interactive = self.treated[Direction::Out as usize].is_some_and(|(_, at)| now - at < ELASTIC_FOR);
-        Verdict { kind, order, is_interactive, has_speech: self.cadence.has_speech(Direction::In) }
+        Verdict { kind, order, is_interactive, has_speech: self.cadence.has_speech(Direction::In), overtakes: false }
     }
 
     /// Records that the flow's receiver has just seen a loss that parity did not repair, or a stall if the packet was reliable.
@@ -277,7 +274,11 @@ impl Behaviour {
     fn on_data(&mut self, now: Mono, Sending { bytes, rtt, has_backlog, .. }: Sending) {
         let pause = self.data_at.replace(now).map_or(Duration::MAX, |before| now - before);
         self.round_length = rtt.max(ROUND_MIN);
-        if let Some(trial) = self.trial.as_mut().filter(|trial| now > trial.start) {
+        if let Some(trial) = self.trial.as_mut().filter(|trial| now > trial.start || trial.has_begun) {
+            // Measure from the start of a frame, because a part of the pause between two frames would look like a slowdown.
+            if !std::mem::replace(&mut trial.has_begun, true) && pause < ROUND_MIN {
+                trial.start = now;
+            }
             trial.silence = trial.silence.max(pause);
             trial.has_drained |= !has_backlog;
             if now - trial.start < 2 * self.round_length {
@@ -286,6 +287,8 @@ impl Behaviour {
                 self.end_trial(now, rtt);
             }
         }
+        self.has_flight =
+            (self.has_flight && pause <= SETTLING) || pause < self.round_length || bytes >= FULL_PACKET_BYTES as usize;
         if pause > SETTLING {
             // Whatever kept its rate has ended.
             (self.round, self.rates, self.grown_rounds) = (Round { start: now, ..Round::default() }, [0.0; 3], 0);
@@ -298,9 +301,10 @@ impl Behaviour {
         }
         self.round.bytes += bytes as f64;
         self.round.packets += 1;
+        self.shortened = (self.shortened << 1) | u32::from(bytes < self.size - self.size / 16);
         self.round.resized += u32::from(std::mem::replace(&mut self.size, bytes) != bytes);
         self.round.unqueued += u32::from(!has_backlog);
-        if has_backlog {
+        if has_backlog && !self.is_intermittent {
             self.since = now;
         }
     }
@@ -312,8 +316,10 @@ impl Behaviour {
         let asked = std::mem::replace(&mut self.packets_before, round.packets);
         self.surplus = self.surplus * 0.75 + f64::from(round.answers * ACKNOWLEDGED_EVERY) - f64::from(asked);
         self.is_acknowledged = self.surplus >= 0.0;
-        let is_clocked = self.answered_at >= Some(round.start) && now - round.start < 4 * self.round_length;
-        let has_grown = is_clocked && self.rates[0] > 0.0 && rate >= GROWTH * self.rates[0];
+        self.is_intermittent = now - round.start >= 4 * self.round_length;
+        let is_clocked = self.answered_at >= Some(round.start) && !self.is_intermittent;
+        // The growth of a packet or two is chance.
+        let has_grown = is_clocked && asked > 2 && rate >= GROWTH * self.rates[0];
         self.grown_rounds = if has_grown { self.grown_rounds.saturating_add(1) } else { 0 };
         // A video's key frame is one round of growth too, but a flow's first frame is its largest.
         let is_starting = self.rates[1] == 0.0;
@@ -324,7 +330,10 @@ impl Behaviour {
             (self.level, self.since) = (rate, now);
         }
         // Each frame of a video ends with a shorter packet.
-        self.is_suspect = self.is_acknowledged && round.packets > 2 && round.resized <= u32::from(is_starting);
+        self.is_suspect = self.is_acknowledged
+            && !self.is_intermittent
+            && round.packets > 2
+            && round.resized <= u32::from(is_starting);
         match self.state {
             _ if signs > SIGNS => self.enter(now, State::Elastic, SIGNS),
             // These two are weaker signs, so the first stall that the flow ignores refutes them.
@@ -345,10 +354,10 @@ impl Behaviour {
     fn begin_trial(&mut self, start: Mono, is_stall: bool) {
         let rate_before = self.rates.into_iter().filter(|rate| *rate > 0.0).min_by(f64::total_cmp);
         // A game's occasional large packets have no rate that could fall.
-        let is_measurable = |rate: &f64| rate * self.round_length.as_secs_f64() > MTU_BYTES as f64;
+        let is_measurable =
+            |rate: &f64| rate * self.round_length.as_secs_f64() > MTU_BYTES as f64 && !self.is_intermittent;
         if let Some(rate_before) = rate_before.filter(is_measurable).filter(|_| self.trial.is_none()) {
-            self.trial =
-                Some(Trial { is_stall, start, rate_before, bytes: 0.0, silence: Duration::ZERO, has_drained: false });
+            self.trial = Some(Trial { is_stall, start, rate_before, ..Trial::default() });
         }
     }
 
@@ -361,7 +370,7 @@ impl Behaviour {
             if has_slowed || trial.silence > (rtt / 2).max(ROUND_MIN) {
                 return self.enter(now, State::Elastic, (2 * SIGNS).min(self.signs + SIGNS));
             } else if rtt > ROUND_MIN {
-                self.signs -= 1;
+                self.signs = (-SIGNS).max(self.signs - 1);
             }
         } else if has_slowed {
             self.signs = (2 * SIGNS).min(self.signs + 1);
@@ -378,6 +387,10 @@ impl Behaviour {
     }
 
     fn enter(&mut self, now: Mono, state: State, signs: i8) {
+        // A sender that waits for its window fills its packets. One that often does not sends frames, whose sizes vary by chance.
+        if state == State::Elastic && self.shortened.count_ones() > u32::BITS / 6 {
+            return;
+        }
         (self.state, self.since, self.signs) = (state, now, signs);
     }
 }

@@ -11,7 +11,7 @@ const PACKETS_MIN: u32 = 7;
 const BYTES_MAX: u32 = 250_000;
 /// An exchange is no call if one direction's packets have this mean size, and the other direction has few bytes. QUIC's
 /// packets have at least 1,228 bytes when they are full, whereas a call's video is cut into smaller ones.
-const FULL_PACKET_BYTES: u32 = 1220;
+pub(super) const FULL_PACKET_BYTES: u32 = 1220;
 /// The sizes of speech inside a VPN. Shorter packets may acknowledge the data of the other direction.
 pub(super) const SPEECH_BYTES: Range<usize> = 156..DATA_MIN_BYTES;
 
@@ -36,7 +36,8 @@ pub(super) struct Cadence {
 }
 
 impl Cadence {
-    pub fn count(&mut self, period: u64, direction: Direction, bytes: usize) {
+    /// Counts a packet, and returns whether it may hold speech.
+    pub fn count(&mut self, period: u64, direction: Direction, bytes: usize) -> bool {
         if self.period != period {
             let is_next = self.period + 1 == period;
             self.was_bulk = self.is_fast() || (self.is_lopsided() && self.counts.iter().all(|way| way.packets > 0));
@@ -52,11 +53,12 @@ impl Cadence {
         }
         let (way, back) = (direction as usize, 1 - direction as usize);
         let may_be_ack = bytes < SPEECH_BYTES.start && (self.counts[back].has_data || self.before[back].has_data);
-        let counts = &mut self.counts[way];
+        let (counts, may_be_speech) = (&mut self.counts[way], bytes < SPEECH_BYTES.end && !may_be_ack);
         counts.packets += 1;
         counts.bytes = counts.bytes.saturating_add(bytes as u32);
-        counts.speech += u32::from(bytes < SPEECH_BYTES.end && !may_be_ack);
+        counts.speech += u32::from(may_be_speech);
         counts.has_data |= bytes >= DATA_MIN_BYTES;
+        may_be_speech
     }
 
     pub fn packets(&self) -> u32 {

@@ -1,57 +1,30 @@
 //! Finds the exchange of a datagram: the packets of both directions that have the same addresses, protocol and ports.
 
-use super::behaviour::{Behaviour, Treatment};
+use super::behaviour::Behaviour;
 use crate::iptun::packet::{Header, Part};
 use arctic_core::{
-    model::Mono,
-    wire::ip::{TCP, UDP},
+    model::{ExchangeId, Mono, Treatment},
+    wire::ip::UDP,
 };
-use std::{
-    net::{IpAddr, SocketAddr},
-    ops::Range,
-};
+use std::{collections::BTreeMap, ops::Range};
 
 /// Exchanges are hashed to sets of this size. There are as many sets as a byte has values.
 const SET_SIZE: usize = 4;
 /// The bytes that identify the exchange of a datagram that is no IP packet. A test call has its token there.
 const TOKEN_AT: Range<usize> = 12..20;
 
-/// A hash that is the same for both directions of an exchange.
-#[derive(Clone, Copy, Default, PartialEq, Eq)]
-pub struct ExchangeId(u32);
-
-impl ExchangeId {
-    /// The ports count only for TCP and UDP.
-    pub fn new(protocol: u8, ends: [SocketAddr; 2]) -> Self {
-        let [first, second] = ends.map(|end| {
-            let port = if [TCP, UDP].contains(&protocol) { end.port() } else { 0 };
-            let ip = match end.ip() {
-                IpAddr::V4(ip) => ip.to_bits().into(),
-                IpAddr::V6(ip) => mix((ip.to_bits() >> 64) as u64) ^ ip.to_bits() as u64,
-            };
-            mix(mix(ip) ^ (u64::from(port) << 8) ^ u64::from(protocol))
-        });
-        Self(first.wrapping_add(second) as u32)
-    }
-
-    pub(super) fn of(packet: &[u8], header: Option<&Header>) -> Self {
-        let Some(header) = header else {
-            let token = packet.get(TOKEN_AT).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
-            return Self(mix(u64::from_be_bytes(token)) as u32);
-        };
-        let ports = transport_of(packet, header).first_chunk().copied().unwrap_or([0; 4]);
-        let [from, to] = [0, 2].map(|at| u16::from_be_bytes([ports[at], ports[at + 1]]));
-        Self::new(header.protocol, [(header.source, from).into(), (header.dest, to).into()])
-    }
-
-    fn set(self) -> usize {
-        usize::from(self.0 as u8)
-    }
+pub(super) fn exchange_of(packet: &[u8], header: Option<&Header>) -> ExchangeId {
+    let Some(header) = header else {
+        let token = packet.get(TOKEN_AT).and_then(<[u8]>::first_chunk).copied().unwrap_or_default();
+        return ExchangeId::of_token(u64::from_be_bytes(token));
+    };
+    let ports = transport_of(packet, header).first_chunk().copied().unwrap_or([0; 4]);
+    let [from, to] = [0, 2].map(|at| u16::from_be_bytes([ports[at], ports[at + 1]]));
+    ExchangeId::new(header.protocol, [(header.source, from).into(), (header.dest, to).into()])
 }
 
-fn mix(value: u64) -> u64 {
-    let product = value.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    product ^ (product >> 32)
+fn set_of(id: ExchangeId) -> usize {
+    usize::from(id.0 as u8)
 }
 
 fn transport_of<'a>(packet: &'a [u8], header: &Header) -> &'a [u8] {
@@ -70,6 +43,13 @@ pub(super) fn is_rtp(packet: &[u8], header: Option<&Header>) -> bool {
     })
 }
 
+/// Returns whether a packet is one of WireGuard's data messages. The replay windows of other VPNs are so short that they would
+/// discard a download's retransmissions if a call overtook them, and no behaviour shows that before the harm is done.
+pub(super) fn is_wireguard(packet: &[u8], header: Option<&Header>) -> bool {
+    header
+        .is_some_and(|header| header.protocol == UDP && transport_of(packet, header).get(8..12) == Some(&[4, 0, 0, 0]))
+}
+
 #[derive(Default)]
 pub(super) struct Exchanges(Vec<Vec<(ExchangeId, Behaviour)>>);
 
@@ -77,7 +57,7 @@ impl Exchanges {
     /// Returns the behaviour of an exchange. In a full set, a new exchange replaces the least busy one.
     pub fn entry(&mut self, now: Mono, id: ExchangeId) -> &mut Behaviour {
         self.0.resize_with(usize::from(u8::MAX) + 1, Vec::new);
-        let set = &mut self.0[id.set()];
+        let set = &mut self.0[set_of(id)];
         let at = set.iter().position(|(known, _)| *known == id).unwrap_or_else(|| {
             let least = (0..set.len()).min_by_key(|at| set[*at].1.worth(now));
             if let Some(at) = least.filter(|at| set.len() == SET_SIZE || set[*at].1.is_idle(now)) {
@@ -91,10 +71,10 @@ impl Exchanges {
     }
 
     pub fn get_mut(&mut self, id: ExchangeId) -> Option<&mut Behaviour> {
-        self.0.get_mut(id.set())?.iter_mut().find(|(known, _)| *known == id).map(|(_, behaviour)| behaviour)
+        self.0.get_mut(set_of(id))?.iter_mut().find(|(known, _)| *known == id).map(|(_, behaviour)| behaviour)
     }
 
-    pub fn treatment(&self, now: Mono, id: ExchangeId) -> Option<Treatment> {
-        self.0.get(id.set())?.iter().find(|(known, _)| *known == id)?.1.treatment(now)
+    pub fn treatments(&self, now: Mono) -> BTreeMap<ExchangeId, Treatment> {
+        self.0.iter().flatten().filter_map(|(id, behaviour)| Some((*id, behaviour.treatment(now)?))).collect()
     }
 }

@@ -4,11 +4,10 @@ use super::{
     KEPT_BYTES, WAIT_MAX,
     behaviour::{Kind, Order},
     calls::SPEECH_BYTES,
-    exchanges::ExchangeId,
     live::Rate,
 };
 use crate::{iptun::packet::Ecn, multiplexer::PathId, packet::MTU_BYTES};
-use arctic_core::model::{Mono, TokenBucket, TrafficClass};
+use arctic_core::model::{ExchangeId, Mono, TokenBucket, TrafficClass};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -72,6 +71,9 @@ pub(super) struct CodelParams {
     /// The target for a queue in which a call or a stream waits with a download.
     pub mixed_target: Duration,
     pub interval: Duration,
+    /// The bytes that a download may queue regardless. A link whose rate has fallen often recovers within seconds, whereas a sender
+    /// that has been slowed down meanwhile takes far longer.
+    pub spare_bytes: usize,
 }
 
 #[derive(Default)]
@@ -124,7 +126,9 @@ impl Flow {
 
     fn must_drop(&mut self, now: Mono, codel: Option<CodelParams>) -> bool {
         let (is_last, is_mixed) = (self.packets.len() == 1, self.kind == Kind::Mixed);
+        let (count, is_download) = (self.packets.len(), self.kind == Kind::Download);
         let Some(packet) = self.packets.front_mut() else { return false };
+        let codel = codel.filter(|codel| !is_download || count * packet.bytes.len() > codel.spare_bytes);
         if now >= packet.marks.expires {
             return true;
         }

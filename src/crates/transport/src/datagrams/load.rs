@@ -62,6 +62,9 @@ pub(super) struct Load {
     shared_until: Mono,
     capacity: Option<(f64, Mono)>,
     pub packets_per_second: f64,
+    /// The highest recent bandwidth-delay product in bytes, and by how much the present one is below it.
+    peak_window: f64,
+    pub missing_window: usize,
     /// The time that a full packet takes at the rate of the last sample.
     pub packet_time: Duration,
     /// Whether all packets of the last sample have waited in the network.
@@ -101,6 +104,9 @@ impl Load {
         let long_queue = if protects_call { 2 * SHORT_QUEUE } else { LONG_QUEUE };
         let is_full = is_lossy || (queue > long_queue && totals.at >= self.shared_until);
         self.has_queue = queue > SHORT_QUEUE.max((most - least) / 2) && congestion.has_standing_queue();
+        let window = congestion.delivered_within(min_rtt) as f64;
+        self.peak_window = window.max(self.peak_window / (1.0 + time.div_duration_f64(MEMORY)));
+        self.missing_window = (self.peak_window - window) as usize;
         self.review_room(time, rate, lost / packets as f64);
         self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(CALLS_FULL_SAMPLES) } else { 0 };
         if self.stays_full() && is_lossy {

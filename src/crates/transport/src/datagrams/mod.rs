@@ -4,6 +4,7 @@
 //! |---|---|
 //! | `exchanges` | Finds the state that both directions of a flow share. |
 //! | `behaviour`, `calls` | Judge whether a flow is a download, a stream or a call. |
+//! | `handling` | Decides how each packet travels, from its flow's behaviour and its class. |
 //! | `live` | Gives priority to the streams that fit. |
 //! | `sequences`, `resequencer` | Restore the order of a flow's packets, and retransmit those of downloads. |
 //! | `flows` | Queues the packets of each flow. |
@@ -19,6 +20,7 @@ mod calls;
 mod copies;
 mod exchanges;
 mod flows;
+mod handling;
 mod inbox;
 mod live;
 mod load;
@@ -27,9 +29,9 @@ mod queue;
 mod repair;
 mod resequencer;
 mod sequences;
+#[cfg(test)]
+mod tests;
 
-pub use behaviour::Treatment;
-pub use exchanges::ExchangeId;
 pub use inbox::Received;
 pub(crate) use queue::DatagramQueue;
 
@@ -46,16 +48,14 @@ use crate::{
         loss::SentFrame,
     },
 };
-use arctic_core::{
-    model::{Mono, TrafficClass},
-    wire::ip::TCP,
-};
-use behaviour::{Kind, Order, Sending, Verdict};
-use exchanges::{Exchanges, is_rtp, plain_size};
-use flows::{Flows, Marks};
+use arctic_core::model::{ExchangeId, Mono, TrafficClass, Treatment};
+use behaviour::Order;
+use exchanges::{Exchanges, exchange_of, is_rtp, plain_size};
+use flows::Flows;
+use handling::{Handling, Offer};
 use inbox::{Arrival, Inbox};
 use sequences::{Sequences, persistence};
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// A shorter wait is no queue (RFC 8289 §4.3).
 const SHORT_QUEUE: Duration = Duration::from_millis(5);
@@ -108,7 +108,7 @@ pub struct DatagramCounts {
 pub(crate) struct Datagrams {
     exchanges: Exchanges,
     /// The latest first fragment, and how it was classified.
-    fragmented: Option<(DatagramId, (u64, TrafficClass, ExchangeId))>,
+    fragmented: Option<(DatagramId, Handling)>,
     flows: Flows,
     /// The ID of the last datagram that was split.
     last_split: u32,
@@ -126,35 +126,6 @@ pub(crate) struct Datagrams {
 }
 
 impl Datagrams {
-    /// Returns the flow, the class and the exchange of a packet. Later fragments have no ports, so they follow the first.
-    fn identify(
-        &mut self,
-        packet: &[u8],
-        header: Option<&Header>,
-        flow: u64,
-        class: TrafficClass,
-    ) -> (u64, TrafficClass, ExchangeId) {
-        let fragment = header.and_then(|header| Some((header.datagram_id(packet)?, header.part)));
-        if let Some((_, first)) = self.fragmented.filter(|(id, _)| fragment == Some((*id, Part::Later))) {
-            return first;
-        }
-        let identity = (flow, class, ExchangeId::of(packet, header));
-        if let Some((id, Part::First)) = fragment {
-            self.fragmented = Some((id, identity));
-        }
-        identity
-    }
-
-    /// Returns the order that a packet gets, as far as the peer and the memory allow.
-    fn order_for(&self, flow: u64, verdict: Verdict) -> Option<Order> {
-        let order = match verdict.order? {
-            // A peer without brief waits would reorder a download's first packets, which could then never show its growth.
-            Order::Brief if !self.has_brief_pieces => (verdict.kind == Kind::New).then_some(Order::Reliable)?,
-            order => order,
-        };
-        (self.has_extensions && !self.inbox.resequencer.is_short && self.sequences.admits(flow)).then_some(order)
-    }
-
     pub fn handle_timeout(&mut self, now: Mono, budget: &Arc<Budget>) {
         let Self { flows, sequences, inbox, memory, .. } = self;
         flows.sweep(now);
@@ -172,6 +143,12 @@ impl Datagrams {
 
     pub fn on_piece_acked(&mut self, index: u64) {
         self.sequences.remove(index);
+    }
+
+    /// Returns whether a frame is a piece that will not be sent again.
+    pub fn is_final(&mut self, frame: &SentFrame) -> bool {
+        matches!(*frame, SentFrame::Piece(index)
+            if self.sequences.get(index).is_none_or(|piece| piece.origin.order == Order::Brief))
     }
 
     pub fn on_piece_lost(&mut self, index: u64) {
@@ -202,53 +179,21 @@ impl Multiplexer {
         avoids_metered: bool,
         class: TrafficClass,
     ) -> Result<(), DatagramError> {
-        let (id, class, exchange) = self.datagrams.identify(packet, header, flow, class);
-        let (spaces, key) = (&mut self.spaces, flows::key(id, avoids_metered));
-        if avoids_metered && spaces.first_choice(true).is_none() && spaces.first_choice(false).is_some() {
+        if avoids_metered && self.spaces.first_choice(true).is_none() && self.spaces.first_choice(false).is_some() {
             return Err(DatagramError::Metered);
         }
         self.last_data = Some(now);
-        let Datagrams { flows, exchanges, sequences, .. } = &mut self.datagrams;
-        flows.sweep(now);
-        let known = flows.all.get(&key);
-        let space = known.and_then(|flow| spaces.get(flow.path?)).or_else(|| spaces.first_choice(avoids_metered));
-        let has_backlog = known.is_some_and(|flow| flow.waited(now) > BRIEF_WAIT)
-            || space.is_some_and(|space| space.datagram_queue.load.has_queue);
-        let is_light = known.is_none_or(|flow| flow.allowance.is_left(now));
-        let (rtt, is_tcp) =
-            (space.map_or(WAIT_MAX, |space| space.congestion.rtt.min()), header.is_some_and(|h| h.protocol == TCP));
-        let behaviour = exchanges.entry(now, exchange);
-        let mut verdict =
-            behaviour.on_sent(now, Sending { bytes: plain_size(packet, header), rtt, has_backlog, is_tcp });
-        let is_busy = verdict.kind != Kind::Messages;
-        // Keep a packet with a DSCP in its flow's order. In IPsec, overtaking would push a download out of the replay window.
-        let is_urgent = class == TrafficClass::Realtime && !(tos_of(packet) >> 2 != 0 && sequences.has(id));
-        verdict.kind = match (class, verdict.kind) {
-            (TrafficClass::Realtime, Kind::Messages) => Kind::Call,
-            (TrafficClass::Realtime, Kind::New | Kind::Download | Kind::Mixed) if is_urgent => Kind::Stream,
-            (TrafficClass::Background, Kind::Messages | Kind::Call) => Kind::Stream,
-            (_, kind) => kind,
-        };
-        verdict.order.take_if(|_| is_urgent || (verdict.kind == Kind::Call && is_light));
-        behaviour.on_treated(now, verdict.kind);
-        let is_steady = behaviour.is_steady(now) && class != TrafficClass::Background && verdict.kind != Kind::Download;
-        let wait = match space.filter(|space| space.timeouts == 0) {
-            Some(_) if is_steady => 2 * DELAY_MAX,
-            // The packet would be stale when the outage ends.
-            None if is_steady => BRIEF_WAIT,
-            _ if spaces.all.iter().any(|space| space.is_measured) => WAIT_MAX,
-            _ => WAIT_MAX + SETTLING,
-        };
-        let order = self.datagrams.order_for(id, verdict);
-        let flows = &mut self.datagrams.flows;
+        self.datagrams.flows.sweep(now);
+        let Handling { key, class, kind, marks, has_call } =
+            self.datagrams.classify(now, &self.spaces, Offer { packet, header, flow, avoids_metered, class });
+        let (spaces, flows) = (&mut self.spaces, &mut self.datagrams.flows);
         if !flows.make_room(key) {
             return Err(DatagramError::QueueFull);
         }
         let flow = flows.all.entry(key).or_default();
-        let marks = Marks { exchange, ordered_in: order.map(|order| (id, order)), expires: now + wait };
         flow.push(now, packet, marks, &mut flows.buffers);
         flow.allowance.spend(now, packet.len());
-        (flow.class, flow.kind) = (class, verdict.kind);
+        (flow.class, flow.kind) = (class, kind);
         flow.path = flow.path.or_else(|| Some(spaces.first_choice(avoids_metered)?.id));
         if !spaces.is_single() {
             if !spaces.spread(now, key, flow) {
@@ -271,19 +216,14 @@ impl Multiplexer {
                 space.datagram_queue.load.limit(now);
             }
             space.datagram_queue.list(path, key, flow);
-            // A real-time DSCP counts as a call only in a busy flow, so that occasional packets like NTP's do not slow transfers.
-            space.presence.has_call |= match class {
-                TrafficClass::Realtime => is_busy,
-                TrafficClass::Normal => verdict.has_call(is_rtp(packet, header)),
-                TrafficClass::Background => false,
-            };
+            space.presence.has_call |= has_call;
         }
         Ok(())
     }
 
-    /// Returns how an exchange is treated, unless it has been idle for long.
-    pub fn treatment(&self, now: Mono, exchange: ExchangeId) -> Option<Treatment> {
-        self.datagrams.exchanges.treatment(now, exchange)
+    /// Returns how each exchange is treated, unless it has been idle for long.
+    pub fn treatments(&self, now: Mono) -> BTreeMap<ExchangeId, Treatment> {
+        self.datagrams.exchanges.treatments(now)
     }
 
     /// Tells the flows whose pieces were in `packets` lost packets, if those are more than parity repairs.
@@ -377,11 +317,8 @@ impl Multiplexer {
         for (packet, header, order) in
             inbox.uncounted().filter(|(_, header, _)| header.is_none_or(|h| h.part != Part::Later))
         {
-            let verdict = exchanges.entry(now, ExchangeId::of(packet, header)).on_received(
-                now,
-                plain_size(packet, header),
-                order,
-            );
+            let verdict =
+                exchanges.entry(now, exchange_of(packet, header)).on_received(now, plain_size(packet, header), order);
             let dscp = tos_of(packet) >> 2;
             space.presence.has_call |=
                 verdict.has_call(is_rtp(packet, header) || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);

@@ -148,8 +148,14 @@ impl Protector {
                 let loss = if has_room && (is_new || random_loss.is_none()) { feared } else { known };
                 if pays(loss) || (has_room && path.room.is_none()) { loss } else { 0.0 }
             }
-            Content::Mixed if has_room || pays(self.loss) => 2.0 * feared,
-            Content::Light { .. } | Content::Stream { .. } | Content::Mixed => 0.0,
+            Content::Mixed => {
+                // Even a rare loss slows a fast download, whereas one whose window is far below 1 / sqrt(loss) hardly notices.
+                let rare = if self.older.1 + self.latest.1 > 0.0 { LOST_MIN / LOSS_MEMORY } else { 0.0 };
+                let limits_window = |loss: f64| 2.0 * loss * path.packets_per_rtt.powi(2) > 1.0;
+                let loss = if has_room { feared } else { self.loss }.max(rare);
+                if limits_window(loss) || (has_room && bytes < DATA_MIN_BYTES) { 2.0 * loss } else { 0.0 }
+            }
+            Content::Light { .. } | Content::Stream { .. } => 0.0,
         })
     }
 

@@ -147,11 +147,11 @@ pub(super) struct Resequencer {
 impl Resequencer {
     pub fn push(&mut self, now: Mono, piece: Piece<'_>, arrival: Arrival, mut deliver: impl FnMut(&[u8], Arrival)) {
         let is_full = self.is_short || self.bytes >= MEMORY_MAX_BYTES;
-        // A sequence is forgotten long after its sender has left it. The limit covers all that a sender can begin in that time.
-        let most = SEQUENCES_MAX * MEMORY.div_duration_f32(persistence(Duration::ZERO)) as usize;
-        if !self.sequences.contains_key(&piece.sequence)
-            && (piece.sequence < self.forgotten_to || self.sequences.len() >= most)
-        {
+        // Each flow may begin a sequence of either order in the shortest persistence, and a crowded table keeps one for at most
+        // three times the longest. So only a sender that breaks the rules reaches this limit.
+        let most = 2 * SEQUENCES_MAX * (4 * PERSISTENCE_MAX).div_duration_f32(persistence(Duration::ZERO)) as usize;
+        let may_be_duplicate = piece.sequence < self.forgotten_to && !piece.is_brief;
+        if !self.sequences.contains_key(&piece.sequence) && (may_be_duplicate || self.sequences.len() >= most) {
             return;
         }
         let sequence = self
@@ -194,7 +194,8 @@ impl Resequencer {
         }
         self.swept_at = now;
         self.due = self.sequences.values_mut().filter_map(|sequence| sequence.release(now, false, &mut deliver)).min();
-        let forgotten = self.sequences.extract_if(.., |_, sequence| now - sequence.used_at > MEMORY);
+        let kept_for = if self.sequences.len() > SEQUENCES_MAX { 2 * PERSISTENCE_MAX } else { MEMORY };
+        let forgotten = self.sequences.extract_if(.., |_, sequence| now - sequence.used_at > kept_for);
         self.forgotten_to = forgotten.fold(self.forgotten_to, |to, (id, _)| to.max(id + 1));
         self.bytes = self.sequences.values().map(Sequence::memory).sum();
     }
@@ -204,7 +205,7 @@ impl Resequencer {
 mod tests {
     use super::*;
 
-    /// Pushes a piece whose only byte is its number, and returns what that delivers. Sequence 9 is brief.
+    /// Pushes a piece whose only byte is its number, and returns what that delivers. Every ninth sequence is brief.
     fn push(to: &mut Resequencer, ms: u64, sequence: u64, number: u8, [is_first, is_last]: [bool; 2]) -> Vec<Vec<u8>> {
         let (now, mut delivered) = (Mono::from_ms(ms), vec![]);
         let mut deliver = |datagram: &[u8], _| delivered.push(datagram.to_vec());
@@ -212,7 +213,14 @@ mod tests {
         to.handle_timeout(now, &mut deliver);
         to.push(
             now,
-            Piece { sequence, number: number.into(), is_brief: sequence == 9, is_first, is_last, data: &[number] },
+            Piece {
+                sequence,
+                number: number.into(),
+                is_brief: sequence.is_multiple_of(9),
+                is_first,
+                is_last,
+                data: &[number],
+            },
             Arrival { has_parity: true, ..Arrival::default() },
             deliver,
         );
@@ -239,6 +247,17 @@ mod tests {
         assert_eq!(push(to, 100, 1, 0, [true; 2]), [[0], [1]]);
         assert!([200, 60_000].iter().all(|ms| push(to, *ms, 1, 0, [true; 2]).is_empty()));
         assert_eq!((to.bytes, to.sequences.len()), (0, 0));
+    }
+
+    #[test]
+    fn short_flows_never_fill_the_table_and_a_forgotten_brief_sequence_goes_on() {
+        let to = &mut Resequencer::default();
+        // Each flow that the sender admits begins two sequences in half a second.
+        for id in 1..40 * 4 * SEQUENCES_MAX as u64 {
+            assert_eq!(push(to, id * 250 / SEQUENCES_MAX as u64, id, 0, [true; 2]), [[0]], "{id}");
+        }
+        assert!(push(to, 40_000, 9, 1, [true; 2]).is_empty());
+        assert_eq!(push(to, 40_020, 9, 2, [true; 2]), [[1], [2]]);
     }
 
     #[test]

@@ -3,9 +3,9 @@
 //! Each flow has a *sequence* of its own, so that it never waits for another's gap. Its packets are cut into *pieces* that
 //! fill the session's packets. If a piece is given up or the order changes, the flow goes on in a new sequence, which has no gap.
 
-use super::{behaviour::Order, exchanges::ExchangeId};
+use super::behaviour::Order;
 use crate::packet::frame::{Frame, Piece, stream_overhead};
-use arctic_core::model::Mono;
+use arctic_core::model::{ExchangeId, Mono};
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
@@ -66,6 +66,11 @@ pub(super) struct Sequences {
 impl Sequences {
     pub fn has(&self, flow: u64) -> bool {
         self.by_flow.contains_key(&flow)
+    }
+
+    /// Returns the number of pieces since the oldest one that is not acknowledged.
+    pub fn span(&self) -> usize {
+        self.pieces.len()
     }
 
     pub fn admits(&self, flow: u64) -> bool {

@@ -365,6 +365,9 @@ impl Multiplexer {
             self.spaces[path].retransmit_at = now + round_trip / RETRANSMIT_DELAY_DIVISOR;
         }
         self.judge_loss(now, path, &report.lost, report.lost_packets.len());
+        if report.lost.iter().any(|frame| self.datagrams.is_final(frame)) {
+            self.spaces[path].mtu.on_final_loss();
+        }
         for frame in &report.lost {
             self.retransmit(*frame);
         }

@@ -80,6 +80,9 @@ pub(crate) struct MtuDiscovery {
     lost: u64,
     /// The size in bytes of the largest lost datagram that is counted in `lost`.
     lost_bytes: u64,
+    /// Whether probes take the place of the lost datagrams' retransmissions, and whether one is due.
+    repeats_lost: bool,
+    is_repeat_due: bool,
     verification: Option<Verification>,
 }
 
@@ -161,6 +164,7 @@ impl MtuDiscovery {
         match &self.verification {
             // A silent path gets no probes.
             Some(verification) => (verification.acked > 0).then(|| verification.expires.unwrap_or_default()),
+            None if self.is_repeat_due => Some(Mono::default()),
             None if self.confirmed == LARGEST => None,
             None if self.sent < self.round.len() => Some(Mono::default()),
             None if self.search.is_some() => (self.arrived > 0).then_some(self.probe_at),
@@ -180,6 +184,9 @@ impl MtuDiscovery {
                 return Some(self.payload_of(self.confirmed));
             }
             self.restart(now);
+        }
+        if std::mem::take(&mut self.is_repeat_due) {
+            return Some(self.payload_of(self.lost_bytes));
         }
         if self.sent == self.round.len() {
             self.round = self.next_round();
@@ -238,6 +245,7 @@ impl MtuDiscovery {
             if *bytes > BASE && self.fits(*bytes) {
                 self.lost += 1;
                 self.lost_bytes = self.lost_bytes.max(*bytes);
+                self.is_repeat_due = self.repeats_lost;
             }
         }
         let proven =
@@ -255,9 +263,17 @@ impl MtuDiscovery {
         if arrived >= self.lost_bytes {
             self.lost = 0;
             self.lost_bytes = 0;
+            (self.repeats_lost, self.is_repeat_due) = (false, false);
         } else if self.lost >= LOST_IN_A_ROW_MAX {
             self.verification = Some(Verification { acked, ..Verification::default() });
         }
+    }
+
+    /// Handles the loss of data that is not retransmitted. If it was large and nothing as large has arrived since, probes of its
+    /// size follow, which find a black hole as soon as retransmissions would.
+    pub fn on_final_loss(&mut self) {
+        self.repeats_lost = self.lost > 0;
+        self.is_repeat_due = self.repeats_lost;
     }
 
     /// Handles a probe timeout (PTO). `timeouts` is the number of consecutive timeouts.

@@ -14,7 +14,7 @@ use crate::{
     store::StoreError,
 };
 use arctic_core::{
-    model::{Destination, FlowState, PeerId, ServiceId},
+    model::{Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceId},
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{Carried, Flow, FlowFilter, ServiceTraffic};
@@ -79,12 +79,17 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
     let policies = found.flows.iter().any(is_denied).then(|| Policies::read(&r)).transpose()?;
     let from = r.identity()?.peer_id;
+    let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
+    let targets =
+        BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
+    let sessions = BTreeMap::from_iter(targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))));
     let show = |flow: Flow| {
+        let exchange = ExchangeId::new(flow.ends.protocol, [flow.ends.client, flow.ends.destination]);
+        let session = sessions.get(&flow.ends.target).filter(|_| is_tunnelled(&flow));
+        let treatment = session.and_then(|session| session.treatments.get(&exchange));
         let (target, client, to) = (flow.ends.target, flow.ends.client.ip(), Destination::tcp(flow.ends.destination));
         let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
-        let reason = flow.reason.map(String::from);
-        let (treatment, reason) = if flow.state == FlowState::Open { (reason, None) } else { (None, reason) };
         FlowView {
             id: format!("{}-{}", r.node().start_id(), flow.number),
             service_id: flow.ends.service,
@@ -103,8 +108,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             rtt_ms: flow.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
             started_at: flow.started_at,
             ended_at: flow.ended_at,
-            reason: rule.flatten().or(reason),
-            treatment,
+            treatment: treatment.map(|treatment| treatment.text().into()),
+            reason: rule.flatten().or(flow.reason.map(Into::into)),
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();

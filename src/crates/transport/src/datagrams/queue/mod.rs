@@ -170,6 +170,7 @@ impl Space {
             target,
             mixed_target: target.min((2 * BRIEF_WAIT).max(packets)),
             interval: (3 * rtt).max(INTERVAL),
+            spare_bytes: 2 * self.datagram_queue.load.missing_window,
         }
     }
 }

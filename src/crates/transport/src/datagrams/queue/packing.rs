@@ -102,6 +102,8 @@ impl DatagramQueue {
                 if !packing.accepts(tos) {
                     return;
                 }
+                // Many flows may have been admitted while none of them had begun its sequence.
+                packet.marks.ordered_in.take_if(|(id, _)| !sequences.has(*id) && !sequences.admits(*id));
                 if let Some((id, order)) = packet.marks.ordered_in {
                     // A new sequence must begin with a whole packet.
                     if !sequences.has(id) {
@@ -230,7 +232,11 @@ impl Multiplexer {
         };
         let is_affordable = is_light || queue.load.packets_per_second <= PARITY_RATE_MAX;
         if self.sends_parity && is_affordable && (start + 1..=room - REPAIR_OVERHEAD_BYTES).contains(&out.len()) {
-            let packets_per_rtt = queue.load.packets_per_second * congestion.rtt.min().as_secs_f64();
+            let packets_per_rtt = congestion
+                .rtt
+                .min()
+                .div_duration_f64(queue.load.packet_time)
+                .min(queue.load.packets_per_second * congestion.rtt.min().as_secs_f64());
             let state = PathState { room: queue.load.room(), is_full: queue.load.is_full(now), packets_per_rtt };
             queue.protector.protect(now, content, state, tos >> 2, out, start);
         }

@@ -113,10 +113,8 @@ fn a_flow_that_avoids_metered_paths_takes_one_for_streams_or_is_refused() {
 
 #[test]
 fn tcp_is_a_download_from_its_first_answered_segment() {
-    use crate::{
-        datagrams::{ExchangeId, Treatment},
-        iptun::packet::Header,
-    };
+    use crate::iptun::packet::Header;
+    use arctic_core::model::{ExchangeId, Treatment};
     let mut pair = Pair::new();
     pair.open(PATH, DUTY);
     pair.ends.iter_mut().for_each(|end| end.use_extensions(true, true));
@@ -132,7 +130,7 @@ fn tcp_is_a_download_from_its_first_answered_segment() {
         pair.run(5);
     }
     let id = ExchangeId::new(6, [1, 2].map(|end| ([10, 0, 0, end], end.into()).into()));
-    assert_eq!(pair.ends.each_ref().map(|end| end.treatment(pair.now, id)), [Some(Treatment::Download); 2]);
+    assert_eq!(pair.ends.each_ref().map(|end| end.treatments(pair.now).remove(&id)), [Some(Treatment::Download); 2]);
 }
 
 #[test]
