@@ -110,7 +110,10 @@ fn flows_shows_clients_byte_counts_and_the_reason_for_a_refusal() {
     assert!(refused.iter().all(|f| f["reason"] == "the destination refused the connection"), "{refused:?}");
     let listed = operator.ok(&["flows", "--state", "refused"]).unwrap();
     println!("{listed}");
-    assert!(listed.lines().nth(1).unwrap().ends_with("the destination refused the connection  tcp"), "{listed}");
+    assert!(
+        listed.lines().nth(1).unwrap().ends_with("the destination refused the connection  tcp       none"),
+        "{listed}"
+    );
 }
 
 /// Tests that are slow because debug builds of the agent need a long time for a thousand TLS handshakes.

@@ -99,6 +99,11 @@ impl DatagramFlow {
         Self { paced_rtt_ns: Some(rtt.as_nanos() as u64), ..Self::cubic(bytes, rtt) }
     }
 
+    #[cfg(test)]
+    pub(crate) fn set_rate(&mut self, per_second: u64) {
+        self.interval_ns = self.burst * 1_000_000_000 / per_second;
+    }
+
     /// Returns a flow that is not RTP, and whose receiver sends a request and a reply to every fourth packet.
     pub fn answered(self) -> Self {
         Self { header: [0; 4], replies: Some(4), is_unasked: true, ..self }

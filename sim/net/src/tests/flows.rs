@@ -32,6 +32,18 @@ fn a_stream_at_twice_the_lines_rate_loses_only_what_does_not_fit() {
 }
 
 #[test]
+fn a_flood_of_small_packets_gets_no_parity_on_a_lossy_line() {
+    let mut bond = carrying(&[link((2, 10)).with(|both| both.loss = 0.05)], [DatagramFlow::constant(188, 250)]);
+    bond.flows[0].header = [7; 4];
+    assert!(bond.run(seconds(3)).parity_bytes > 0);
+    bond.flows[0].set_rate(2000);
+    bond.set_stalls(ms(80));
+    bond.run(seconds(4));
+    let parity = Vec::from_iter((0..12).map(|_| bond.run(seconds(1)).parity_bytes));
+    assert_eq!(parity, [0; 12]);
+}
+
+#[test]
 fn a_black_hole_is_found_by_one_packet_that_is_not_retransmitted() {
     let mut bond = carrying(&[link((10, 40))], [DatagramFlow::constant(1400, 1).answered()]);
     bond.run(ms(4500));
