@@ -96,9 +96,9 @@ mod released;
 /// The HTTP API.
 pub mod api {
     pub use crate::released::node::Api;
-    pub use crate::released::responses::{RouteView, ServiceView};
+    pub use crate::released::responses::{FlowView, RouteView, ServiceView};
     pub use arctic_agent::api::{
-        CredentialView, FlowView, NO_PASS_YET, PeerView, ServiceTrafficView, TrafficView, may_fail_over,
+        CredentialView, NO_PASS_YET, PeerView, ServiceTrafficView, TrafficView, may_fail_over,
     };
     pub mod responses {
         pub use crate::released::responses::{

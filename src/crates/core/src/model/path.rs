@@ -167,7 +167,7 @@ pub struct SessionReport {
     pub uplink_bytes: BTreeMap<InterfaceId, u64>,
     /// The congestion control of the preferred path.
     pub congestion: Option<Congestion>,
-    /// How the session treats each recent flow of the IP tunnel.
+    /// How the session treats each recent flow of the IP tunnel. It is costly to list, so only reports for the agent have it.
     pub treatments: BTreeMap<ExchangeId, Treatment>,
 }
 

@@ -82,7 +82,10 @@ impl Questions for Queries {
     }
 
     fn session(&self, peer: PeerId) -> Option<SessionReport> {
-        self.source.upgrade()?.protocols.sessions.report(peer)
+        let sessions = self.source.upgrade()?.protocols.sessions.clone();
+        let report = sessions.report(peer)?;
+        let treatments = sessions.driver(peer).and_then(|driver| driver.with_session(|s| s.treatments(sessions.now())));
+        Some(SessionReport { treatments: treatments.unwrap_or_default(), ..report })
     }
 
     fn watch_paths(&self, peer: PeerId) {

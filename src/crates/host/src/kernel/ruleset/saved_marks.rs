@@ -118,7 +118,8 @@ impl Ruleset {
             return;
         }
         // A NAT chain sees only the first packet of a connection.
-        let opening = [Match::LeavesBy(LOOPBACK.to_owned()), Match::Protocol(TCP), Match::DestForwarded];
+        let opening =
+            [Match::LeavesBy(LOOPBACK.to_owned()), Match::Protocol(TCP), Match::Captured { mask: self.mask.bits() }];
         tcp.prepend("source", [Rule::new(opening, Action::LabelLocalClient, "note that the client is on this host")]);
         let deliver = Rule::new(
             [Match::OfLocalClient, Match::Original, Match::Protocol(TCP), Match::NotOpening, Match::Alive],

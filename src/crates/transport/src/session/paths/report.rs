@@ -90,7 +90,7 @@ impl Paths {
             paths: sorted.into_iter().map(describe).collect(),
             uplink_bytes: Default::default(),
             congestion: self.preferred.and_then(|path| multiplexer.congestion(path)),
-            treatments: multiplexer.treatments(now),
+            treatments: Default::default(),
             silent_for: self.silence(now),
             udp_silent_for: self.silent_since(now, |known| known.id != TCP).map(|since| now - since),
             is_bonded: !self.own.uplinks.is_empty() || !self.peer.uplinks.is_empty(),
