@@ -164,6 +164,8 @@ pub(super) struct Behaviour {
     /// Until when the flow is taken to have a part that keeps its rate.
     has_stream_until: Mono,
     data_at: Option<Mono>,
+    /// For each direction, a bit for each of the latest packets, which is set if it looked like RTP.
+    rtp: [u16; 2],
     /// Whether the data has had a full packet, or two in one round. Single smaller packets are whole messages.
     has_flight: bool,
     answered_at: Option<Mono>,
@@ -193,6 +195,13 @@ impl Behaviour {
         let overtakes = sending.allows_overtaking && has_speech && may_be_speech && kind == Kind::Download;
         let is_interactive = self.answered_at.is_some_and(|at| now - at < ELASTIC_FOR);
         Verdict { kind, order, is_interactive, has_speech, overtakes }
+    }
+
+    /// Counts a packet, and returns whether nearly all recent ones of its direction look like RTP. A few may do so by chance.
+    pub fn is_media(&mut self, direction: Direction, is_rtp: bool) -> bool {
+        let bits = &mut self.rtp[direction as usize];
+        *bits = (*bits << 1) | u16::from(is_rtp);
+        bits.count_zeros() <= 2
     }
 
     /// Records how a sent packet is treated, after its class has had its say.

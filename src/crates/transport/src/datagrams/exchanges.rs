@@ -36,10 +36,11 @@ pub(super) fn plain_size(packet: &[u8], header: Option<&Header>) -> usize {
     header.map_or(packet.len(), |header| packet.len().saturating_sub(header.transport) + 20)
 }
 
-/// Returns whether a packet has the version of RTP. Nothing else tells a call in one direction from a log that trickles.
+/// Returns whether a packet begins like RTP with up to three sources.
+/// Nothing else tells a call in one direction from a log that trickles.
 pub(super) fn is_rtp(packet: &[u8], header: Option<&Header>) -> bool {
     header.is_some_and(|header| {
-        header.protocol == UDP && matches!(transport_of(packet, header).get(8), Some(0x80..=0xbf))
+        header.protocol == UDP && transport_of(packet, header).get(8).is_some_and(|first| first & 0xcc == 0x80)
     })
 }
 

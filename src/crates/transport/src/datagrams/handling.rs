@@ -8,7 +8,7 @@ use super::{
 };
 use crate::{
     iptun::packet::{Header, Part, tos_of},
-    multiplexer::space::Spaces,
+    multiplexer::{space::Spaces, uplink_load::Direction},
 };
 use arctic_core::{
     model::{Mono, TrafficClass},
@@ -99,7 +99,7 @@ impl Datagrams {
         // A real-time DSCP counts as a call only in a busy flow, so that occasional packets like NTP's do not slow transfers.
         let has_call = match class {
             TrafficClass::Realtime => is_busy,
-            TrafficClass::Normal => verdict.has_call(is_rtp(packet, header)),
+            TrafficClass::Normal => verdict.has_call(behaviour.is_media(Direction::Out, is_rtp(packet, header))),
             TrafficClass::Background => false,
         };
         let ordered_in = self.order_for(id, verdict).map(|order| (id, order));

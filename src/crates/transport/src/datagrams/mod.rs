@@ -41,7 +41,7 @@ use crate::{
         INNER_MTU,
         packet::{DatagramId, Header, Part, tos_of},
     },
-    multiplexer::{Multiplexer, PathId},
+    multiplexer::{Multiplexer, PathId, uplink_load::Direction},
     packet::{
         BASE_MTU_BYTES,
         frame::{self, Frame},
@@ -317,11 +317,12 @@ impl Multiplexer {
         for (packet, header, order) in
             inbox.uncounted().filter(|(_, header, _)| header.is_none_or(|h| h.part != Part::Later))
         {
-            let verdict =
-                exchanges.entry(now, exchange_of(packet, header)).on_received(now, plain_size(packet, header), order);
+            let behaviour = exchanges.entry(now, exchange_of(packet, header));
+            let verdict = behaviour.on_received(now, plain_size(packet, header), order);
+            let is_media = behaviour.is_media(Direction::In, is_rtp(packet, header));
             let dscp = tos_of(packet) >> 2;
             space.presence.has_call |=
-                verdict.has_call(is_rtp(packet, header) || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
+                verdict.has_call(is_media || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
             if dscp != 0 && *has_extensions {
                 space.acks.expect_overtaking(now);
             }
