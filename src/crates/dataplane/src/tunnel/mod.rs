@@ -33,7 +33,7 @@ use arctic_transport::{
     datagrams::Received,
     iptun::{
         TunnelRefusal,
-        offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments},
+        offload::{FRAME_HEADER_BYTES, FRAME_MAX_BYTES, GroBatch, GsoSegments},
         packet::Header,
     },
 };
@@ -296,12 +296,12 @@ impl Tunnel {
         let mut count = 0;
         bursts.begin_batch();
         while count < BATCH_PACKETS {
-            let len = match device.try_read(frame) {
+            let frame_len = match device.try_read(frame) {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return Ok(false),
                 read => read?,
             };
             let (mut packets, before) = (lock(&self.packets), count);
-            match GsoSegments::of(&mut frame[..len]) {
+            match GsoSegments::of(&mut frame[..frame_len]) {
                 Ok(mut segments) => {
                     while let Some(len) = segments.next_into(packet) {
                         count += 1;
@@ -314,7 +314,7 @@ impl Tunnel {
                                 self.queue_tcp(packet, header)
                             }
                             Ok(header) => {
-                                if header.protocol == UDP && segments.is_single() {
+                                if header.protocol == UDP && FRAME_HEADER_BYTES + len == frame_len {
                                     bursts.note(&header);
                                 }
                                 packets.take_from_device(out, packet, header);

@@ -66,11 +66,6 @@ impl<'a> GsoSegments<'a> {
         Ok(Self { packet, cut, at, number: 0 })
     }
 
-    /// Returns whether the frame holds only one packet.
-    pub fn is_single(&self) -> bool {
-        self.cut.is_none()
-    }
-
     /// Writes the next packet of a GSO frame to the start of `to` and returns its length. Returns `None` after the last
     /// packet.
     pub fn next_into(&mut self, to: &mut [u8]) -> Option<usize> {
