@@ -42,6 +42,12 @@ impl Ruleset {
             table.prepend(chain, [skip([Match::Protocol(TCP)])]);
         }
         let Some(tunnel) = &self.tunnel else { return };
+        if self.device_for_tcp(adaptation.entry).is_none() && !self.captures.is_empty() && self.tcp_lacks().is_none() {
+            // A segment whose route now leads to the proxy is reinjected in any capture mode, so that the listener resets it.
+            let [untrack, reinjected, _] = self.reinjection_chains();
+            tcp.chains.extend([untrack, reinjected]);
+            tcp.prepend("prerouting", [super::forward::take_reinjected()]);
+        }
         let entered = || Match::EnteredBy(tunnel.device.clone());
         tcp.chains.push(Chain::regular(FROM_TUNNEL, self.label_from(tunnel)));
         tcp.prepend("prerouting", [skip([entered()])]);
