@@ -62,6 +62,7 @@
 //! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/reachability/contacts.rs` tells the links and the sessions. |
 //! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
 //! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `multiplexer/scheduler.rs` spreads streams over them. |
+//! | How does a line that is a tunnel escape a default route? | `lines` of `arctic-linux` finds its outer packets, and `kernel/ruleset/outer_packets.rs` marks them. |
 //! | How is packet loss detected? | In `packet/loss.rs` of `arctic-transport`. |
 //! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!

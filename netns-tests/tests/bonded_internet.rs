@@ -26,7 +26,7 @@ fn assert_closed(from: &Host, mirror: &str) {
 }
 
 /// Makes a line drop everything, while the router's interface stays up.
-fn cut(carrier: &Host) {
+pub fn cut(carrier: &Host) {
     carrier
         .sh("nft 'table inet cut { chain forward { type filter hook forward priority 0; policy drop; }; }'")
         .unwrap();

@@ -46,11 +46,15 @@ pub fn server_ports() -> io::Result<BTreeSet<u16>> {
     Ok(ports)
 }
 
-/// Returns the local address in a line of `/proc/net/tcp`, if the line describes a listener. The address is printed as words
-/// of 32 bits in the host's byte order.
+/// Returns the local address in a line of `/proc/net/tcp`, if the line describes a listener.
 fn parse_listener(line: &str) -> Option<SocketAddr> {
     let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else { return None };
-    let (address, port) = local.split_once(':').filter(|_| u8::from_str_radix(state, 16) == Ok(TCP_LISTEN))?;
+    parse_end(local).filter(|_| u8::from_str_radix(state, 16) == Ok(TCP_LISTEN))
+}
+
+/// Parses one end of a socket in a table of `/proc/net`. The address is printed as words of 32 bits in the host's byte order.
+pub fn parse_end(text: &str) -> Option<SocketAddr> {
+    let (address, port) = text.split_once(':')?;
     let words = (0..address.len()).step_by(8).map(|at| u32::from_str_radix(address.get(at..at + 8)?, 16).ok());
     let octets: Vec<u8> = words.collect::<Option<Vec<u32>>>()?.into_iter().flat_map(u32::to_ne_bytes).collect();
     Some(SocketAddr::new(ip::address(&octets)?, u16::from_str_radix(port, 16).ok()?))

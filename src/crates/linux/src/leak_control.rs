@@ -2,8 +2,8 @@
 
 use super::{LinuxKernel, conntrack, failed, host_sockets, lock, nft, routing, run_with, sysctl::NeededBy};
 use arctic_host::kernel::{
-    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, HostSetting, KernelError, LeakControl, MarkMask, NewMark,
-    OpenFlow, RoutingLock,
+    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, HostSetting, KernelError, LeakControl, Lines, MarkMask,
+    NewMark, OpenFlow, RoutingLock,
 };
 use std::{collections::BTreeSet, net::SocketAddr, sync::atomic::Ordering};
 
@@ -40,6 +40,10 @@ impl LeakControl for LinuxKernel {
     }
 
     fn observer(&self) -> &dyn FirewallObserver {
+        self
+    }
+
+    fn lines(&self) -> &dyn Lines {
         self
     }
 

@@ -15,6 +15,7 @@ mod ingress;
 mod interface;
 mod leak_control;
 mod legacy_iptables;
+mod lines;
 mod link;
 pub mod listener;
 mod monitor;
@@ -91,6 +92,7 @@ pub struct LinuxKernel {
     host_routes: Arc<Mutex<Rtnl>>,
     main_table: Arc<Mutex<MainTableReader>>,
     host_routing: Arc<Mutex<host_routing::Reader>>,
+    line_programs: Arc<Mutex<lines::Programs>>,
     /// The fwmark with which a route lookup sees plain routing instead of the routing lock.
     exempt_mark: AtomicU32,
     monitor: Monitor,
@@ -139,6 +141,7 @@ impl LinuxKernel {
             host_routes,
             main_table,
             host_routing: Arc::default(),
+            line_programs: Arc::default(),
             exempt_mark: AtomicU32::new(0),
             monitor,
         })

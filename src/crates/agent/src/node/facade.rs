@@ -131,6 +131,10 @@ impl Node {
         self.inner.uplinks.statuses()
     }
 
+    pub(crate) async fn read_interfaces(&self) -> Result<super::Interfaces, arctic_host::kernel::KernelError> {
+        self.inner.uplinks.read_interfaces().await
+    }
+
     pub(crate) async fn reload_uplinks(&self) {
         self.inner.uplinks.reload().await;
     }

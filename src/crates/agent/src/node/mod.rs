@@ -94,7 +94,7 @@ pub use reachability::{
 pub use reports::report::is_advisory;
 pub(crate) use reports::{Host, Reports, Severity};
 pub use run::RunError;
-pub(crate) use uplinks::{UplinkState, UplinkStatus};
+pub(crate) use uplinks::{Interfaces, UplinkState, UplinkStatus};
 
 use crate::store::Store;
 use apply::Apply;

@@ -62,9 +62,15 @@ pub(crate) async fn install_guards(
     ruleset: &Ruleset,
     server_ports: BTreeSet<u16>,
 ) -> Result<(), KernelError> {
-    let tables = kernel.replace_tables(ruleset).await;
+    // If the lines cannot be read, the guards must still be installed. They then stop the lines' outer packets too.
+    let outer_packets = match kernel.leak_control() {
+        Some(control) => control.lines().read_outer_packets().await.unwrap_or_default(),
+        None => vec![],
+    };
+    let adaptation = Adaptation { outer_packets, ..Adaptation::default() };
+    let tables = kernel.replace_tables_for(ruleset, &adaptation).await;
     let place = kernel.read_neighbours().await.map_or(ruleset.place, |found| neighbours::place_for(ruleset, &found));
-    let mut firewall = Firewall { server_ports, ..Firewall::default() };
+    let mut firewall = Firewall { server_ports, adaptation, ..Firewall::default() };
     tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
 
@@ -127,7 +133,8 @@ impl Firewall {
         // recreated device could make the kernel offload its flow with the plain route.
         let tunnel = ruleset.tunnel.clone().or_else(|| self.adaptation.lost_device.clone());
         let ruleset = &Ruleset { tunnel, ..ruleset.clone() };
-        let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports));
+        let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports))
+            .passing(ruleset, &self.adaptation.outer_packets);
         let has_changed = control.set_routing_lock(&lock).await?;
         // Without locked destinations, the lock has only the route to the tunnel's device. The kernel deletes that route with the
         // device, whose loss is reported separately, so restoring it does not count as a repair.

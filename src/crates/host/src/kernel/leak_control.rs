@@ -1,7 +1,8 @@
 //! The kernel operations that keep routed traffic from leaving unencrypted when the firewall rules cannot.
 
 use super::{
-    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, Kernel, KernelError, MarkMask, RoutingLock, TrackedFlow,
+    BoxFuture, DeliverySupport, FirewallObserver, FlowFilter, Kernel, KernelError, Lines, MarkMask, RoutingLock,
+    TrackedFlow,
 };
 use std::{collections::BTreeSet, net::SocketAddr};
 
@@ -28,6 +29,8 @@ pub trait LeakControl: Send + Sync {
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
 
     fn observer(&self) -> &dyn FirewallObserver;
+
+    fn lines(&self) -> &dyn Lines;
 
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;

@@ -13,6 +13,7 @@ mod flows;
 mod host_routing;
 mod interface;
 mod leak_control;
+mod lines;
 mod mark;
 mod midstream;
 mod neighbours;
@@ -34,6 +35,7 @@ mod uplinks;
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
 pub use leak_control::{LeakControl, NewMark, OpenFlow, delivery_support};
+pub use lines::{Lines, LogicalInterface, OuterPackets, device_of};
 pub use observation::{Counts, FirewallObserver, ForeignChain, GaugeReading, Leg, ProbePacket, Tracer};
 pub use routing_lock::{
     DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_EMPTY, TABLE_INTO_TUNNEL,

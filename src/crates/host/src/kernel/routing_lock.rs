@@ -14,7 +14,7 @@
 //! The dead end is a device that discards every packet. A `blackhole` route would make `connect` fail before the firewall rules
 //! could capture the connection, so such routes serve only as a fallback in case the routes to the device disappear.
 
-use super::{Capture, Family, ForeignRule, LOOPBACK, POLICY_PLACES, Ruleset};
+use super::{Capture, Family, ForeignRule, LOOPBACK, OuterPackets, POLICY_PLACES, Ruleset};
 use arctic_core::{
     model::special_networks,
     routing::overlap,
@@ -128,6 +128,29 @@ impl RoutingLock {
             }
         }
         lock
+    }
+
+    /// Lets the lines that are tunnels find the route to their far ends, unless a narrower fail-closed route covers those. The
+    /// kernel looks up that route without an fwmark, and often for one interface, so the firewall rules cannot correct it.
+    pub fn passing(mut self, ruleset: &Ruleset, outer: &[OuterPackets]) -> Self {
+        for packets in outer {
+            let &OuterPackets::SentTo { far_end, protocol, port } = packets else { continue };
+            let covers = |guard: &&Capture| guard.dest.is_none_or(|dest| dest.contains(&far_end));
+            let family = Family::of(far_end.addr());
+            let guards = ruleset.guards.iter().filter(|guard| guard.families().any(|of| of == family));
+            let mut covering = guards.filter(|guard| guard.interface.is_none()).filter(covers).peekable();
+            if covering.peek().is_some() && covering.all(Capture::is_for_everything) {
+                let selector = LockSelector {
+                    enters_by: Some(LOOPBACK.to_owned()),
+                    dest: Some(far_end),
+                    protocol: Some(protocol),
+                    dest_ports: port.filter(|port| RULE_PORTS.contains(port)).map(|port| (port, port)),
+                    ..LockSelector::default()
+                };
+                Builder { ruleset, family, lock: &mut self }.skip(SKIP_EXCLUDED, selector);
+            }
+        }
+        self
     }
 }
 

@@ -7,7 +7,7 @@ use crate::{
     since_boot,
 };
 use arctic_core::{
-    routing::{overlap, private_ranges},
+    routing::{is_default_route, overlap, private_ranges},
     wire::ip,
 };
 use arctic_host::kernel::{DefaultRoute, Family, KernelError};
@@ -136,6 +136,13 @@ impl MainTable {
     /// Returns each next hop of the default routes, with its metric.
     pub fn default_routes(&self, family: Family) -> impl Iterator<Item = (u32, DefaultRoute)> {
         self.defaults.iter().filter(move |(of, ..)| *of == family).map(|(_, metric, route)| (*metric, *route))
+    }
+
+    /// Returns the interfaces that have a default route, or a part of one such as the two halves that OpenVPN adds.
+    pub fn lines(&self, family: Family) -> BTreeSet<u32> {
+        let is_wide = |net: &IpNet| is_default_route(*net) && Family::of(net.addr()) == family;
+        let halves = self.by_link.iter().filter(|(_, known)| known.near.iter().chain(&known.public).any(is_wide));
+        self.default_routes(family).map(|(_, route)| route.link).chain(halves.map(|(link, _)| *link)).collect()
     }
 
     /// Returns the default route with the lowest metric, of IPv4 if there is one.

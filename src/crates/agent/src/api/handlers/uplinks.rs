@@ -8,10 +8,9 @@ use crate::{
         responses::{UplinkView, sorted},
         transaction,
     },
-    node::{UplinkState, UplinkStatus},
+    node::{Interfaces, UplinkState, UplinkStatus},
 };
 use arctic_core::model::{Degradation, Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
-use arctic_host::kernel::UplinkFacts;
 use serde_json::{Value, json};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
@@ -29,8 +28,7 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let allowance = fields.text("allowance")?.map(size).transpose()?.map(|bytes| (bytes > 0).then_some(bytes));
     let day = fields.integer::<u8>("renewal_day", 31).ok().filter(|day| *day != Some(0));
     let day = day.ok_or_else(|| fields.wrong("renewal_day", "a day of the month from 1 to 31"))?;
-    let interfaces = r.node().env().kernel.read_uplinks().await;
-    let interfaces = interfaces.map_err(Refused::internal)?;
+    let interfaces = r.node().read_interfaces().await.map_err(Refused::internal)?;
     let name = r.param("name").to_owned();
     let known = r.node().uplinks();
     let mut status = known.iter().find(|uplink| uplink.named.name == name).cloned();
@@ -39,7 +37,7 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
     let mut line = None;
     if known.is_empty() && role.is_some_and(|role| role != UplinkRole::Primary) {
-        line = working_line(&r, &interfaces).await?.filter(|line| line.named.name != name);
+        line = working_line(&r, &interfaces).await?.filter(|line| line.index() != status.index());
     }
     if is_new {
         check_new(status, if line.is_some() { line.as_slice() } else { &known }, &interfaces)?;
@@ -79,25 +77,28 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
 }
 
 /// Returns the interface that a host without named uplinks uses.
-async fn working_line(r: &Request, interfaces: &[UplinkFacts]) -> Result<Option<UplinkStatus>, Refused> {
+async fn working_line(r: &Request, interfaces: &Interfaces) -> Result<Option<UplinkStatus>, Refused> {
     let route = r.node().env().kernel.default_route().await.map_err(Refused::internal)?;
-    let Some(facts) = interfaces.iter().find(|facts| route.is_some_and(|route| route.link == facts.index)) else {
+    let Some(facts) = interfaces.devices.iter().find(|facts| route.is_some_and(|route| route.link == facts.index))
+    else {
         return Ok(None);
     };
-    let mut line = UplinkStatus::new(NamedUplink::new(&facts.link.name, 0));
+    let name = interfaces.section(&facts.link.name).unwrap_or(&facts.link.name);
+    let mut line = UplinkStatus::new(NamedUplink::new(name, 0));
     line.read_facts((r.node().env().clock.mono(), r.now()), interfaces);
     Ok(Some(line))
 }
 
-/// Refuses a mistyped name, and an uplink whose addition would cut this host off from its peers.
-fn check_new(new: &UplinkStatus, known: &[UplinkStatus], interfaces: &[UplinkFacts]) -> Result<(), Refused> {
+/// Refuses a mistyped name, a second name for a line, and an uplink whose addition would cut this host off from its peers.
+fn check_new(new: &UplinkStatus, known: &[UplinkStatus], interfaces: &Interfaces) -> Result<(), Refused> {
     if new.state == UplinkState::Missing {
-        let routed = interfaces.iter().filter(|facts| !facts.default_routes.is_empty());
-        let hint = match routed.map(|facts| facts.link.name.as_str()).collect::<Vec<_>>().join(", ") {
-            names if names.is_empty() => "no interface of this host has a default route".to_owned(),
-            names => format!("these interfaces have a default route: {names}"),
-        };
-        return Err(not_found(format!("this host has no interface `{}`", clip(&new.named.name))).with_hint(hint));
+        let unknown = not_found(format!("this host has no interface `{}`", clip(&new.named.name)));
+        return Err(unknown.with_hint(interfaces.choices()));
+    }
+    if let Some((twin, device)) = known.iter().find(|uplink| uplink.index() == new.index()).zip(new.device()) {
+        let cause =
+            format!("{} uses the device {device}, which is already the uplink {}", new.named.name, twin.named.name);
+        return Err(invalid(cause).with_hint("name each line once; an uplink carries both IPv4 and IPv6"));
     }
     match new.problem().filter(|_| !known.iter().any(|uplink| uplink.state.is_usable())) {
         Some(Finding { cause, fix, .. }) => {
@@ -140,6 +141,7 @@ fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
         renewal_day: named.renewal_day.into(),
         renews_at: status.tally.renews_at,
         degradation: Some(status.degradation.map(Degradation::text)),
+        device: Some(status.device().map(str::to_owned)),
         warnings,
     })
 }

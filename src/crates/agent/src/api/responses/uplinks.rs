@@ -11,7 +11,7 @@ use std::net::IpAddr;
 
 view! {
     pub struct UplinkView => Uplink {
-        /// Name of the network interface
+        /// Name of the network interface, or its logical name on OpenWrt
         name: String,
         /// When the uplink carries traffic: always (primary), while the primary ones are full (overflow), or while all others are silent or degraded (backup)
         role: &'static str = one_of(UplinkRole::ALL.map(UplinkRole::text)),
@@ -44,6 +44,8 @@ view! {
         ;
         /// Why the uplink is degraded, or null if it is not
         degradation: Option<&'static str> = nullable(json!({"enum": Degradation::ALL})),
+        /// Network device that the uplink uses at the moment, or null if there is none
+        device: Option<String>,
         /// Warnings about an uplink that was just added or changed
         warnings: Vec<String>,
     }

@@ -2,12 +2,14 @@
 //! (docs/internals/uplinks.md). Nothing here runs on a host without named uplinks.
 
 mod direct_line;
+mod interfaces;
 mod preference;
 mod reserve;
 mod saving;
 mod status;
 mod trial;
 
+pub use interfaces::Interfaces;
 pub use status::{UplinkState, UplinkStatus};
 
 use super::{
@@ -23,7 +25,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{Env, Questions},
-    kernel::{Exceptions, UplinkFacts},
+    kernel::{Exceptions, KernelError},
 };
 use ipnet::IpNet;
 use serde_json::json;
@@ -60,7 +62,7 @@ pub struct Uplinks {
 #[derive(Default)]
 struct State {
     uplinks: Vec<UplinkStatus>,
-    interfaces: Vec<UplinkFacts>,
+    interfaces: Interfaces,
     elsewhere: Vec<IpNet>,
     silent_peers: BTreeSet<PeerId>,
     /// Whether the only session's peer responds over neither UDP nor TCP. Silent uplinks are then not reported as faulty.
@@ -98,6 +100,11 @@ impl Uplinks {
 
     pub fn statuses(&self) -> Vec<UplinkStatus> {
         lock(&self.state).uplinks.clone()
+    }
+
+    pub async fn read_interfaces(&self) -> Result<Interfaces, KernelError> {
+        let before = lock(&self.state).interfaces.logical().to_vec();
+        Interfaces::read(&self.env, before).await
     }
 
     /// Applies the uplinks that the store lists. Call this before the first packet to a peer, and after each change.
@@ -168,15 +175,16 @@ impl Uplinks {
         if named.is_empty() && lock(&self.state).uplinks.is_empty() {
             return false;
         }
-        let interfaces = self.env.kernel.read_uplinks().await;
+        let interfaces = self.read_interfaces().await;
         let mut state = lock(&self.state);
         match interfaces {
             Ok(mut interfaces) => {
-                let others =
-                    interfaces.iter_mut().filter(|facts| named.iter().all(|uplink| uplink.name != facts.link.name));
+                let used =
+                    Vec::from_iter(named.iter().filter_map(|uplink| Some(interfaces.device(&uplink.name)?.index)));
+                let others = interfaces.devices.iter_mut().filter(|facts| !used.contains(&facts.index));
                 state.elsewhere =
                     IpNet::aggregate(&others.flat_map(|facts| std::mem::take(&mut facts.networks)).collect());
-                interfaces.iter_mut().for_each(|facts| facts.networks = vec![]);
+                interfaces.devices.iter_mut().for_each(|facts| facts.networks = vec![]);
                 state.interfaces = interfaces;
             }
             Err(e) => tracing::debug!("cannot read the state of this host's uplinks: {e}"),

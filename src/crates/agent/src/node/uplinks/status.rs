@@ -1,5 +1,6 @@
 //! The state and the figures of one uplink, and what is wrong with it.
 
+use super::Interfaces;
 use arctic_core::model::{
     Degradation, Finding, InterfaceId, Mono, NamedUplink, PathHealth, SessionReport, Tally, UnixTime, Uplink,
     UplinkPaths, UplinkRole, allowance_text, json_words, shell_word,
@@ -57,6 +58,10 @@ pub struct UplinkStatus {
     pub is_preferred: bool,
     /// What the kernel knows of the interface, or `None` if it does not exist.
     pub facts: Option<UplinkFacts>,
+    /// On OpenWrt, the section of `/etc/config/network` that configures the line.
+    section: Option<String>,
+    /// Whether the name is one of OpenWrt's logical names. Such an interface has no device while it is down.
+    is_logical: bool,
     /// The source address that the kernel chooses for each family.
     pub chosen_sources: Vec<IpAddr>,
     pub paths: UplinkPaths,
@@ -72,12 +77,31 @@ impl UplinkStatus {
         let (is_preferred, facts, chosen_sources, paths, preferred_by, degradation, tally, samples) =
             Default::default();
         let state = UplinkState::Missing;
-        Self { named, state, is_preferred, facts, chosen_sources, paths, preferred_by, degradation, tally, samples }
+        let (section, is_logical) = Default::default();
+        Self {
+            named,
+            state,
+            is_preferred,
+            facts,
+            section,
+            is_logical,
+            chosen_sources,
+            paths,
+            preferred_by,
+            degradation,
+            tally,
+            samples,
+        }
     }
 
     /// Returns the index of the interface, or 0 if it does not exist.
     pub fn index(&self) -> InterfaceId {
         self.facts.as_ref().map_or(0, |facts| facts.index)
+    }
+
+    /// Returns the name of the device, if it exists.
+    pub fn device(&self) -> Option<&str> {
+        self.facts.as_ref().map(|facts| facts.link.name.as_str())
     }
 
     pub fn cost(&self) -> (UplinkRole, bool) {
@@ -113,8 +137,10 @@ impl UplinkStatus {
         self.judge();
     }
 
-    pub fn read_facts(&mut self, (now, unix): (Mono, UnixTime), interfaces: &[UplinkFacts]) {
-        self.facts = interfaces.iter().find(|facts| facts.link.name == self.named.name).cloned();
+    pub fn read_facts(&mut self, (now, unix): (Mono, UnixTime), interfaces: &Interfaces) {
+        self.facts = interfaces.device(&self.named.name).cloned();
+        self.section = interfaces.section(&self.named.name).map(str::to_owned);
+        self.is_logical = interfaces.is_logical(&self.named.name);
         let bytes = self.facts.as_ref().map(|facts| (facts.index, [facts.bytes_sent, facts.bytes_received]));
         self.tally.update(
             unix,
@@ -131,6 +157,7 @@ impl UplinkStatus {
         let UplinkPaths { working, silent, is_active, .. } = self.paths;
         let is_used = self.is_preferred || is_active || self.named.role == UplinkRole::Primary;
         self.state = match &self.facts {
+            None if self.is_logical => UplinkState::Down,
             None => UplinkState::Missing,
             Some(facts) if !facts.link.up || !facts.link.connected => UplinkState::Down,
             Some(facts) if facts.sources().is_empty() => UplinkState::NoRoute,
@@ -193,7 +220,10 @@ impl UplinkStatus {
             UplinkState::Down => (
                 "uplink.state",
                 format!("uplink {name} cannot be used, because its interface is down or has no carrier"),
-                format!("Check the cable or the modem, and the state that `ip link show {word}` reports."),
+                format!(
+                    "Check the cable or the modem, and the state that `{} {word}` reports.",
+                    if self.is_logical { "ifstatus" } else { "ip link show" }
+                ),
             ),
             UplinkState::Silent => (
                 "uplink.state",
@@ -203,11 +233,7 @@ impl UplinkStatus {
             UplinkState::NoRoute => (
                 "uplink.route",
                 format!("uplink {name} cannot be used, because it has no default route or no address"),
-                format!(
-                    "Give the interface an address and its own default route. Any metric will do: `ip route add default \
-                     via GATEWAY dev {word} metric {}`.",
-                    1000 + u32::from(self.named.slot)
-                ),
+                self.routing_advice(),
             ),
             UplinkState::Exhausted => (
                 "uplink.allowance",
@@ -221,6 +247,31 @@ impl UplinkStatus {
             ),
         };
         Some(Finding::new(id, cause, fix))
+    }
+
+    /// Says how to give the uplink the default route or the address that it lacks.
+    fn routing_advice(&self) -> String {
+        let (device, slot) = (shell_word(self.device().unwrap_or(&self.named.name)), u32::from(self.named.slot));
+        let lacks_only_address = |facts: &UplinkFacts| facts.link.mac.is_none() && !facts.default_routes.is_empty();
+        // RFC 7335 reserves 192.0.0.0/29 for the inner end of such a line.
+        match (&self.section, self.facts.as_ref().is_some_and(lacks_only_address)) {
+            (Some(section), true) => format!(
+                "Add a `config interface` with `option device '@{section}'`, `option proto 'static'` and `option ipaddr \
+                 '192.0.0.{}/32'` to /etc/config/network, and run `service network reload`.",
+                slot + 1
+            ),
+            (None, true) => format!("Give it an address: `ip address add 192.0.0.{}/32 dev {device}`.", slot + 1),
+            (Some(section), false) => format!(
+                "OpenWrt keeps only one default route for each metric, so give this line its own `option metric`: `uci set \
+                 network.{section}.metric={} && uci commit network && service network reload`.",
+                1000 + slot
+            ),
+            (None, false) => format!(
+                "Give the interface an address and its own default route. Any metric will do: `ip route add default via \
+                 GATEWAY dev {device} metric {}`.",
+                1000 + slot
+            ),
+        }
     }
 
     /// Warns that the allowance is running out. The warning remains after it has run out, or it would be reported as resolved.
@@ -243,11 +294,17 @@ impl UplinkStatus {
     }
 
     pub fn filter_problem(&self) -> Option<Finding> {
-        self.facts.as_ref().filter(|facts| facts.has_strict_filter)?;
+        let device = &self.facts.as_ref().filter(|facts| facts.has_strict_filter)?.link.name;
         let name = &self.named.name;
         let cause =
             format!("uplink {name} has a strict reverse-path filter, which drops replies unless it has the best route");
-        let setting = shell_word(&format!("net/ipv4/conf/{name}/rp_filter=2"));
-        Some(Finding::new("uplink.filter", cause, format!("sysctl -w {setting}")))
+        let fix = match self.section {
+            Some(_) => format!(
+                "Set `option rpfilter 'loose'` in the `config device` of {device} in /etc/config/network, and run `service \
+                 network reload`."
+            ),
+            None => format!("sysctl -w {}", shell_word(&format!("net/ipv4/conf/{device}/rp_filter=2"))),
+        };
+        Some(Finding::new("uplink.filter", cause, fix))
     }
 }

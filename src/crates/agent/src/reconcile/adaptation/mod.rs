@@ -12,7 +12,8 @@ use arctic_core::{
     routing::is_default_route,
 };
 use arctic_host::kernel::{
-    Adaptation, Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, Ruleset, Selector, TcpEntry,
+    Adaptation, Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, OuterPackets, Ruleset, Selector,
+    TcpEntry, device_of,
 };
 use ipnet::IpNet;
 use std::{
@@ -40,6 +41,7 @@ impl Desired {
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Surroundings {
     routing: HostRouting,
+    outer_packets: Vec<OuterPackets>,
     balancer_mask: u32,
     uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
@@ -70,6 +72,7 @@ impl Surroundings {
             found.has_flowtable = control.has_flowtable().await?;
             found.has_labels = control.has_connection_labels().await?;
             found.can_count = control.observer().can_count().await?;
+            found.outer_packets = control.lines().read_outer_packets().await?;
         }
         if query.has_default_routes {
             found.routing = kernel.read_host_routing().await?;
@@ -78,7 +81,8 @@ impl Surroundings {
         found.balancer_mask =
             rules.iter().find_map(|rule| host_first::mwan3_mask(rule.priority, rule.mark, rule.table)).unwrap_or(0);
         if rules.iter().any(|rule| rule.mark.0 != 0) {
-            let named = kernel.read_host().await?.links.into_values().filter(|link| query.uplinks.contains(&link.name));
+            let devices = devices_of(kernel, &query.uplinks).await?;
+            let named = kernel.read_host().await?.links.into_values().filter(|link| devices.contains(&link.name));
             found.uplinks =
                 named.map(|link| (link.name.clone(), link.set_addresses().map(|net| net.addr()).collect())).collect();
         }
@@ -95,6 +99,17 @@ impl Surroundings {
     }
 }
 
+/// Replaces OpenWrt's logical names with those of their devices. While netifd does not respond, the names stay as they are.
+async fn devices_of(kernel: &dyn Kernel, uplinks: &[String]) -> Result<Vec<String>, KernelError> {
+    let Some(control) = kernel.leak_control() else { return Ok(uplinks.to_vec()) };
+    let logical = control.lines().read_logical_interfaces().await.unwrap_or_default();
+    if logical.is_empty() {
+        return Ok(uplinks.to_vec());
+    }
+    let devices = kernel.read_uplinks().await?;
+    Ok(uplinks.iter().filter_map(|name| Some(device_of(name, &devices, &logical)?.link.name.clone())).collect())
+}
+
 pub(super) struct Adapter<'a> {
     pub kernel: &'a dyn Kernel,
     pub desired: &'a Desired,
@@ -106,7 +121,8 @@ pub(super) struct Adapter<'a> {
 impl Adapter<'_> {
     /// Returns the adaptation, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
     pub async fn adapt(&self) -> (Adaptation, Vec<Finding>) {
-        let Surroundings { routing, balancer_mask, uplinks, public_addresses, .. } = self.surroundings.clone();
+        let Surroundings { routing, outer_packets, balancer_mask, uplinks, public_addresses, .. } =
+            self.surroundings.clone();
         let mut findings = vec![];
         let mut exceptions = Exceptions {
             list: self.desired.direct_routes.clone(),
@@ -149,6 +165,7 @@ impl Adapter<'_> {
         let adaptation = Adaptation {
             entry: self.entry,
             exceptions,
+            outer_packets,
             balancer_mask,
             uplinks,
             public_addresses,
@@ -234,8 +251,8 @@ fn closed_interface(interface: &str, network: IpNet) -> Finding {
             "the Internet traffic of {network} bypasses Arctic, because the firewall does not let {interface} into the tunnel"
         ),
         format!(
-            "Allow forwarding from {interface} to arctic-tun*, which is the zone arctic on OpenWrt. If this is intended, \
-             run `arctic routes add --source-cidr {network} --direct`."
+            "Allow forwarding from {interface} to arctic-tun*. On OpenWrt, add a `config forwarding` with `option dest \
+             'arctic'` to /etc/config/firewall. If this is intended, run `arctic routes add --source-cidr {network} --direct`."
         ),
     )
 }

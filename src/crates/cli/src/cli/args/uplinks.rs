@@ -29,7 +29,7 @@ pub enum UplinksCommand {
 
 #[derive(Args, Clone)]
 pub struct UplinkArgs {
-    /// Name of the network interface
+    /// Name of the network interface; on OpenWrt, also a logical name such as wan
     #[arg(value_name = "INTERFACE")]
     pub interface: String,
     /// When the uplink carries traffic: always (primary), while the primary ones are full (overflow), or while all

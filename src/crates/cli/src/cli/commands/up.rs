@@ -81,7 +81,8 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         Some(invitation) => inviter = join(&session, invitation, site.as_ref(), is_changed).await?,
         None => report_membership(&session, is_new, site.as_ref(), is_changed).await?,
     }
-    super::uplinks::add_all(&session, &args.uplinks).await.map_err(with_retry_hint)?;
+    let keep_advice = |error: CliError| if error.hint.is_some() { error } else { with_retry_hint(error) };
+    super::uplinks::add_all(&session, &args.uplinks).await.map_err(keep_advice)?;
     super::capture::warn_of_missing_rules(&session).await;
     let Some(site) = site.filter(|_| !args.advertise.is_empty()) else { return Ok(()) };
     if is_new && invitation.is_some() {

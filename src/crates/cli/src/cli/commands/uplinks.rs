@@ -38,6 +38,7 @@ const UPLINK: Noun<Uplink> = Noun {
         Column::new("ALLOWANCE", key!(Uplink.allowance_bytes), |uplink, _, _| {
             uplink.allowance_bytes.map_or("-".into(), bytes_text)
         }),
+        Column::wide("DEVICE", key!(Uplink.device), cell_plain),
         Column::wide("METERED", key!(Uplink.metered), cell_plain),
         Column::wide("RENEWS", key!(Uplink.renews_at), cell_plain),
         Column::wide("ADDRESSES", key!(Uplink.addresses), cell_plain),

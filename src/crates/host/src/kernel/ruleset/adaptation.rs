@@ -2,7 +2,7 @@
 
 use super::{DeliverySupport, LOOPBACK, Ruleset, TcpEntry, Tunnel};
 use crate::kernel::{
-    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
+    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, OuterPackets, Rule, Shape, Table,
     captures::{Take, compile},
 };
 use arctic_core::{
@@ -16,13 +16,14 @@ use std::{
 
 /// Precedes the chains in which other programs mark packets.
 const PRIORITY_BEFORE_MANGLE: i32 = -160;
-const PRIORITY_BEFORE_DSTNAT: i32 = -101;
+const PRIORITY_BEFORE_DSTNAT: i32 = -100 - super::UNNAMED_DISTANCE;
 
 /// The further inputs of the nftables tables. They are separate because [`Ruleset`] is a released type that cannot gain fields.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Adaptation {
     pub entry: TcpEntry,
     pub exceptions: Exceptions,
+    pub outer_packets: Vec<OuterPackets>,
     /// The fwmark bits of mwan3, OpenWrt's multi-WAN balancer, if it runs on a host with named uplinks. Otherwise this is 0.
     pub balancer_mask: u32,
     /// The addresses of each named uplink, if another program routes by fwmarks.

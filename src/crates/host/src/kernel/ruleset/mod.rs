@@ -7,6 +7,7 @@ mod forward;
 mod gauges;
 mod leaks;
 mod lock_marks;
+mod outer_packets;
 mod rejudge;
 mod saved_marks;
 mod tcp_packets;
@@ -66,6 +67,9 @@ pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 pub(super) const PRIORITY_TCP: i32 = 200;
 const PRIORITY_TUNNEL: i32 = 201;
 const PRIORITY_SRCNAT: i32 = 100;
+/// nft prints a priority that is closer than this to a standard one by that one's name. Version 1.1 does so for `srcnat` in the
+/// input hook and for `dstnat` in the output hook, which version 1.0 cannot read, so chains in those hooks keep this distance.
+pub(super) const UNNAMED_DISTANCE: i32 = 11;
 pub const LOOPBACK: &str = "lo";
 pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
 
@@ -297,6 +301,7 @@ impl Ruleset {
             self.judge_deliveries([&mut tcp, &mut tunnel], support, !adaptation.tcp_as_packets.is_empty());
         }
         self.carry_tcp_as_packets([&mut tcp, &mut tunnel], adaptation, shape);
+        self.exempt_outer_packets([&mut tcp, &mut tunnel], &adaptation.outer_packets, shape);
         // The gauges come last, because Linux then runs them before Arctic's other chains of the same priority.
         if adaptation.can_count {
             self.add_gauges(&mut tcp, adaptation.entry);

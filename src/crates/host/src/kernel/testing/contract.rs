@@ -4,7 +4,8 @@
 
 use crate::kernel::{
     Adaptation, Capture, Cause, Exceptions, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel,
-    Link, Mac, MarkMask, Owned, PeerSocket, PolicyChange, PolicyRouting, Ruleset, Selector, TcpEntry, Tunnel,
+    Link, Mac, MarkMask, OuterPackets, Owned, PeerSocket, PolicyChange, PolicyRouting, Ruleset, Selector, TcpEntry,
+    Tunnel,
 };
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -274,7 +275,8 @@ async fn the_host_has_a_loopback(kernel: &dyn Kernel) {
     assert!(host.links.values().any(|link| link.name == "lo"), "{host:?}");
 }
 
-fn sample_adaptation() -> Adaptation {
+/// Returns an adaptation that needs no optional feature of the kernel.
+pub fn sample_adaptation() -> Adaptation {
     let address = |n| std::net::IpAddr::from([192, 0, 2, n]);
     let mut list = Vec::from_iter((1..9).map(|n| (Selector::to(address(n).into()), Cause::HostRoute)));
     list.push((
@@ -283,6 +285,12 @@ fn sample_adaptation() -> Adaptation {
     ));
     Adaptation {
         exceptions: Exceptions { list, ..Exceptions::default() },
+        outer_packets: vec![
+            OuterPackets::Translated { device: "464-wan".into(), source: "fd05::1/128".parse().ok() },
+            OuterPackets::SentTo { far_end: Family::V4.everything(), protocol: 41, port: None },
+            OuterPackets::SentTo { far_end: address(5).into(), protocol: 17, port: Some(4789) },
+            OuterPackets::SentFrom { port: 1194 },
+        ],
         balancer_mask: 0x3f00,
         uplinks: [1, 2].map(|n| (format!("wan{n}"), vec![address(n)])).into(),
         public_addresses: [(address(3), address(4))].into(),
