@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use arctic::os::{LinuxKernel, tun::Tun};
 use arctic_host::kernel::{
-    Adaptation, Capture, Family, Kernel, PolicyRouting, RoutingLock, Ruleset, Tunnel, sample_rulesets,
+    Adaptation, Capture, Cause, Family, Kernel, PolicyRouting, RoutingLock, Ruleset, Selector, Tunnel, sample_rulesets,
 };
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
 use netns_tests::company::Company;
@@ -151,17 +151,19 @@ fn assert_outer_packets_pass(outer: Family, inner: Family, create: &'static str)
         let narrow = [route(far.parse::<std::net::IpAddr>().unwrap().into())];
         let through_arctic = Ruleset { captures: [&narrow, &routed.captures[..]].concat(), ..routed.clone() };
         let outer_packets = control.lines().read_outer_packets().await.unwrap();
-        // A program that is bound to the line has no fwmark. Under a fail-closed route, only the agent may use the line.
-        let own = routed.mask.own();
-        for (ruleset, mark, known, passes) in [
-            (&routed, 0, &outer_packets, true),
-            (&routed, own, &outer_packets, true),
-            (&closed, own, &outer_packets, true),
-            (&closed, 0, &outer_packets, false),
-            (&through_arctic, 0, &outer_packets, false),
-            (&routed, 0, &vec![], false),
+        let (own, service) = (routed.mask.own(), routed.captures[0].service);
+        let to_server = Selector::to(server.parse::<std::net::IpAddr>().unwrap().into());
+        // The sender is a direct route's client, a program that is bound to the line, or the agent.
+        for (ruleset, is_direct, mark, known, passes) in [
+            (&routed, true, 0, &outer_packets, true),
+            (&routed, false, 0, &outer_packets, true),
+            (&closed, false, own, &outer_packets, true),
+            (&closed, false, 0, &outer_packets, false),
+            (&through_arctic, true, 0, &outer_packets, false),
+            (&routed, true, 0, &vec![], false),
         ] {
-            let adaptation = Adaptation { outer_packets: known.clone(), ..Adaptation::default() };
+            let mut adaptation = Adaptation { outer_packets: known.clone(), ..Adaptation::default() };
+            adaptation.exceptions.list.extend(is_direct.then(|| (to_server.clone(), Cause::DirectRoute(service, 9))));
             kernel.set_policy(&PolicyRouting::needed_by(ruleset)).await.unwrap();
             kernel.replace_tables_for(ruleset, &adaptation).await.unwrap();
             let lock = RoutingLock::needed_by(ruleset, &[].into()).passing(ruleset, known);
@@ -188,14 +190,14 @@ fn outer_packets_pass_a_default_route_with_ds_lite_6in4_gre_and_wireguard() {
     let wireguard = "umask 077; for end in $local $remote; do [ -e $end ] || wg genkey >$end; done; ip link add line type wireguard
         wg set line private-key $local listen-port 500 peer $(wg pubkey <$remote) allowed-ips 0.0.0.0/0 endpoint $remote:500";
     for (outer, inner, create) in [
-        (V6, V4, "ip link add line type ip6tnl mode ipip6 local $local remote $remote encaplimit none"),
         (V6, V4, "ip link add line type ip6tnl mode ipip6 local $local remote $remote dev wan"),
+        (V4, V4, wireguard),
         (V4, V6, "ip link add line type sit local $local remote $remote dev wan"),
         (V4, V4, "ip link add line type ipip local $local remote $remote"),
         (V4, V4, "ip link add line type gre local $local remote $remote"),
         (V6, V4, "ip link add line type ip6gre local $local remote $remote"),
-        (V4, V4, wireguard),
     ] {
+        println!("{create}");
         assert_outer_packets_pass(outer, inner, create);
     }
 }

@@ -5,9 +5,9 @@
 
 use super::{
     Action, Chain, ChainKind, Counts, Family, ForeignChain, Hook, LOOPBACK, Leg, MarkMask, Match, Rule, Table,
-    ruleset::{PRIORITY_BEFORE_SRCNAT, PRIORITY_TCP},
+    ruleset::{PRIORITY_BEFORE_SRCNAT, PRIORITY_TCP, UNNAMED_DISTANCE},
 };
-use arctic_core::wire::ip::TCP;
+use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP};
 use std::{collections::BTreeSet, net::SocketAddr};
 
 /// The source port with which a target peer asks its firewall about a test connection, which has no port of its own.
@@ -15,6 +15,7 @@ pub const TEST_PORT: u16 = 54_317;
 const PRIORITY_FIRST: i32 = -1000;
 /// Destination NAT can make a packet stop matching, so a count that falls here shows no drop.
 const PRIORITY_DSTNAT: i32 = -100;
+const AROUND_DSTNAT: [i32; 2] = [PRIORITY_DSTNAT - UNNAMED_DISTANCE, PRIORITY_DSTNAT + UNNAMED_DISTANCE];
 
 /// The packets of a probe that a trace counts in every hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -76,7 +77,9 @@ impl Trace {
             vec![Match::Protocol(protocol), Match::Dest(client.ip().into()), Match::DestPort(client.port())];
         // The reset with which a firewall rejects the request is no reply.
         let reply = and(&to_client, (protocol == TCP).then_some(Match::Answering));
-        let error = vec![Match::Related, Match::OpenedFromPort(client.port()), Match::Dest(client.ip().into())];
+        // nft 1.0 can print and read the port only in a rule that names a protocol.
+        let icmp = Match::Protocol(if client.is_ipv4() { ICMP } else { ICMP_V6 });
+        let error = vec![icmp, Match::Related, Match::OpenedFromPort(client.port()), Match::Dest(client.ip().into())];
         let watched = vec![
             (Watched::Reinjected, and(&request, [Match::Untracked])),
             (Watched::Request, request.clone()),
@@ -184,7 +187,7 @@ impl Trace {
         let last =
             if matches!(hook, Hook::Input | Hook::Postrouting) { PRIORITY_BEFORE_SRCNAT + 1 } else { i32::MAX - 2 };
         let foreign = self.chains.iter().filter(|chain| chain.hook == hook).map(|chain| chain.priority);
-        let around = foreign.chain([PRIORITY_DSTNAT]).flat_map(|priority| [priority, priority.saturating_add(1)]);
+        let around = foreign.flat_map(|priority| [priority, priority.saturating_add(1)]).chain(AROUND_DSTNAT);
         let all = around.filter(|priority| *priority < last).chain([PRIORITY_FIRST, last]);
         Vec::from_iter(BTreeSet::from_iter(all))
     }
@@ -216,7 +219,8 @@ impl Trace {
             self.priorities(hook).windows(2).enumerate().find_map(|(place, between)| {
                 let is_between = |chain: &&ForeignChain| chain.hook == hook && chain.priority == between[0];
                 let chains = self.chains.iter().filter(is_between).cloned().collect();
-                (at(place) > at(place + 1) && between[0] != PRIORITY_DSTNAT).then_some(Blockage { leg, hook, chains })
+                let has_nat = (between[0]..between[1]).contains(&PRIORITY_DSTNAT);
+                (at(place) > at(place + 1) && !has_nat).then_some(Blockage { leg, hook, chains })
             })
         })
     }

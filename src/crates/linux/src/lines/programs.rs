@@ -37,7 +37,12 @@ impl Programs {
         for (index, name) in devices {
             let Served { processes, far_ends } = self.0.entry(*index).or_default();
             if processes.is_empty() || !processes.iter().all(|process| has_open(process, name)) {
-                let is_process = |path: &PathBuf| path.to_string_lossy().ends_with(|c: char| c.is_ascii_digit());
+                // A program in another network namespace sends its outer packets there.
+                let here = fs::read_link("/proc/thread-self/ns/net").ok();
+                let is_process = |path: &PathBuf| {
+                    path.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
+                        && fs::read_link(path.join("ns/net")).ok() == here
+                };
                 *processes =
                     entries(Path::new("/proc")).filter(|path| is_process(path) && has_open(path, name)).collect();
             }

@@ -79,7 +79,7 @@ impl SetShape {
                 Self { flags: SET_TIMEOUT, timeout_ms: VOUCHED_FOR.as_millis() as u64, ..key }
             }
             Elements::Jumps { key: Key::Interface, .. } => {
-                Self { flags: SET_MAP, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) }
+                Self { flags: SET_MAP, host_order: true, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) }
             }
             Elements::Jumps { key: Key::Source(family, _) | Key::Dest(family, _), .. } => {
                 let (key_type, bytes) = address_type(*family);

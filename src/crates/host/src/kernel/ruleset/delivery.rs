@@ -30,7 +30,7 @@ pub const PROBED_CLIENT_OFFSET: u8 = 28;
 /// Precedes the chains of other programs.
 const PRIORITY_FIRST: i32 = -350;
 /// Follows the filter and mangle chains of other programs, and precedes source NAT.
-const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - 3;
+const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - super::UNNAMED_DISTANCE - 2;
 const SHOW_CLIENT: &str = "show_client";
 const SHOW_ALIAS: &str = "show_alias";
 

@@ -10,7 +10,7 @@ use arctic_core::wire::ip::{TCP, UDP};
 /// Follows the chains in which Arctic drops packets before the host's firewall sees them.
 const PRIORITY_FIRST: i32 = -349;
 /// The last priority before Arctic reports its probes and source NAT changes the packet.
-pub(in crate::kernel) const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - 5;
+pub(in crate::kernel) const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - super::UNNAMED_DISTANCE - 4;
 /// In the hook input, no gauge counts a connection's packets once it has had more than these in its original direction.
 const EARLY_PACKETS: u64 = 3;
 

@@ -1,7 +1,8 @@
 //! The table `arctic_iptun`, which routes packets into the IP tunnel and translates those that come out of it.
 
 use super::{
-    Adaptation, PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, forward, not_alive,
+    Adaptation, PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, UNNAMED_DISTANCE, forward,
+    not_alive,
 };
 use crate::kernel::{
     Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network, captures::Captured,
@@ -109,7 +110,7 @@ impl Ruleset {
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
         ];
         let nat = [
-            ("input", Hook::Input, PRIORITY_SRCNAT, input, Expression::SourceNat),
+            ("input", Hook::Input, PRIORITY_SRCNAT - UNNAMED_DISTANCE, input, Expression::SourceNat),
             ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
             ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
         ];

@@ -1,8 +1,6 @@
 //! The expressions that look at how far a connection has got.
 
-use super::{
-    CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_FLAGS_OFFSET, TCP_SYN, TRANSPORT_HEADER,
-};
+use super::{CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_SYN, TRANSPORT_HEADER};
 use arctic_host::kernel::{Family, sets};
 use std::ops::RangeInclusive;
 
@@ -49,13 +47,13 @@ impl Expressions {
     }
 
     pub(super) fn pushed(&mut self) {
-        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.load_tcp_flags();
         self.mask(&[TCP_PSH], &[0]);
         self.compare(CMP_EQ, &[TCP_PSH]);
     }
 
     pub(super) fn no_syn(&mut self) {
-        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.load_tcp_flags();
         self.mask(&[TCP_SYN], &[0]);
         self.compare(CMP_EQ, &[0]);
     }

@@ -2,6 +2,7 @@
 
 mod connections;
 mod repeating;
+mod saving;
 
 pub use repeating::repeating;
 
@@ -109,6 +110,9 @@ impl Offsets {
 struct Expressions {
     writer: Writer,
     family: Option<Family>,
+    protocol: Option<u8>,
+    /// Whether nft must print the rule's addresses as raw bytes (see `saving`).
+    is_raw: bool,
     /// Whether the rule must check that the packet has a socket before it uses the expression `socket`.
     needs_socket_check: bool,
 }
@@ -116,6 +120,7 @@ struct Expressions {
 /// Encodes an nftables rule as the content of its netlink expression list attribute.
 pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
     let mut e = Expressions { needs_socket_check: hook == Some(Hook::Output), ..Expressions::default() };
+    e.is_raw = saving::needs_raw_addresses(rule);
     for m in &rule.matches {
         e.add_match(m);
     }
@@ -280,8 +285,7 @@ impl Expressions {
 
     fn family(&mut self, family: Family) {
         if self.family.replace(family) != Some(family) {
-            self.meta(META_NFPROTO, REG_1);
-            self.compare(CMP_EQ, &[nfproto(family)]);
+            self.test_family(family);
         }
     }
 
@@ -350,6 +354,9 @@ impl Expressions {
     fn network(&mut self, net: IpNet, of: Offsets, op: u32) {
         let family = Family::of(net.addr());
         self.family(family);
+        if self.is_raw {
+            return self.raw_network(net, of, op);
+        }
         self.leading_bits(family, of, net.prefix_len());
         self.compare(op, &octets(net.network()));
     }
@@ -373,10 +380,7 @@ impl Expressions {
     fn add_match(&mut self, m: &Match) {
         match m {
             Match::Family(family) => self.family(*family),
-            Match::Protocol(protocol) => {
-                self.meta(META_L4PROTO, REG_1);
-                self.compare(CMP_EQ, &[*protocol]);
-            }
+            Match::Protocol(protocol) => self.protocol(*protocol),
             Match::ProtocolIsNot(protocol) => {
                 self.meta(META_L4PROTO, REG_1);
                 self.compare(CMP_NEQ, &[*protocol]);
@@ -435,8 +439,7 @@ impl Expressions {
             Match::LeavesByBridge => self.link(META_OIFKIND, "bridge"),
             Match::NeighbourDiscovery => {
                 self.family(Family::V6);
-                self.meta(META_L4PROTO, REG_1);
-                self.compare(CMP_EQ, &[ICMP_V6]);
+                self.protocol(ICMP_V6);
                 self.payload(REG_1, TRANSPORT_HEADER, 0, 1);
                 let types = [NEIGHBOUR_DISCOVERY.start(), NEIGHBOUR_DISCOVERY.end()].map(|t| t.to_be_bytes()[1]);
                 self.compare(CMP_GTE, &types[..1]);
@@ -502,7 +505,7 @@ impl Expressions {
 
     /// Compares the SYN, ACK, FIN and RST flags with `flags`.
     fn tcp_flags(&mut self, op: u32, flags: u8) {
-        self.payload(REG_1, TRANSPORT_HEADER, TCP_FLAGS_OFFSET, 1);
+        self.load_tcp_flags();
         self.mask(&[TCP_FIN_SYN_RST_ACK], &[0]);
         self.compare(op, &[flags]);
     }

@@ -1,0 +1,138 @@
+//! Saves Arctic's tables with `nft list ruleset` and loads them again, as many administrators do with their whole firewall.
+//!
+//! nft prints a rule from its bytecode, and may print one that it cannot read back, or that means something else. The tests use
+//! this machine's nft. If `OTHER_NFT` names another version, each also loads what the other has saved.
+
+use crate::support::{Namespace, in_namespace, sh};
+use arctic::os::LinuxKernel;
+use arctic_host::kernel::{
+    Adaptation, Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
+    testing::contract::{sample_adaptation, sample_rulesets},
+};
+use std::collections::BTreeSet;
+
+const DEFINITIONS: &str = include_str!("../../src/crates/host/src/kernel/program.rs");
+
+fn samples() -> Vec<(Ruleset, Adaptation)> {
+    let rulesets = sample_rulesets();
+    let mut with_ports = rulesets[5].clone();
+    let ports = ["tcp/443,udp/5060-5061", "icmp", "tcp/1-65535,udp"];
+    with_ports.captures.iter_mut().skip(1).zip(ports).for_each(|(route, ports)| route.ports = ports.parse().unwrap());
+    with_ports.captures.push(Capture { mark: 0, ..with_ports.captures[2].clone() });
+    with_ports.guards = with_ports.captures.clone();
+    with_ports.bridged = Family::BOTH.into();
+    with_ports.own_networks = ["10.1.2.0/23", "192.168.100.0/25", "fd02::/61"].map(|net| net.parse().unwrap()).into();
+    let service = with_ports.captures[0].service;
+
+    let delivery = Some(DeliverySupport { can_log: true, can_rewrite: true });
+    let mut proxied = Adaptation { has_tftp_helper: true, can_count: true, delivery, ..sample_adaptation() };
+    proxied.exceptions.defaults.insert((service, 3));
+    let by_port =
+        Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
+    let causes = [Cause::DirectRoute(service, u32::MAX), Cause::Firewall, Cause::TargetDown, Cause::NameServer];
+    proxied.exceptions.list.extend(causes.map(|cause| (by_port.clone(), cause)));
+    let as_packets = Adaptation {
+        entry: TcpEntry::Input,
+        tcp_as_packets: [service].into(),
+        has_had_tcp_packets: true,
+        has_flowtable: true,
+        ..proxied.clone()
+    };
+    let only_tcp = Adaptation { entry: TcpEntry::ForwardOnlyTcp, ..proxied.clone() };
+    let mut samples = vec![(with_ports.clone(), only_tcp)];
+    for ruleset in [1, 3, 10, 11].map(|n| rulesets[n].clone()).into_iter().chain([with_ports]) {
+        samples.extend([(ruleset.clone(), proxied.clone()), (ruleset, as_packets.clone())]);
+    }
+    samples
+}
+
+/// Returns the tables with which `arctic test` follows a probe.
+fn traces() -> Vec<Table> {
+    let device = Some("arctic-tun0");
+    let of_ends = |ends: [&str; 2]| {
+        let ends = ends.map(|end| end.parse().unwrap());
+        let forwarding = Trace::at_source(vec![], device, 6, ends).forwarding_request(ends[0], MarkMask::default(), 1);
+        let at_target = |protocol| Trace::at_target(vec![], device, protocol, 40000, ends[1]);
+        [forwarding, Trace::at_source(vec![], device, 17, ends), at_target(6), at_target(17)].map(|trace| trace.table())
+    };
+    [["10.1.0.2:40000", "10.2.0.2:443"], ["[fd01::2]:40000", "[fd02::2]:443"]].into_iter().flat_map(of_ends).collect()
+}
+
+/// Returns the lines of the ruleset, without what changes over time and without the spellings that a load changes.
+fn listing(nft: &str) -> BTreeSet<String> {
+    let same = r"s/ expires \w+//g; s/ ([0-9]+)-\1 / \1 /g; s/flags dynamic,/flags /; /^\s*size /d";
+    sh(&format!("set -e; listed=$({nft} -s list ruleset); printf %s \"$listed\" | sed -E '{same}'"))
+        .lines()
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Saves the ruleset of this thread's namespace with each nft, and loads it into an empty namespace with each. `check` gets that
+/// namespace and both programs.
+fn save_and_load(check: impl Fn(&Namespace, &str, &str)) {
+    let programs = Vec::from_iter(["nft".to_owned()].into_iter().chain(std::env::var("OTHER_NFT")));
+    let file = tempfile::NamedTempFile::new().unwrap();
+    for saver in &programs {
+        sh(&format!("{saver} list ruleset >{}", file.path().display()));
+        for loader in &programs {
+            let booted = Namespace::new();
+            booted.sh(&format!("{loader} -f {}", file.path().display()));
+            check(&booted, saver, loader);
+        }
+    }
+}
+
+#[test]
+fn the_samples_have_every_kind_of_condition_and_action() {
+    let tables = samples().into_iter().flat_map(|(ruleset, adaptation)| ruleset.adapted(&adaptation)).chain(traces());
+    let rules = tables.flat_map(|table| table.chains).flat_map(|chain| chain.rules);
+    let parts = rules.flat_map(|rule| {
+        rule.matches
+            .iter()
+            .map(|m| ("Match", format!("{m:?}")))
+            .chain([("Action", format!("{:?}", rule.action))])
+            .collect::<Vec<_>>()
+    });
+    let name = |text: &str| text.split(|c: char| !c.is_alphanumeric()).next().unwrap().to_owned();
+    let used = BTreeSet::from_iter(parts.map(|(kind, text)| (kind, name(&text))));
+    for kind in ["Match", "Action"] {
+        let (_, rest) = DEFINITIONS.split_once(&format!("pub enum {kind} {{\n")).unwrap();
+        let lines = rest.lines().take_while(|line| *line != "}").map(str::trim_start);
+        let variants = lines.filter(|line| line.starts_with(char::is_uppercase)).map(name);
+        let unused = Vec::from_iter(variants.filter(|variant| !used.contains(&(kind, variant.clone()))));
+        assert!(unused.is_empty(), "no sample has {kind}::{unused:?}");
+    }
+}
+
+#[test]
+fn the_agents_tables_load_unchanged_after_they_were_saved() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().unwrap();
+        let has_tftp_helper = kernel.has_tftp_helper().await;
+        for (ruleset, adaptation) in samples() {
+            kernel.replace_tables_for(&ruleset, &Adaptation { has_tftp_helper, ..adaptation }).await.unwrap();
+            save_and_load(|booted, saver, loader| {
+                let program = loader.to_owned();
+                let (mut before, mut after) = (listing(loader), booted.run(move || listing(&program)));
+                // The liveness elements expire while the test runs.
+                [&mut before, &mut after].into_iter().for_each(|lines| lines.retain(|line| !line.contains("= { ipv")));
+                let (lost, new) = (&before - &after, &after - &before);
+                assert!(before == after, "saved by {saver} and loaded by {loader}, {lost:#?} became {new:#?}");
+            });
+        }
+    });
+}
+
+#[test]
+fn a_ruleset_that_was_saved_during_a_connection_test_loads() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().unwrap();
+        let mut tracers = vec![];
+        for table in traces() {
+            let observer = kernel.leak_control().unwrap().observer();
+            tracers.push(observer.start_trace(table, MarkMask::default()).await.unwrap());
+        }
+        // There is nothing to compare, because a table with the flag `owner` disappears when the nft that has loaded it exits.
+        save_and_load(|_, _, _| {});
+    });
+}
