@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Sourced by the demo and by the scripts that test the agent, so that they all share one build.
 
-PATH="$PWD/.vendor/nextest/bin:$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
+PATH="$PWD/.vendor/nextest/bin:$PWD/.vendor/tayga/usr/sbin:$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
 
 # The programs under test accept only the licenses of a throwaway vendor. Its key reaches the build through the environment,
 # so that a later `cargo build` or `cargo install` does not embed it.
@@ -31,4 +31,9 @@ cargo_test() {
 # Builds the development programs in target/debug. Cargo builds a package's programs along with any of its integration tests.
 build_programs() {
     cargo_test --no-run --test license_build
+}
+
+# Turns a list of namespace tests into a filter for cargo-nextest.
+listed() { # FILE
+    printf '(binary(=all) & test(/^(%s)/))' "$(sed -E '/^(#|$)/d; s/[^:]$/&$/' "$1" | paste -sd '|')"
 }
