@@ -25,7 +25,8 @@ fn samples() -> Vec<(Ruleset, Adaptation)> {
     let service = with_ports.captures[0].service;
 
     let delivery = Some(DeliverySupport { can_log: true, can_rewrite: true });
-    let mut proxied = Adaptation { has_tftp_helper: true, can_count: true, delivery, ..sample_adaptation() };
+    let mut proxied =
+        Adaptation { has_tftp_helper: true, has_labels: true, can_count: true, delivery, ..sample_adaptation() };
     proxied.exceptions.defaults.insert((service, 3));
     let by_port =
         Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
