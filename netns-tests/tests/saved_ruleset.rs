@@ -116,7 +116,8 @@ fn the_agents_tables_load_unchanged_after_they_were_saved() {
                 let program = loader.to_owned();
                 let (mut before, mut after) = (listing(loader), booted.run(move || listing(&program)));
                 // The liveness elements expire while the test runs.
-                [&mut before, &mut after].into_iter().for_each(|lines| lines.retain(|line| !line.contains("= { ipv")));
+                let is_liveness = |line: &str| line.contains("= { ipv") || ["ipv4 }", "ipv6 }"].contains(&line.trim());
+                [&mut before, &mut after].into_iter().for_each(|lines| lines.retain(|line| !is_liveness(line)));
                 let (lost, new) = (&before - &after, &after - &before);
                 assert!(before == after, "saved by {saver} and loaded by {loader}, {lost:#?} became {new:#?}");
             });
