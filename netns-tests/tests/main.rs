@@ -21,6 +21,7 @@ mod boot_guard;
 mod bundle;
 mod calls;
 mod capture_mode;
+mod company;
 mod comparison;
 mod compose;
 mod containment;

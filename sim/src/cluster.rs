@@ -340,6 +340,15 @@ impl Cluster {
         }
     }
 
+    /// Gives the link between two hosts a steady one-way delay.
+    pub fn set_delay(&mut self, one: &str, other: &str, delay: Duration) {
+        crate::record(format_args!("delay {one} | {other} {delay:?}"));
+        self.sim.set_link_latency(one, other, delay);
+        for (from, to) in [(one, other), (other, one)] {
+            lock(&self.network).link(self.sim.lookup(from), self.sim.lookup(to)).delay = Some(delay);
+        }
+    }
+
     fn set_links(&self, one: &[&str], other: &[&str], state: LinkState) {
         for a in one.iter().map(|host| self.sim.lookup(*host)) {
             for b in other.iter().map(|host| self.sim.lookup(*host)) {

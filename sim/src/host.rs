@@ -24,7 +24,7 @@ use std::{
     pin::pin,
     sync::{
         Arc, Mutex, MutexGuard,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     },
 };
 use tokio::sync::{Notify, mpsc::unbounded_channel, watch};
@@ -42,6 +42,8 @@ pub struct SimHost {
     pub(crate) forwarding: Arc<Mutex<Option<watch::Receiver<Arc<Forwarding>>>>>,
     pub(crate) reload: Arc<Notify>,
     pub(crate) name: String,
+    /// Whether the agent's named uplinks exclude the interface that leads to the other hosts.
+    pub(crate) avoids_line: Arc<AtomicBool>,
     lan: Arc<Mutex<Lan>>,
     starts: Arc<AtomicU64>,
     dir: Arc<Path>,
@@ -49,10 +51,10 @@ pub struct SimHost {
 
 impl SimHost {
     pub(crate) fn new(name: String, dir: &Path, address: IpAddr, network: Arc<Mutex<Network>>) -> Self {
-        let (skew, streams, names, forwarding, reload, starts) = Default::default();
+        let (skew, streams, names, forwarding, reload, starts, avoids_line) = Default::default();
         let (kernel, dir) = (Arc::new(FakeKernel::new()), dir.into());
         let lan = Arc::new(Mutex::new(Lan::new(name.clone())));
-        Self { kernel, skew, streams, names, address, network, forwarding, reload, name, lan, starts, dir }
+        Self { kernel, skew, streams, names, address, network, forwarding, reload, name, avoids_line, lan, starts, dir }
     }
 
     /// Returns what the host's engines were last told to forward.
@@ -94,6 +96,7 @@ impl SimHost {
         let mut retired = vec![];
         loop {
             let (start, (engine, accepted)) = (self.starts.fetch_add(1, Relaxed), unbounded_channel());
+            self.avoids_line.store(false, Relaxed);
             let net = Arc::new(SimNet { host: self.clone(), engine });
             let engines = Arc::new(SimEngines {
                 host: self.clone(),

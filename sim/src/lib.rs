@@ -11,6 +11,7 @@ mod cluster;
 mod engines;
 pub mod guards;
 mod host;
+pub mod lockouts;
 mod net;
 mod network;
 mod operator;

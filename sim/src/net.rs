@@ -3,7 +3,10 @@ use crate::{
     engines::inside_tcp::{Accepted, ToEngine},
     wire::Counted,
 };
-use arctic_core::model::{Endpoint, lock};
+use arctic_core::{
+    model::{Endpoint, InterfaceId, lock},
+    routing::Egress,
+};
 use arctic_host::env::{BoxFuture, BoxListener, BoxStream, Listener, Net};
 use std::{
     io,
@@ -15,6 +18,9 @@ use std::{
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 use turmoil::net::{TcpListener, TcpStream};
+
+/// The interface that leads to the other hosts. Whatever is sent through another one is lost.
+pub(crate) const LINE: InterfaceId = 2;
 
 /// TCP and DNS as one agent process sees them.
 #[derive(Clone)]
@@ -88,9 +94,21 @@ impl Net for SimNet {
     }
 
     fn connect<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, io::Result<BoxStream>> {
+        match self.host.avoids_line.load(Ordering::Relaxed) {
+            true => Box::pin(std::future::pending()),
+            false => self.connect_by(to, LINE),
+        }
+    }
+
+    fn set_egress(&self, egress: Egress) {
+        let avoids_line = egress.links.is_some_and(|links| links.iter().all(|link| link.index != LINE));
+        self.host.avoids_line.store(avoids_line, Ordering::Relaxed);
+    }
+
+    fn connect_by<'a>(&'a self, to: &'a Endpoint, uplink: InterfaceId) -> BoxFuture<'a, io::Result<BoxStream>> {
         Box::pin(async move {
             let remote = self.host.names.look_up(to.host())?;
-            if !lock(&self.host.network).admits_connection(self.host.address, remote) {
+            if uplink != LINE || !lock(&self.host.network).admits_connection(self.host.address, remote) {
                 return std::future::pending().await;
             }
             let stream = TcpStream::connect((remote, to.port())).await?;

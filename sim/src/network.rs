@@ -43,6 +43,8 @@ pub(crate) struct Link {
     state: LinkState,
     pub blocks_connections: bool,
     pub max_latency: Option<Duration>,
+    /// A steady delay, which replaces the random one.
+    pub delay: Option<Duration>,
     pub tcp_bytes: Arc<AtomicU64>,
     udp_bytes: u64,
     last_arrival: Mono,
@@ -123,7 +125,7 @@ impl Network {
         let Some(from) = public.filter(|_| hop_limit.is_none() && link.state != LinkState::Cut) else { return };
         // The mean is a fifth of the maximum, as it is for turmoil's TCP.
         let latency = link.max_latency.unwrap_or(self.max_latency) * (10 + self.rng.below(21) as u32) / 100;
-        link.last_arrival = link.last_arrival.max(self.now + latency);
+        link.last_arrival = link.last_arrival.max(self.now + link.delay.unwrap_or(latency));
         self.in_flight.entry(link.last_arrival).or_default().push(Datagram { from, to, payload: payload.to_vec() });
     }
 

@@ -3,6 +3,7 @@
 
 mod chaos;
 mod cluster;
+mod company;
 mod endpoints;
 mod fleet;
 mod guards;

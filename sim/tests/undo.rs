@@ -192,3 +192,14 @@ fn a_branch_never_drops_the_rule_of_a_removed_administrator_that_another_one_has
         assert_eq!(cluster.host(BRANCH).forwarding().peers.keys().filter(|peer| !peer.is_restricted()).count(), 1);
     });
 }
+
+/// `SIM_FROM` names the first of `SIM_SEEDS` fresh seeds, which run without a trace.
+#[test]
+fn only_a_change_that_cuts_a_host_off_is_undone() {
+    let Ok(first) = std::env::var("SIM_FROM").map(|seed| seed.parse::<u64>().expect("SIM_FROM is a number")) else {
+        return twin_run("only_a_change_that_cuts_a_host_off_is_undone", 1..40, sim::lockouts::run);
+    };
+    let fails = |seed: &u64| std::panic::catch_unwind(|| sim::lockouts::run(*seed)).is_err();
+    let failed = Vec::from_iter(sim::chosen_seeds(first..first + 20).filter(fails));
+    assert!(failed.is_empty(), "repeat these with SIM_SEED in place of SIM_FROM: {failed:?}");
+}

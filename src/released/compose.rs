@@ -38,7 +38,10 @@ fn refusals(file: &own::ClusterFile) -> Vec<String> {
     for service in &file.services {
         let options = service.options.keys().filter(|key| *key != "class").map(|key| format!("`{key}`"));
         let direct = service.routes.iter().filter(|r| r.direct).map(|r| format!("the direct route {}", r.words()));
-        refused.extend(options.chain(direct).map(|what| format!("{what} of service {}", service.name)));
+        let unyielding = service.routes.iter().filter(|r| r.yields == Some(false));
+        let unyielding = unyielding.map(|r| format!("`yields: false` of the route {}", r.words()));
+        refused
+            .extend(options.chain(direct).chain(unyielding).map(|what| format!("{what} of service {}", service.name)));
     }
     refused.iter().map(|what| format!("`arctic::compose` cannot express {what}; use `arctic compose`")).collect()
 }
@@ -429,15 +432,15 @@ structs! {
     Peer [name endpoints qos_enabled api_access uplinks site] [] [options]
     Service [name source_peer target_peer fallback_peers transport fully_transparent fail_closed avoid_metered interface
         bandwidth_limit_mbps] [routes] [options]
-    Route [source dest ports priority] [] [class direct]
+    Route [source dest ports priority] [] [class direct yields]
     Live [cluster_id] [peers services] [policy rules_with_ids policy_version]
     LivePeer [id name endpoints qos_enabled api_access site views uplinks] [] [options]
     LiveService [id version name source target fallbacks transport fully_transparent fail_closed avoid_metered
         requires_interface ipv4 ipv6 bandwidth_limit_mbps] [routes] [options]
-    LiveRoute [id version source dest ports priority is_applied] [] [class direct]
+    LiveRoute [id version source dest ports priority is_applied] [] [class direct yields]
     Plan [warnings] [changes] []
     Change [symbol kind name about fields peers cuts_flows command] [routes steps] []
-    RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class direct]
+    RouteChange [symbol source_cidr dest_cidr ports old_priority priority id version] [] [class direct yields]
     Step [title needs makes position] [work] [scope releases_traffic]
     SavedPlan [format directory prune extras contacts digests] [file] []
 }

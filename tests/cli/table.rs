@@ -18,6 +18,7 @@ const LINES: &[&str] = &[
     "peers invite",
     "peers invitations list",
     "peers invitations revoke 0a1b",
+    "peers endpoints",
     "peers pending",
     "peers approve lima",
     "peers reject lima",
@@ -72,6 +73,7 @@ const LINES: &[&str] = &[
     "compose init --file OUT",
     "compose export",
     "compose fmt FILE",
+    "compose init --file -",
     "compose validate FILE",
     "compose diff FILE",
     "compose apply FILE --yes",
@@ -145,7 +147,11 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("PUT /v1/site", 200, site)
         .on("GET /v1/policy", 200, policy.clone())
         .on("PUT /v1/policy", 200, policy)
-        .on("GET /v1/cluster/hosts", 200, json!({"hosts":[{"id":"peer_1","name":"london","is_local":true}]}))
+        .on(
+            "GET /v1/cluster/hosts",
+            200,
+            json!({"hosts":[{"id":"peer_1","name":"london","is_local":true,"missing_endpoints":[]}]}),
+        )
         .on("GET /v1/capture", 200, json!({"mode":"input"}))
         .on("PUT /v1/capture", 200, json!({"mode":"forward"}))
         .on("GET /v1/notifications", 200, json!({"webhooks":[{"id":"5f0c1a2b"}]}))
@@ -321,6 +327,24 @@ fn stdout_is_one_json_document_for_every_command_even_with_warnings() {
             assert!(parsed.is_ok(), "{line} printed {:?} and {}", ran.out, ran.err);
         }
     }
+}
+
+#[test]
+fn default_routes_show_whether_they_yield_and_are_deleted_with_one_json_document() {
+    let (agent, station) = lab();
+    let routes = json!([{"id":2,"dest_cidr":"10.0.0.0/8"}, {"id":3,"dest_cidr":"0.0.0.0/0","yields":true},
+        {"id":4,"dest_cidr":"::/0","yields":false}]);
+    let service = json!({"id":SVC,"name":"l2t","source_peer_id":LONDON,"target_peer_id":TOKYO,"routes":routes});
+    agent.on("GET /v1/services", 200, json!({"services":[service]}));
+    for id in [3, 4] {
+        agent.on(&format!("DELETE /v1/services/{SVC}/routes/{id}"), 200, json!({}));
+    }
+    let listed = station.args(&["routes", "list"]).out;
+    let last = Vec::from_iter(listed.lines().filter_map(|line| line.split_whitespace().last()));
+    assert_eq!(last, ["YIELDS", "-", "yes", "no"], "{listed}");
+    let deleted: Value =
+        serde_json::from_str(&station.args(&["routes", "delete", "default", "--yes", "-j"]).out).unwrap();
+    assert_eq!(deleted, json!([{"id":3,"deleted":true}, {"id":4,"deleted":true}]));
 }
 
 #[test]

@@ -16,7 +16,10 @@ use std::{
     future::{pending, poll_fn},
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, Weak},
+    sync::{
+        Arc, Mutex, Weak,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
 };
 use tokio::sync::{mpsc::UnboundedReceiver, watch};
 
@@ -77,9 +80,14 @@ impl Simulator for Process {
     }
 
     fn bind(&self, port: u16) -> Box<dyn SimulatedSocket> {
-        let SimHost { network, address, .. } = &self.engines.host;
+        let SimHost { network, address, avoids_line, .. } = &self.engines.host;
         let (at, arrivals) = lock(network).bind((*address, port).into());
-        Box::new(Socket { network: network.clone(), at, arrivals: Mutex::new(arrivals) })
+        Box::new(Socket {
+            network: network.clone(),
+            avoids_line: avoids_line.clone(),
+            at,
+            arrivals: Mutex::new(arrivals),
+        })
     }
 
     fn connect(&self, peer: PeerId, path: PeerPath) -> BoxFuture<'_, io::Result<BoxStream>> {
@@ -109,13 +117,16 @@ impl Simulator for Process {
 
 struct Socket {
     network: Arc<Mutex<Network>>,
+    avoids_line: Arc<AtomicBool>,
     at: SocketAddr,
     arrivals: Mutex<UnboundedReceiver<(Way, Vec<u8>)>>,
 }
 
 impl SimulatedSocket for Socket {
     fn send(&self, to: SocketAddr, hop_limit: Option<u8>, datagram: &[u8]) {
-        lock(&self.network).send(self.at, to, hop_limit, datagram);
+        if !self.avoids_line.load(Relaxed) {
+            lock(&self.network).send(self.at, to, hop_limit, datagram);
+        }
     }
 
     fn receive(&self) -> BoxFuture<'_, (Way, Vec<u8>)> {

@@ -138,6 +138,7 @@ impl History {
 
 fn service_of(service: &Value) -> LiveService {
     let route = |route: &Value| LiveRoute {
+        yields: None,
         id: from_value(route["id"].clone()).unwrap(),
         version: 0,
         source: None,

@@ -37,6 +37,7 @@ pub mod segmentation;
 pub mod sockets;
 pub mod synack;
 mod sysctl;
+pub mod time_zone;
 pub mod tun;
 mod uplinks;
 pub mod verdicts;

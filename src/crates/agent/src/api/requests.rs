@@ -199,6 +199,7 @@ settable!(RouteSettings {
     priority = PRIORITY,
     class = CLASS,
     direct = FLAG,
+    yields = FLAG,
 });
 
 settable!(SiteSettings {

@@ -139,6 +139,10 @@ impl Node {
         self.inner.uplinks.reload().await;
     }
 
+    pub(crate) fn postpone_uplinks(&self) {
+        self.inner.uplinks.postpone();
+    }
+
     pub fn events(&self) -> &EventLog {
         self.inner.shared.events.log()
     }
@@ -488,7 +492,9 @@ impl Node {
     }
 
     pub(crate) async fn probe_others(&self) -> Result<Vec<Finding>, StoreError> {
-        let silent = self.inner.diagnostics.liveness.probe_others(self.store().read(|v| v.trusted_peers())?).await;
+        let peers = self.store().read(|v| v.trusted_peers())?;
+        let asking = self.inner.cluster.health.ask_silent_peers(peers.iter().map(|peer| peer.peer_id));
+        let (silent, ()) = tokio::join!(self.inner.diagnostics.liveness.probe_others(peers.clone()), asking);
         Ok(silent.iter().map(|peer| self.inner.diagnostics.doctor.silence_of(peer)).collect())
     }
 

@@ -8,7 +8,7 @@ import { call, now } from "./session.js";
 
 /**
  * @typedef {object} Row
- * @property {"traffic" | "other" | "overhead" | "bypass"} kind
+ * @property {"traffic" | "other" | "relayed" | "speed_test" | "overhead" | "bypass"} kind
  * @property {?string} time
  * @property {?string} client
  * @property {?string} destination
@@ -38,6 +38,8 @@ const FILTERS = ["client", "destination", "via", "uplink"];
 const KINDS = {
     traffic: ["Traffic"],
     other: ["Others", "not listed one by one"],
+    relayed: ["Relayed", "passed on between two peers"],
+    speed_test: ["Speed tests", "sent by Arctic to measure a path"],
     overhead: ["Overhead", "added by Arctic"],
     bypass: ["Bypass", "carried outside Arctic"],
 };

@@ -25,6 +25,7 @@ mod names;
 mod output;
 mod session;
 mod values;
+mod zone;
 
 #[cfg(test)]
 mod tests;

@@ -1,6 +1,7 @@
 //! Parses flag values: durations, rates, filters and agent addresses.
 
 use super::errors::{CliError, Exit};
+use super::zone::Zone;
 use arctic_agent::node::{CONFIRM_MAX, CONFIRM_MIN};
 use arctic_core::model::{BANDWIDTH_MAX_MBPS, CidrError, Endpoint, UnixTime, parse_whole, whole_number};
 use arctic_host::env::{Clock, SystemClock};
@@ -38,9 +39,18 @@ pub fn parse_confirm_within(input: &str) -> Result<Duration, String> {
 /// Parses a past time, given as an age such as `30m`, a date, or a date and time. A time without an offset is UTC, like
 /// every time that the CLI shows.
 pub fn parse_since(input: &str) -> Result<UnixTime, String> {
+    parse_time_in(input, Zone::UTC)
+}
+
+/// Like [`parse_since`], but a date without an offset is one of `zone`.
+pub fn parse_time_in(input: &str, zone: Zone) -> Result<UnixTime, String> {
     let start = input.replacen(' ', "T", 1);
-    let completed = ["", "Z", ":00Z", "T00:00:00Z"].map(|rest| format!("{start}{rest}"));
-    let moment = completed.iter().find_map(|text| UnixTime::parse_rfc3339(text).ok());
+    let parse = |text: String| UnixTime::parse_rfc3339(&text).ok();
+    let with_seconds =
+        start.split_at_checked("2026-01-31T08:00".len()).map(|(time, offset)| format!("{time}:00{offset}"));
+    let wall = || ["Z", ":00Z", "T00:00:00Z"].into_iter().find_map(|rest| parse(format!("{start}{rest}")));
+    let moment =
+        parse(start.clone()).or_else(|| parse(with_seconds?)).or_else(|| wall().map(|wall| zone.instant(wall)));
     let ago = || parse_duration(input).ok().map(|ago| SystemClock::new().unix().minus(ago));
     moment
         .or_else(ago)

@@ -24,6 +24,9 @@ pub struct SavedSettings {
     classes: BTreeMap<String, ServiceOptions>,
     sites: BTreeMap<String, SiteKeys>,
     cluster_policy: Option<Vec<String>>,
+    /// What each route of a service says about yielding, if any of them says something.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    yields: BTreeMap<String, Vec<Option<bool>>>,
 }
 
 impl SavedSettings {
@@ -32,6 +35,8 @@ impl SavedSettings {
         let with_options = file.peers.iter().filter(|peer| !peer.options.is_empty());
         saved.sites.extend(with_options.map(|peer| (peer.name.clone(), peer.options.clone())));
         for service in &file.services {
+            let yields = Vec::from_iter(service.routes.iter().map(|route| route.yields));
+            saved.yields.extend(yields.iter().any(Option::is_some).then(|| (service.name.clone(), yields)));
             let classes = service.all_options();
             saved.classes.extend((!classes.is_empty()).then(|| (service.name.clone(), classes)));
         }
@@ -42,6 +47,8 @@ impl SavedSettings {
         file.policy.clone_from(&self.cluster_policy);
         file.peers.iter_mut().for_each(|peer| peer.options = self.sites.get(&peer.name).cloned().unwrap_or_default());
         for service in &mut file.services {
+            let yields = self.yields.get(&service.name).into_iter().flatten();
+            service.routes.iter_mut().zip(yields).for_each(|(route, yields)| route.yields = *yields);
             let Some(classes) = self.classes.get(&service.name) else { continue };
             service.options = options_in(&json!(classes));
             (0..).zip(&mut service.routes).for_each(|(index, route)| {

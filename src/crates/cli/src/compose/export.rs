@@ -3,8 +3,9 @@
 use super::{
     fields::Table,
     layout::format,
-    live::{Live, LivePeer, LiveService},
+    live::{Live, LivePeer, LiveRoute, LiveService},
     model::Uplink,
+    options::YIELDS,
     plan::{fields_of, new_route, one_or_all},
     sites::{normal_rule, rule_warnings},
     steps::new_route_body,
@@ -207,7 +208,13 @@ fn service_of(service: &LiveService, [name, source]: [&String; 2], targets: &[&S
         value["qos"] = json!({ "bandwidth_limit_mbps": service.bandwidth_limit_mbps });
     }
     if !service.routes.is_empty() {
-        value["routes"] = service.routes.iter().map(|route| new_route_body(&new_route(&route.as_listed()))).collect();
+        let listed = |route: &LiveRoute| {
+            let mut body = new_route_body(&new_route(&route.as_listed()));
+            // Write the default too, so that the file restores a route that has lost it in a downgrade.
+            route.yields.into_iter().for_each(|yields| body[YIELDS] = json!(yields));
+            body
+        };
+        value["routes"] = service.routes.iter().map(listed).collect();
     }
     value
 }

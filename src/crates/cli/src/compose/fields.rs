@@ -251,6 +251,11 @@ const ROUTE: &[Field] = &[
         "The share of a full link: realtime, normal or background. The default is the class of the service",
     ),
     optional("direct", Kind::Flag, "Whether the route leaves its traffic to plain routing. The default is false"),
+    optional(
+        "yields",
+        Kind::Flag,
+        "Whether a route for everything yields to the host's own routing. A new route does, and an existing one stays as it is",
+    ),
 ];
 
 impl Table {

@@ -92,6 +92,9 @@ pub struct LiveRoute {
     pub class: Option<TrafficClass>,
     #[serde(skip)]
     pub direct: bool,
+    /// Whether the route yields, or `None` if that cannot be chosen for it.
+    #[serde(skip)]
+    pub yields: Option<bool>,
     /// Whether the last `compose apply` on this machine requested this route. If an edit of the compose file replaces
     /// such a route, the next apply deletes it even without `--prune`.
     #[serde(skip)]
@@ -169,8 +172,13 @@ impl LiveService {
 impl LiveRoute {
     /// Returns the route as a compose file would list it.
     pub(super) fn as_listed(&self) -> Route {
-        let Self { source, dest, priority, class, direct, .. } = *self;
-        Route { source, dest, ports: self.ports.clone(), priority, class, direct }
+        let Self { source, dest, priority, class, direct, yields, .. } = *self;
+        Route { source, dest, ports: self.ports.clone(), priority, class, direct, yields }
+    }
+
+    /// Returns whether the route is to yield, if the compose file changes that.
+    pub(super) fn changed_yielding(&self, listed: &Route) -> Option<bool> {
+        listed.yields.filter(|wanted| self.yields != Some(*wanted) && (self.yields.is_some() || self.direct))
     }
 
     pub fn is_like(&self, route: &Route) -> bool {

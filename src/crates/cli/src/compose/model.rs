@@ -98,6 +98,9 @@ pub struct Route {
     pub class: Option<TrafficClass>,
     #[serde(skip)]
     pub direct: bool,
+    /// Whether a route for everything yields. If the file does not say, a new route does and an existing one stays as it is.
+    #[serde(skip)]
+    pub yields: Option<bool>,
 }
 
 impl Service {

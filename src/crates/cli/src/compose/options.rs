@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 pub(super) const CLASS: &str = "class";
 pub(super) const FAIL_OPEN: &str = "fail_open";
 pub(super) const DIRECT: &str = "direct";
+pub(super) const YIELDS: &str = "yields";
 
 impl Reader<'_> {
     pub(super) fn class(&mut self, row: &Row<'_>) -> Option<TrafficClass> {
@@ -65,6 +66,9 @@ pub(super) fn option_changes(service: &Service, live: Option<&LiveService>) -> V
     }
     for route in &service.routes {
         let old = live.and_then(|live| live.routes.iter().find(|l| l.is_like(route)));
+        if let Some((old, yields)) = old.and_then(|old| Some((old.yields, old.changed_yielding(route)?))) {
+            all.push(field(format!("{YIELDS} of route {}", route.words()), json!(old), json!(yields)));
+        }
         let (class, direct) = old.map_or((None, false), |old| (old.class, old.direct));
         all.push(field(format!("{CLASS} of route {}", route.words()), json!(class), json!(route.class)));
         all.push(field(format!("{DIRECT} of route {}", route.words()), json!(direct), json!(route.direct)));

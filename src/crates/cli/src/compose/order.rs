@@ -6,7 +6,7 @@
 use super::{
     live::{Live, LiveRoute, LiveService},
     model::{ClusterFile, Route},
-    options::{DIRECT, FAIL_OPEN},
+    options::{DIRECT, FAIL_OPEN, YIELDS},
     plan::{Change, Plan, Symbol},
     read::SERVICES_PER_SOURCE,
     steps::{Need, Scope, Step, Work, step, steps_on_peers},
@@ -325,7 +325,11 @@ impl<'a> Order<'a> {
                     let opens = |(_, old): (_, &LiveRoute)| if old.direct { is_raised(old) } else { is_lowered(old) };
                     let opens =
                         body.get(DIRECT).map_or(route_of(id, route).is_some_and(opens), |direct| direct == true);
-                    if opens { Stage::Relax } else { Stage::Extend }
+                    if opens || body.get(YIELDS).is_some_and(|yields| yields == true) {
+                        Stage::Relax
+                    } else {
+                        Stage::Extend
+                    }
                 }
                 Work::Delete { id, route: Some(route), .. } => {
                     match route_of(id, route).filter(|(_, old)| old.direct) {

@@ -377,13 +377,21 @@ impl Reader<'_> {
             .text(&row, "ports")
             .and_then(|text| text.value.parse().map_err(|e: PortsError| self.error(text.place, e.to_string())).ok());
         let priority = priority.unwrap_or_else(default_priority);
+        let (direct, yields) = (self.flag(&row, "direct").unwrap_or(false), self.flag(&row, "yields"));
+        if yields.is_some() && (direct || !dest.is_some_and(arctic_core::routing::is_default_route)) {
+            self.error(
+                row.key_place("yields"),
+                "`yields` applies only to a route for everything that is not direct".to_owned(),
+            );
+        }
         Some(Route {
             source,
             dest,
             ports: ports.unwrap_or_default(),
             priority,
             class: self.class(&row),
-            direct: self.flag(&row, "direct").unwrap_or(false),
+            direct,
+            yields,
         })
     }
 

@@ -5,7 +5,7 @@ use super::{
     compat,
     live::LiveService,
     model::{ClusterFile, Service},
-    options::{CLASS, DIRECT},
+    options::{CLASS, DIRECT, YIELDS},
     plan::{Change, FALLBACKS, Plan, RouteChange, Symbol, ends_of, fields_of, new_route},
 };
 use arctic_core::model::{RouteId, RouteSettings, ServiceId, SiteSettings};
@@ -223,6 +223,7 @@ pub(super) fn new_route_body(route: &RouteChange) -> Value {
         priority: Some(route.priority),
         class: route.class.filter(Option::is_some),
         direct: route.direct.filter(|is_direct| *is_direct),
+        yields: route.yields.filter(|yields| !yields),
     })
 }
 
@@ -270,6 +271,7 @@ pub(super) fn update_steps(
             Symbol::Change => {
                 let mut body = Map::from_iter([("priority".to_owned(), json!(change.priority))]);
                 body.extend(change.direct.map(|direct| (DIRECT.to_owned(), json!(direct))));
+                body.extend(change.yields.map(|yields| (YIELDS.to_owned(), json!(yields))));
                 body.extend(change.class.map(|class| (CLASS.to_owned(), json!(class))));
                 ("change", Work::Update { id, route, version, body })
             }

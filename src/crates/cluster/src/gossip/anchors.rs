@@ -6,6 +6,7 @@ use super::{
 };
 use arctic_core::{
     model::{Mono, PeerId},
+    routing::is_clearly_shorter,
     wire::gossip::Digests,
 };
 use std::{collections::BTreeMap, time::Duration};
@@ -24,6 +25,10 @@ const LISTED_MAX: usize = 16_384;
 pub(super) struct Anchors {
     /// Whether this host can connect to each peer, where that has been tried.
     pub can_dial: BTreeMap<PeerId, bool>,
+    /// The RTT to each peer that this host can connect to.
+    distances: BTreeMap<PeerId, Duration>,
+    /// The anchor that was chosen for its short RTT, in place of the second in the common order.
+    near: Option<PeerId>,
     pub chosen: BTreeMap<PeerId, Anchor>,
     /// The peers that an anchor has recently reported to be alive. They need not be trusted yet.
     pub reports: BTreeMap<PeerId, Report>,
@@ -50,6 +55,18 @@ impl Anchors {
     pub fn forget(&mut self, peer: PeerId) {
         self.chosen.remove(&peer);
         self.reports.retain(|_, report| report.anchor != peer);
+    }
+}
+
+/// Lets the driver supply the measurements by which anchors are chosen.
+pub trait NearAnchors {
+    /// Sets the RTT to each peer that this host can connect to.
+    fn set_distances(&mut self, distances: BTreeMap<PeerId, Duration>);
+}
+
+impl NearAnchors for Gossip {
+    fn set_distances(&mut self, distances: BTreeMap<PeerId, Duration>) {
+        self.anchors.distances = distances;
     }
 }
 
@@ -129,8 +146,8 @@ impl Gossip {
         self.hearsay(peer).is_some_and(|report| !report.sighting.is_dialable)
     }
 
-    /// Chooses this agent's anchors among the healthy peers that it can dial. All members sort the candidates in the same way, so
-    /// that any two of them have a relay in common.
+    /// Chooses this agent's anchors among the healthy peers that it can dial. All members sort the candidates in the same way and
+    /// take the first, so that any two of them have a relay in common. The second gives way to one that is clearly nearer.
     pub(super) fn choose_anchors(&mut self) {
         let is_dialable = |peer| self.anchors.reports.get(&peer).map(|report| report.sighting.is_dialable);
         let healthy = self.links.values().filter(|link| link.is_healthy()).map(|link| link.peer());
@@ -139,12 +156,34 @@ impl Gossip {
                 && !self.contacts.older.contains(peer)
         }));
         best.sort_by_key(|peer| (peer.is_restricted(), is_dialable(*peer) == Some(false), *peer));
-        best.truncate(if self.is_large() { 0 } else { ANCHORS });
+        let is_public_administrator = |peer: &PeerId| !peer.is_restricted() && is_dialable(*peer) != Some(false);
+        let near = self.nearer_anchor(&Vec::from_iter(best.iter().copied().filter(is_public_administrator)));
+        // While the first anchor is late, the second in the common order is needed too, because it would become the first.
+        let first = best.first().and_then(|first| self.anchors.chosen.get(first));
+        best.truncate(if near.is_some() && first.is_some_and(|first| self.is_on_time(first)) { 1 } else { ANCHORS });
+        best.extend(near);
+        best.retain(|_| !self.is_large());
+        self.anchors.near = near;
         self.anchors.chosen.retain(|peer, _| best.contains(peer));
         for peer in best {
             let is_outdated = self.hears(peer);
             self.anchors.chosen.entry(peer).or_insert(Anchor { is_outdated, ..Anchor::default() });
         }
+    }
+
+    /// Returns the candidate that should replace the second of `candidates`, if any. Once chosen, it stays while it is nearer at
+    /// all, unless yet another is clearly nearer.
+    fn nearer_anchor(&self, candidates: &[PeerId]) -> Option<PeerId> {
+        let measured = |peer: &PeerId| Some((*self.anchors.distances.get(peer)?, *peer));
+        let (second, others) = (measured(candidates.get(1)?)?, &candidates[ANCHORS..]);
+        let kept = self.anchors.near.filter(|near| others.contains(near)).and_then(|near| measured(&near));
+        let current = kept.filter(|kept| kept.0 < second.0).unwrap_or(second);
+        let nearest = others.iter().filter_map(measured).min().filter(|other| is_clearly_shorter(other.0, current.0));
+        Some(nearest.unwrap_or(current).1).filter(|near| *near != second.1)
+    }
+
+    fn is_on_time(&self, anchor: &Anchor) -> bool {
+        self.now - anchor.confirmed_at <= super::HEARTBEAT_INTERVAL * 3 / 2
     }
 
     /// Returns the latest report on each peer from the anchors' rosters. A restricted anchor's reports are used only if they are
@@ -156,8 +195,7 @@ impl Gossip {
                 .iter()
                 .filter(|(_, anchor)| anchor.roster.is_some() && self.now - anchor.confirmed_at < LATE_AFTER)
         };
-        let is_on_time = |anchor: &Anchor| self.now - anchor.confirmed_at <= super::HEARTBEAT_INTERVAL * 3 / 2;
-        let has_administrator = current().any(|(id, anchor)| !id.is_restricted() && is_on_time(anchor));
+        let has_administrator = current().any(|(id, anchor)| !id.is_restricted() && self.is_on_time(anchor));
         let order = |report: &Report| (report.sighting.facts.starts, report.sighting.has_stopped, report.at);
         let mut combined = BTreeMap::<PeerId, Option<Report>>::new();
         for (&id, anchor) in current().filter(|(id, _)| !id.is_restricted() || !has_administrator) {

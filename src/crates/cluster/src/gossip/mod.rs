@@ -36,6 +36,7 @@ mod tombstones;
 mod trie;
 
 pub use admit::{Drops, Refusal};
+pub use anchors::NearAnchors;
 pub use contacts::Contact;
 pub use index::RegistryState;
 pub use revocation::{RevocationStatus, Revocations};

@@ -158,6 +158,8 @@ pub struct Link {
     session_candidate: Candidate,
     /// Whether either end has named uplinks.
     is_bonded: bool,
+    /// The relay that the session has found to be clearly nearer than the one that the link had.
+    nearer_relay: Option<PeerId>,
     /// When the last request began that prefers the session. The next field holds when the last heartbeat began.
     requested_at: Option<Mono>,
     heartbeat_at: Option<Mono>,
@@ -201,6 +203,7 @@ impl Link {
             session: SessionState::Unavailable,
             session_candidate: Candidate::new(ChannelPath::Session),
             is_bonded: false,
+            nearer_relay: None,
             requested_at: None,
             heartbeat_at: None,
             endpoint: None,
@@ -454,6 +457,11 @@ impl Link {
         self.peer_can_dial == Some(false)
     }
 
+    /// Returns whether the peer is known to connect to this host without a relay.
+    pub fn is_dialled_by_peer(&self) -> bool {
+        self.peer_can_dial == Some(true) || self.last_path == Some(ChannelPath::Reverse)
+    }
+
     /// Returns whether this host can connect to the peer, if that is known.
     pub fn can_dial(&self) -> Option<bool> {
         self.can_dial
@@ -461,6 +469,11 @@ impl Link {
 
     pub fn round_trip(&self) -> Option<Duration> {
         self.round_trips.latest
+    }
+
+    /// Returns the shortest of the recent RTTs, if this host can connect to the peer.
+    pub fn distance(&self) -> Option<Duration> {
+        self.round_trips.shortest().filter(|_| self.can_dial == Some(true))
     }
 
     /// Returns the RTT of the last probe on the TCP channel.

@@ -7,18 +7,26 @@ const PATIENCE_MIN: Duration = Duration::from_millis(1500);
 const PATIENCE_MAX: Duration = Duration::from_secs(4);
 /// Each new RTT sample first shrinks the remembered maximum, `slowest`, by 1/16.
 const FORGETTING: u32 = 16;
+const RECENT_SAMPLES: usize = 8;
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct RoundTrips {
     pub latest: Option<Duration>,
     /// A decaying maximum of the samples. It covers the retransmits of a lossy path and the queue of a full one.
     slowest: Duration,
+    recent: [Option<Duration>; RECENT_SAMPLES],
 }
 
 impl RoundTrips {
     pub fn add(&mut self, sample: Duration) {
         self.allow_for(sample);
         self.latest = Some(sample);
+        self.recent.rotate_right(1);
+        self.recent[0] = Some(sample);
+    }
+
+    pub fn shortest(&self) -> Option<Duration> {
+        self.recent.iter().flatten().min().copied()
     }
 
     /// Raises the timeouts to cover an RTT sample without making it the latest RTT, as it may come from a channel that is not in

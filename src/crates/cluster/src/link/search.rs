@@ -75,7 +75,8 @@ impl Link {
             ChannelPath::Endpoint(_) => (0, self.candidates.iter().position(|c| c.path == *path).unwrap_or(usize::MAX)),
             ChannelPath::Reverse => (1, 0),
             // A restricted member ranks last among relays, because it could answer every probe and still drop the traffic.
-            ChannelPath::Relay(relay) => (2, relay.is_restricted().into()),
+            ChannelPath::Relay(relay) if relay.is_restricted() => (2, 2),
+            ChannelPath::Relay(relay) => (2, (self.nearer_relay != Some(*relay)).into()),
             ChannelPath::Session => (3, 0),
         }
     }

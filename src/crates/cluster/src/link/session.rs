@@ -1,7 +1,10 @@
 //! Decides when requests travel in a stream of the peer's session, and uses the session's state to judge the peer's health.
 
 use super::{Action, Channel, ChannelId, ChannelPath, ChannelState, Deadline, IDLE_LIMIT, Link};
-use arctic_core::model::{Mono, SessionReport};
+use arctic_core::{
+    model::{Mono, PeerId, SessionReport},
+    routing::is_clearly_shorter,
+};
 use std::time::Duration;
 
 /// How long a request for which TCP has failed waits for a channel in the session.
@@ -58,6 +61,24 @@ impl Link {
         }
         (self.session, self.is_bonded) = (session, is_bonded);
         self.advance(now);
+    }
+
+    /// Reports the relay of the session with its RTT. The TCP channel moves there too if that is clearly shorter than its own.
+    /// Returns the relay that the link then prefers, which must be among its candidates.
+    pub fn follow_session_relay(&mut self, relayed: Option<(PeerId, Duration)>) -> Option<PeerId> {
+        let is_relayed = matches!(self.chosen(), Some((_, ChannelPath::Relay(_))));
+        let is_nearer = |(relay, round_trip): &(PeerId, Duration)| {
+            self.nearer_relay == Some(*relay)
+                || (is_relayed && self.tcp_round_trip.is_some_and(|own| is_clearly_shorter(*round_trip, own)))
+        };
+        self.nearer_relay = relayed.filter(is_nearer).map(|(relay, _)| relay).filter(|relay| !relay.is_restricted());
+        self.nearer_relay
+    }
+
+    /// Returns the relays of the channels that are open, whichever side has dialled them.
+    pub fn relays_in_use(&self) -> impl Iterator<Item = PeerId> {
+        let open = self.channels.iter().filter(|channel| channel.is_open());
+        open.filter_map(|channel| if let ChannelPath::Relay(relay) = channel.path { Some(relay) } else { None })
     }
 
     /// Returns the channel that requests take.

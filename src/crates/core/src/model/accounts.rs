@@ -15,6 +15,17 @@ pub struct Account {
     pub peer: Option<PeerId>,
     pub client: Option<IpAddr>,
     pub destination: Option<IpAddr>,
+    /// What the bytes were for, unless they are the traffic of a service.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub purpose: Option<AccountPurpose>,
+}
+
+/// A use of a line that has a peer but no client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum AccountPurpose {
+    Relayed,
+    SpeedTest,
 }
 
 impl Account {
@@ -24,7 +35,12 @@ impl Account {
             peer: Some(peer),
             client: Some(client.to_canonical()),
             destination: Some(destination.to_canonical()),
+            purpose: None,
         }
+    }
+
+    pub fn of_peer(peer: PeerId, purpose: AccountPurpose) -> Self {
+        Self { peer: Some(peer), purpose: Some(purpose), ..Self::default() }
     }
 
     fn details(&self) -> usize {
@@ -56,7 +72,7 @@ impl Accounts {
         *sum = [0, 1].map(|way| sum[way].saturating_add(bytes[way]));
     }
 
-    /// Merges small accounts until at most `count` remain, plus one per uplink for the rest. Small accounts lose their
+    /// Merges small accounts until at most `count` remain, plus one per uplink and purpose for the rest. Small accounts lose their
     /// destination first, then their client and then their peer, so that a client with many small destinations stays known. No
     /// byte is lost.
     pub fn shrink(&mut self, count: usize) {

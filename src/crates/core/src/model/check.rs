@@ -66,6 +66,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("member.restricted", Fail, "every peer enforces the limits of restricted members"),
     ("member.names", Warn, "no two members have the same name"),
     ("member.administrators", Warn, "the cluster has a second administrator"),
+    ("member.endpoints", Warn, "the members behind NAT do not depend on one literal address of this host"),
     ("change.reverted", Warn, "this host has not had to undo a remote change"),
     ("fw.input_drop", Fail, "the host's firewall accepts captured TCP connections"),
     ("fw.forward_drop", Fail, "the host's firewall forwards traffic into and out of the IP tunnel"),

@@ -36,7 +36,7 @@ mod uplink;
 mod usage;
 mod way;
 
-pub use accounts::{Account, Accounts};
+pub use accounts::{Account, AccountPurpose, Accounts};
 pub use allowance::{Tally, period_start};
 pub use build::{build, set_build};
 pub use call::{Call, CallQuality};

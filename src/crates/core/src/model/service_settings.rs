@@ -105,5 +105,7 @@ settings! {
         priority: u16,
         class: Option<TrafficClass>,
         direct: bool,
+        /// Whether a route for everything yields to the host's own routing. A new one does.
+        yields: bool,
     }
 }

@@ -2,6 +2,7 @@
 //! the engines read.
 
 mod classes;
+mod delay;
 mod delivery;
 mod egress;
 mod explain;
@@ -19,6 +20,7 @@ mod path;
 mod site_map;
 
 pub use classes::ClassTable;
+pub use delay::is_clearly_shorter;
 pub use delivery::{DeliveryLimits, Withheld, is_credible_client};
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};

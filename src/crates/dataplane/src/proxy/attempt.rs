@@ -5,7 +5,7 @@ use super::{
     copy::Copier,
     hedge::{Action, Connect, Connected, HedgedAttempt, Leg, NotOpened, Outcome, Plan, Reply, Status, refused},
     opening::{Opening, Progress},
-    source::{Source, is_replaced},
+    source::Source,
 };
 use crate::{
     session::KcpStream,
@@ -280,10 +280,8 @@ impl Attempt<'_> {
             }
             Stream::Kcp(stream) => (stream.is_acknowledged(), None),
         };
-        let forwarding = self.source.forwarding.borrow();
-        let can_reconnect =
-            is_replaced(&forwarding, self.opening.header.service, self.peer) && !self.opening.has_client_ended();
-        Status { is_acknowledged, last_ack, is_target_down: forwarding.unreachable.contains(&self.peer), can_reconnect }
+        let is_target_down = self.source.forwarding.borrow().unreachable.contains(&self.peer);
+        Status { is_acknowledged, last_ack, is_target_down }
     }
 }
 

@@ -85,11 +85,6 @@ impl Opening {
             || SockRef::from(client).peek(&mut [MaybeUninit::uninit()]).is_ok_and(|bytes| bytes > 0)
     }
 
-    /// Returns whether the client has ended its direction, so that it might not notice a reset.
-    pub fn has_client_ended(&self) -> bool {
-        self.client_ended
-    }
-
     /// Sends the client's data so far, and waits for the target peer's reply.
     pub fn poll<S: ProxyCarrier>(
         &mut self,

@@ -12,7 +12,7 @@ use super::{
     until,
 };
 use crate::lifecycle::Phase;
-use arctic_core::model::{Mono, Path, PeerId, SessionReport, Usage, UsageByPeer, lock};
+use arctic_core::model::{Account, AccountPurpose, Mono, Path, PeerId, SessionReport, Usage, UsageByPeer, lock};
 use arctic_core::wire::test_call::TestPacket;
 use arctic_transport::{
     datagrams::Received,
@@ -184,8 +184,9 @@ impl Driver {
         listed.or_else(|| self.with_peer(|peer| Some(peer.remembered().first()?.remote)))
     }
 
-    pub(super) fn collect_usage(&self, used: &mut UsageByPeer) {
-        let usage = self.with_peer(Peer::take_usage);
+    pub(super) fn collect_usage(&self, sessions: &Sessions, used: &mut UsageByPeer) {
+        let (usage, relayed) = self.with_peer(|peer| (peer.take_usage(), peer.take_relayed_bytes()));
+        sessions.counters.flows.account(Account::of_peer(self.id, AccountPurpose::Relayed), relayed);
         if usage != Usage::default() {
             *used.entry(self.id).or_default() += usage;
         }
@@ -375,7 +376,7 @@ impl Driver {
             self.pass(&sessions);
         }
         let mut used = UsageByPeer::new();
-        self.collect_usage(&mut used);
+        self.collect_usage(&sessions, &mut used);
         sessions.usage.add(used);
     }
 }

@@ -210,7 +210,7 @@ impl Sessions {
     }
 
     fn collect_usage(&self, used: &mut UsageByPeer) {
-        self.drivers().iter().for_each(|driver| driver.collect_usage(used));
+        self.drivers().iter().for_each(|driver| driver.collect_usage(self, used));
     }
 
     /// Spawns a task that ends when the sessions are closed.

@@ -11,7 +11,7 @@ use crate::{
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
-    let view = |Host { id, name, is_reachable, as_of, report }| {
+    let view = |Host { id, name, is_reachable, as_of, report, missing_endpoints }| {
         let problems = report.problems.into_iter().map(|p| ProblemView {
             id: p.id,
             severity: p.severity.text(),
@@ -35,6 +35,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             on_reserve: report.on_reserve,
             problems: problems.collect(),
             uplinks: uplinks.collect(),
+            missing_endpoints: Some(missing_endpoints.iter().map(ToString::to_string).collect()),
         }
     };
     let mut hosts: Vec<_> = r.node().reports().hosts()?.into_iter().map(view).collect();

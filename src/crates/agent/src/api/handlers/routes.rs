@@ -36,6 +36,8 @@ pub(in crate::api) struct RouteRequest {
     priority: u16,
     class: Option<TrafficClass>,
     is_direct: bool,
+    /// What the request says about yielding, if anything.
+    yields: Option<bool>,
 }
 
 impl RouteRequest {
@@ -48,27 +50,33 @@ impl RouteRequest {
         let read = |fields: Fields| {
             let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
             let priority = default_priority();
-            Self { source: None, dest: None, ports: Ports::ANY, priority, class: None, is_direct: false }.with(settings)
+            Self { source: None, dest: None, ports: Ports::ANY, priority, class: None, is_direct: false, yields: None }
+                .with(settings)
         };
         routes.into_iter().map(read).collect()
     }
 
     /// Sets the route fields that `settings` contains, keeps the others, and validates the result.
     fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
-        let RouteSettings { source_cidr, dest_cidr, ports, priority, class, direct } = settings;
+        let RouteSettings { source_cidr, dest_cidr, ports, priority, class, direct, yields } = settings;
         let source = source_cidr.unwrap_or(self.source);
         let dest = dest_cidr.unwrap_or(self.dest);
         check_route(source, dest).map_err(|e| {
             let code = if e == RouteError::Everything { Code::MissingField } else { Code::InvalidCidr };
             Refused::new(code, e.to_string())
         })?;
+        let is_direct = direct.unwrap_or(self.is_direct);
+        if yields.is_some() && (is_direct || !dest.is_some_and(is_default_route)) {
+            return Err(invalid("field `yields` applies only to a route for everything that is not direct"));
+        }
         Ok(Self {
             source,
             dest,
             ports: ports.unwrap_or(self.ports),
             priority: priority.unwrap_or(self.priority),
             class: class.unwrap_or(self.class),
-            is_direct: direct.unwrap_or(self.is_direct),
+            is_direct,
+            yields,
         })
     }
 
@@ -81,6 +89,7 @@ impl RouteRequest {
             priority: route.priority,
             class: options.of_route(route.id),
             is_direct: options.is(route.id, RouteKind::Direct),
+            yields: None,
         }
         .with(settings)
     }
@@ -91,7 +100,7 @@ impl RouteRequest {
         };
         match self.dest {
             _ if self.is_direct => Some(RouteKind::Direct),
-            Some(dest) if is_default_route(dest) => Some(RouteKind::Default),
+            Some(dest) if is_default_route(dest) => self.yields.unwrap_or(true).then_some(RouteKind::Default),
             dest => dest.is_some_and(is_endpoint).then_some(RouteKind::Peer),
         }
     }
@@ -242,7 +251,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         check_version(if_match, service.body.routes[at].version)?;
         let request = RouteRequest::changing(&service.body.routes[at], &service.options, settings)?;
         let version = tx.own_version()? + 1;
-        let is_turned = request.is_direct != service.options.is(id, RouteKind::Direct);
+        let is_turned = request.is_direct != service.options.is(id, RouteKind::Direct)
+            || request.yields.is_some_and(|yields| yields != service.options.is(id, RouteKind::Default));
         if is_turned || request.dest != service.body.routes[at].dest_cidr {
             let target = tx.peer(service.body.target_peer_id)?;
             service.options.set_kind(id, request.kind(target.as_ref()));
@@ -259,7 +269,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     });
     let service = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &service.options))?;
+    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &service))?;
     let hidden = r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &[id]))?;
     let hidden = hidden.filter(|_| !service.options.is(id, RouteKind::Direct));
     let answer = with_notices(answer, class_notice(&r, &service)?.into_iter().chain(hidden));
@@ -360,6 +370,15 @@ mod tests {
     }
 
     #[test]
+    fn only_a_capturing_route_for_everything_yields_and_it_does_so_by_default() {
+        let kind = |route: &str| requests(&format!(r#"{{"routes":[{route}]}}"#))[0].kind(None);
+        assert_eq!(kind(r#"{"dest_cidr":"0.0.0.0/0"}"#), Some(RouteKind::Default));
+        assert_eq!(kind(r#"{"dest_cidr":"::/0","yields":false}"#), None);
+        assert_eq!(code(r#"{"dest_cidr":"10.0.0.0/8","yields":true}"#), Code::InvalidRequest);
+        assert_eq!(code(r#"{"dest_cidr":"::/0","direct":true,"yields":true}"#), Code::InvalidRequest);
+    }
+
+    #[test]
     fn routes_are_added_all_or_none_and_ids_are_never_reused() {
         let mut s = service();
         let now = UnixTime::from_secs(2);
@@ -399,6 +418,7 @@ mod tests {
                     ports: Default::default(),
                     class: None,
                     is_direct: false,
+                    yields: None,
                 }
             })
             .collect();

@@ -3,6 +3,7 @@
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        caller::Caller,
         fields::Fields,
         request::Request,
         responses::{UplinkView, sorted},
@@ -49,6 +50,15 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
             line.name
         )
     });
+    // A forwarded request may have come through this uplink, and its response would be lost once that is exhausted.
+    let is_postponed = matches!(r.caller, Caller::Forwarded { .. })
+        && !is_new
+        && !r.dry_run
+        && status.state.is_usable()
+        && allowance.flatten().is_some_and(|bytes| status.tally.bytes >= bytes);
+    if is_postponed {
+        r.node().postpone_uplinks();
+    }
     let named = transaction::configure(&r, move |tx| {
         let mut all = tx.uplinks()?;
         all.extend(line.filter(|_| all.is_empty()));
@@ -67,7 +77,9 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     });
     status.named = named.await?;
     status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
-    r.node().reload_uplinks().await;
+    if !is_postponed {
+        r.node().reload_uplinks().await;
+    }
     let applied = r.node().uplinks().into_iter().find(|uplink| uplink.named == status.named);
     let status = applied.as_ref().unwrap_or(status);
     let warn = |finding: Finding| format!("{}. {}", finding.cause, Finding::labelled(&finding.fix));

@@ -6,7 +6,7 @@ use crate::{
         request::Request,
         responses::{UsageReportView, UsageRowView},
     },
-    node::usage::{Dimension, Group, RowKind, UsageQuery},
+    node::usage::{Dimension, Group, RowKind, UsageAnswer, UsageQuery},
     store::allowed_to_block,
 };
 use arctic_core::model::{Account, Refused, UnixTime};
@@ -20,7 +20,7 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let (record, peers) = (r.node().usage_record(), r.node().store().read(|v| v.peers())?);
     let show = |Group { time, kind, account, bytes }| {
         let [bytes_sent, bytes_received] = bytes.map(|bytes| (kind <= RowKind::Other).then_some(bytes));
-        let Account { uplink, peer, client, destination } = account;
+        let Account { uplink, peer, client, destination, .. } = account;
         let peer_name = peers.iter().find(|row| Some(row.peer_id) == peer).map(|row| row.display_name());
         UsageRowView {
             kind: kind.text(),
@@ -35,7 +35,8 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
             bytes_received,
         }
     };
-    let rows = Vec::from_iter(allowed_to_block(|| record.query(&query)).into_iter().map(show));
+    let UsageAnswer { groups, is_lower_bound, counts_bypass } = allowed_to_block(|| record.query(&query));
+    let rows = Vec::from_iter(groups.into_iter().map(show));
     let total_bytes = rows.iter().map(|row| row.bytes).sum();
     ApiAnswer::ok(&UsageReportView {
         since: query.since,
@@ -43,6 +44,8 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
         has_clients: record.has_clients(),
         total_bytes,
         rows,
+        is_lower_bound: Some(is_lower_bound),
+        counts_bypass: Some(counts_bypass),
     })
 }
 
@@ -71,6 +74,7 @@ fn read(r: &Request) -> Result<UsageQuery, Refused> {
             peer: parsed(r, "via")?,
             client: parsed(r, "client")?,
             destination: parsed(r, "destination")?,
+            purpose: None,
         },
         limit: r.query.limit(SHOWN_DEFAULT)?,
     })

@@ -22,6 +22,9 @@ view! {
         on_reserve: bool,
         problems: Vec<ProblemView>,
         uplinks: Vec<HostUplinkView>,
+        ;
+        /// Endpoints of this agent that the host is not known to have stored
+        missing_endpoints: Vec<String>,
     }
 
     pub struct ProblemView => Problem {

@@ -74,6 +74,8 @@ view! {
         queue_delay_ms: f64,
         /// How the session with the peer carries traffic: udp, relay or tcp
         session_path: &'static str,
+        /// Name of the member that relays the session
+        session_relay: String,
         /// Uplink of this host that the session prefers
         uplink: String,
         /// Mode of the congestion control on the preferred path: startup, bbr, bounded, call, crowd or competing

@@ -127,6 +127,8 @@ view! {
         fail_open: bool,
         /// Whether a route leaves its traffic to plain routing; absent if not
         direct: bool,
+        /// Whether a route for everything yields to the host's own routing; absent for other routes
+        yields: bool,
     }
 
     pub struct RouteListView => RouteList {

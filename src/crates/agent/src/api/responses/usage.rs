@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 view! {
     pub struct UsageRowView => UsageRow {
-        /// What the row counts: traffic, other (too small to be listed), overhead, or bypass (outside Arctic)
+        /// What the row counts: traffic, other (too small to be listed), relayed, speed_test, overhead, or bypass (outside Arctic)
         kind: &'static str = one_of(RowKind::ALL.map(RowKind::text)),
         /// Start of the hour or of the day
         time: Option<UnixTime>,
@@ -20,7 +20,7 @@ view! {
         /// Named uplink of this host
         uplink: Option<String>,
         bytes: u64,
-        /// Bytes that the clients sent; none for overhead and bypass
+        /// Bytes that the clients sent; only for traffic and other
         bytes_sent: Option<u64>,
         bytes_received: Option<u64>,
     }
@@ -32,5 +32,10 @@ view! {
         has_clients: bool,
         total_bytes: u64,
         rows: Vec<UsageRowView>,
+        ;
+        /// Whether the rows may lack traffic that was too small to keep its client, destination or peer
+        is_lower_bound: bool,
+        /// Whether traffic outside Arctic was counted in every hour, which needs a named uplink
+        counts_bypass: bool,
     }
 }

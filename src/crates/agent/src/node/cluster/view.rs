@@ -1,22 +1,36 @@
 //! This agent's view of the cluster, for `peers list` and `cluster status`.
 
 use crate::node::{
-    reachability::{PathView, Reachability},
+    reachability::{
+        PathView, Reachability,
+        link::Need,
+        peer_client::{PeerAnswer, PeerRequest},
+    },
     state::{LocalPeer, Shared, SharedMember},
 };
 use arctic_cluster::{
     gossip::{Gossip, SILENCE_LIMIT},
+    license::State,
     membership::Detour,
 };
 use arctic_core::{
-    model::{Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
-    wire::{gossip::Registry, request::check_clock},
+    model::{Code, Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
+    wire::{
+        gossip::{Op, Registry},
+        handshake::{ErrorBody, decode},
+        request::check_clock,
+    },
 };
 use arctic_host::env::Clock;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
+    time::Duration,
 };
+use tokio::{task::JoinSet, time::timeout};
+
+/// How long `doctor` waits for the silent peers to say why they are silent.
+const ASK_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// This agent's view of the health of one peer.
 #[derive(Debug, Clone, PartialEq)]
@@ -58,6 +72,8 @@ pub struct HealthView {
     /// For each peer, the timestamp in its last signed request, and this host's wall-clock and monotonic time when the
     /// request arrived.
     clocks: Mutex<BTreeMap<PeerId, (UnixTime, UnixTime, Mono)>>,
+    /// The peers that have refused the last gossip request because their license is suspended.
+    suspended: Mutex<BTreeSet<PeerId>>,
 }
 
 impl HealthView {
@@ -68,6 +84,7 @@ impl HealthView {
             member: shared.member.clone(),
             reachability: reachability.clone(),
             clocks: Mutex::default(),
+            suspended: Mutex::default(),
         })
     }
 
@@ -99,10 +116,12 @@ impl HealthView {
                 has_two_copies: false,
             };
         };
+        let is_suspended = self.is_suspended(peer);
         let digest = |r: Registry| view.registries.map(|d| (r.text().to_owned(), d.get(r).to_string()));
         PeerHealth {
             status,
             reason: match view.status {
+                _ if is_suspended => Some("its license is suspended".to_owned()),
                 // Report clock skew first. An agent that restarts with a wrong clock is never heard, so it still seems stopped.
                 PeerStatus::Unhealthy => {
                     self.clocks_apart(peer).or_else(|| view.has_stopped.then(|| "stopped".to_owned()))
@@ -116,8 +135,52 @@ impl HealthView {
             registries: registries.iter().copied().filter_map(digest).collect(),
             has_two_copies: view.has_two_copies,
             version: view.heard.as_ref().map(|h| h.version.clone()),
-            license_state: view.heard.map(|h| h.license_state),
+            license_state: is_suspended.then(|| State::Suspended.to_string()).or(view.heard.map(|h| h.license_state)),
         }
+    }
+
+    /// Returns whether a peer is silent because its license is suspended. Such a peer sends no heartbeats.
+    pub fn is_suspended(&self, peer: PeerId) -> bool {
+        let has_refused = lock(&self.suspended).contains(&peer);
+        has_refused && !self.member.is_healthy(peer)
+    }
+
+    /// Records whether the outcome of a gossip request shows that the peer's license is suspended.
+    pub fn note_answer(&self, peer: PeerId, answer: Option<&PeerAnswer>) {
+        let refusal = answer.filter(|answer| answer.status == Code::LicenseSuspended.http_status());
+        let refusal = refusal.and_then(|answer| decode::<ErrorBody>(&answer.body).ok());
+        match refusal.is_some_and(|body| body.code == Code::LicenseSuspended.text()) {
+            true => lock(&self.suspended).insert(peer),
+            false => lock(&self.suspended).remove(&peer),
+        };
+    }
+
+    /// Asks those of `peers` that are silent whether their license is the cause. Gossip tries only one of them at a time.
+    pub async fn ask_silent_peers(self: &Arc<Self>, peers: impl Iterator<Item = PeerId>) {
+        let mut requests = JoinSet::new();
+        let silent = peers.filter(|peer| self.member.status_and_view(*peer).0 == PeerStatus::Unhealthy);
+        for link in silent.filter_map(|peer| self.reachability.link(peer)) {
+            let this = self.clone();
+            requests.spawn(async move {
+                // An empty heartbeat changes nothing. A peer checks its license before it finds the request malformed.
+                let request = PeerRequest::post(Op::Heartbeat.path(), "");
+                let asking = this.reachability.gossip(link.peer, Some(&link), Need::Heartbeat, &request);
+                this.note_answer(link.peer, timeout(ASK_TIMEOUT, asking).await.ok().and_then(Result::ok).as_ref());
+            });
+        }
+        requests.join_all().await;
+    }
+
+    /// Returns the endpoint at which this host connects to a peer, if it can.
+    pub fn dialled_endpoint(&self, peer: PeerId) -> Option<Endpoint> {
+        let link = self.reachability.links.get(peer)?;
+        link.read(|state| state.machine.endpoint().filter(|_| state.machine.can_dial() == Some(true)).cloned())
+    }
+
+    /// Returns whether a peer connects to this host, while this host cannot connect to it.
+    pub fn is_behind_nat(&self, peer: PeerId) -> bool {
+        let link = self.reachability.links.get(peer);
+        link.is_some_and(|link| link.read(|s| s.machine.can_dial() == Some(false) && s.machine.is_dialled_by_peer()))
     }
 
     pub fn is_dialled_from_outside(&self) -> bool {

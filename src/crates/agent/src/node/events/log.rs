@@ -41,6 +41,7 @@ pub const EVENT_TYPES: &[&str] = &[
     "policy.changed",
     "policy.conflict",
     "change.reverted",
+    "change.reapplied",
 ];
 
 /// The type and the data of an event that has not been added to the event log yet.

@@ -6,13 +6,15 @@ use arctic_cluster::{
     gossip::{Contact, HEARTBEAT_INTERVAL},
     membership::Detour,
 };
-use arctic_core::model::{PeerId, lock};
+use arctic_core::model::{Path, PeerId, lock};
 use arctic_host::env::Upkeep;
 use std::{collections::BTreeMap, time::Duration};
 
 /// To reach a silent peer, the possible relays are tried in rotation, one per heartbeat interval. A rotation lasts at least this
 /// many intervals, so that a few relays are not asked constantly.
 const RELAY_TURNS_MIN: usize = 6;
+/// The most administrators that a relayed session compares besides its own relays.
+const COMPARED_RELAYS_MAX: usize = 8;
 
 pub(super) fn upkeep_of(contact: Contact) -> Upkeep {
     match contact {
@@ -33,8 +35,13 @@ impl Reachability {
             && self.links.get(peer).is_none_or(|link| link.read(|state| state.machine.is_idle()))
     }
 
-    /// Returns an anchor to blame when `peer` is unreachable. Returns `None` if this host can dial `peer` or any healthy member.
+    /// Returns an anchor to blame when `peer` is unreachable. Returns `None` if this host can dial `peer` or any healthy member,
+    /// or if `peer` can dial this host.
     pub fn missing_anchor(&self, peer: PeerId) -> Option<PeerId> {
+        let is_dialled = self.links.get(peer).is_some_and(|link| link.read(|state| state.machine.is_dialled_by_peer()));
+        if is_dialled || self.links.is_dialled_from_outside() {
+            return None;
+        }
         let mut dialable = self.links.can_dial();
         dialable.retain(|_, can_dial| *can_dial);
         let has_way = dialable.keys().any(|other| *other == peer || self.member.is_healthy(*other));
@@ -63,6 +70,37 @@ impl Reachability {
         returned
             .filter(|(peer, _)| engines.session(**peer).is_some_and(|session| session.silent_for.is_some()))
             .for_each(|(peer, _)| engines.watch_paths(*peer));
+    }
+
+    /// Returns the relay that carries the session with `peer`, and the shortest RTT through it.
+    pub(super) fn session_relay(&self, peer: PeerId) -> Option<(PeerId, Duration)> {
+        let best = *self.engines.questions()?.session(peer)?.preferred()?;
+        if let Path::Relayed { relay } = best.path { Some((relay, best.min_round_trip)) } else { None }
+    }
+
+    /// Returns the nearest healthy administrators that accept connections, except for `peer`, in the order of their ids.
+    pub(super) fn public_administrators(&self, peer: PeerId) -> Vec<PeerId> {
+        let contacts = lock(&self.contacts).clone();
+        let administrators = contacts.into_iter().filter(|(id, _)| *id != peer && !id.is_restricted());
+        let mut found = Vec::from_iter(administrators.filter_map(|(id, contact)| {
+            let known = self.links.get(id).map(|link| link.read(|s| (s.machine.can_dial(), s.machine.distance())));
+            let (can_dial, distance) = known.unwrap_or_default();
+            let is_public = can_dial.unwrap_or(contact == Contact::Reported { is_closed: false });
+            (is_public && self.member.is_healthy(id) && self.has_session(id))
+                .then_some((distance.unwrap_or(Duration::MAX), id))
+        }));
+        found.sort();
+        found.truncate(COMPARED_RELAYS_MAX);
+        found.sort_by_key(|(_, id)| *id);
+        found.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Keeps the channel to a relay open although it is no anchor, because it cannot connect to this host by itself.
+    pub(super) fn stay_connected_to(&self, relay: PeerId) {
+        let is_needed = !relay.is_restricted() && !self.contact(relay).is_kept();
+        if let Some(link) = self.links.get(relay).filter(|_| is_needed) {
+            link.update(|state, now| state.machine.handle_open_flows(now));
+        }
     }
 
     /// Returns the healthy members that may relay to `peer`. The relay in use comes first, and the rest follow by increasing RTT.

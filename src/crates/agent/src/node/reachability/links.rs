@@ -133,6 +133,14 @@ impl Links {
             .collect()
     }
 
+    /// Returns the RTT to each peer that this host can connect to.
+    pub fn distances(&self) -> BTreeMap<PeerId, Duration> {
+        lock(&self.by_peer)
+            .iter()
+            .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.distance())?)))
+            .collect()
+    }
+
     pub fn end(&self, peer: PeerId) {
         lock(&self.by_peer).remove(&peer);
     }
@@ -225,7 +233,11 @@ impl Reachability {
         let is_direct =
             link.read(|state| state.machine.chosen().is_some_and(|(_, p)| !matches!(p, ChannelPath::Relay(_))));
         let members = if is_direct { Vec::new() } else { self.possible_relays(link.peer) };
-        let (relays, stored) = (few_of_each_role(&members), self.stored());
+        let (mut relays, stored) = (few_of_each_role(&members), self.stored());
+        let relayed = self.session_relay(link.peer).filter(|_| !is_direct);
+        let further = if relayed.is_some() { self.public_administrators(link.peer) } else { Vec::new() };
+        let in_use = link.read(|state| Vec::from_iter(state.machine.relays_in_use()));
+        in_use.into_iter().chain(relayed.map(|(relay, _)| relay)).for_each(|relay| self.stay_connected_to(relay));
         let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
         link.update(|state, now| {
             // Sort the session's current relays ahead of new ones, so that varying RTTs do not change the choice.
@@ -233,7 +245,11 @@ impl Reachability {
             let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&ChannelPath::Relay(*id));
             for_session.sort_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
             for_session.truncate(SESSION_RELAYS_MAX);
+            if for_session.len() == SESSION_RELAYS_MAX {
+                for_session.extend(Vec::from_iter(further.into_iter().filter(|id| !for_session.contains(id))));
+            }
             state.session_relays = for_session;
+            relays.splice(..0, state.machine.follow_session_relay(relayed));
             let mut endpoints = row.all_endpoints();
             state.offered.take_if(|offered| endpoints.contains(offered));
             endpoints.extend(state.offered.clone());
@@ -393,7 +409,8 @@ async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
         for (id, path, abort) in dials {
             tokio::spawn(Running { this: this.clone(), link: link.clone(), id, path, abort }.dial().in_current_span());
         }
-        let chosen = link.read(|state| state.machine.chosen().map(|(id, _)| id));
+        let relay = this.upgrade().and_then(|this| this.session_relay(link.peer)).map(|(relay, _)| relay);
+        let chosen = (link.read(|state| state.machine.chosen().map(|(id, _)| id)), relay);
         if refreshed.is_none_or(|(at, with)| now - at >= REFRESH_INTERVAL || with != chosen)
             && let Some(this) = this.upgrade()
         {

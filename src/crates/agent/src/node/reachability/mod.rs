@@ -39,13 +39,14 @@ use super::{
     events::Events,
     process::{config::Config, lifecycle::Lifecycle},
     state::{EngineHandle, LocalPeer, Shared, SharedMember},
+    usage::UsageRecord,
 };
 use crate::store::Store;
 use arctic_cluster::{
     link::{ChannelPath, Need},
     membership::{Detour, Reached},
 };
-use arctic_core::model::{Code, Endpoint, PathChange, PeerId, Refused, lock};
+use arctic_core::model::{Account, AccountPurpose, Code, Endpoint, PathChange, PeerId, Refused, lock};
 use arctic_host::env::{BoxFuture, BoxStream, Clock, Detours, EgressWatch, Net, Upkeep, UsageMeter, no_uplinks};
 use connections::Arrivals;
 use handshake::CallBacks;
@@ -102,11 +103,18 @@ pub struct Reachability {
 pub struct ConnectionMeter {
     net: Arc<dyn Net>,
     usage: Arc<UsageMeter>,
+    record: Arc<UsageRecord>,
 }
 
 impl ConnectionMeter {
     pub fn count(&self, peer: PeerId, stream: &mut BoxStream) {
         self.net.meter(stream, peer, &self.usage);
+    }
+
+    /// Like [`Self::count`], and also tells the usage record what the connection is for.
+    pub fn count_as(&self, purpose: AccountPurpose, peer: PeerId, stream: &mut BoxStream) {
+        self.count(peer, stream);
+        self.record.count_stream(Account::of_peer(peer, purpose), stream);
     }
 }
 
@@ -135,7 +143,11 @@ impl Reachability {
             path_changes: watch::Sender::default(),
             client: PeerClient::new(shared.env.clone()),
             tls: Tls::new(shared.env.rng("channels")),
-            meter: ConnectionMeter { net: shared.env.net.clone(), usage: shared.usage.clone() },
+            meter: ConnectionMeter {
+                net: shared.env.net.clone(),
+                usage: shared.usage.clone(),
+                record: shared.record.clone(),
+            },
             links: Links::default(),
             contacts: Mutex::default(),
             budget: Default::default(),

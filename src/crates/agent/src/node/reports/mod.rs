@@ -5,6 +5,7 @@
 
 mod common_end;
 pub mod courier;
+mod endpoints;
 pub mod journal;
 pub mod report;
 pub mod saved;
@@ -26,7 +27,7 @@ use super::{
 use crate::store::{PeerRow, Revision, Store};
 use arctic_cluster::gossip::SILENCE_LIMIT;
 use arctic_core::model::{
-    Check, Code, Finding, Mono, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,
+    Check, Code, Endpoint, Finding, Mono, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,
 };
 use arctic_host::env::Clock;
 use courier::Courier;
@@ -63,6 +64,8 @@ pub struct Host {
     /// When the host's report was last known to hold, or `None` if it has sent none.
     pub as_of: Option<UnixTime>,
     pub report: Report,
+    /// The endpoints of this agent that the host is not known to have stored.
+    pub missing_endpoints: Vec<Endpoint>,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -78,6 +81,9 @@ struct Known {
     reports: BTreeMap<PeerId, (Message, UnixTime)>,
     /// What the event log has been told.
     journal: Journal,
+    /// The endpoints of this agent that each member had when it was last in sync.
+    #[serde(default)]
+    endpoints: BTreeMap<PeerId, Vec<Endpoint>>,
 }
 
 /// What the driver keeps from one round of checks to the next.
@@ -166,8 +172,12 @@ impl Reports {
     pub fn hosts(&self) -> Result<Vec<Host>, Refused> {
         let (own, peers) = (self.local.participant()?.identity.peer_id, self.store.read(|v| v.trusted_peers())?);
         let mut clocks = self.doctor.clock_checks(own, &peers);
-        let mut hosts: Vec<Host> =
-            peers.iter().map(|peer| self.host(own, peer, clocks.remove(&peer.peer_id))).collect();
+        let mut missing = self.missing_endpoints(own, &peers);
+        let host = |peer: &PeerRow| Host {
+            missing_endpoints: missing.remove(&peer.peer_id).unwrap_or_default(),
+            ..self.host(own, peer, clocks.remove(&peer.peer_id))
+        };
+        let mut hosts: Vec<Host> = peers.iter().map(host).collect();
         // A host that is unreachable, or has only an uplink whose allowance is used up, counts as one problem. The problems
         // between it and other peers are hidden until it has been back for `SETTLING_TIME`.
         let mut unsettled = lock(&self.unsettled);
@@ -201,18 +211,27 @@ impl Reports {
             report.problems.iter_mut().for_each(|problem| problem.fix.clone_from(&fix));
         }
         let has_listened = health.last_seen.is_some() || self.clock.mono() - self.started_at >= SILENCE_LIMIT;
-        let is_rejected = health.reason.is_some_and(|reason| reason != "stopped");
+        let is_suspended = self.health.is_suspended(id);
+        let is_rejected = !is_suspended && health.reason.is_some_and(|reason| reason != "stopped");
         let is_stalled =
             report.problems.iter().any(|problem| matches!(&*problem.id, "database.disk" | "database.locked"));
         let cause = match is_stalled {
+            _ if is_suspended => "its license is suspended, so it carries no traffic",
             true => "it sends no heartbeats, probably because its database cannot be written",
             false => "its agent does not respond",
         };
-        let silence = (!is_reachable && has_listened && !is_rejected)
+        let silence = (!is_reachable && (has_listened || is_suspended) && !is_rejected)
             .then(|| Check { cause: Some(cause.to_owned()), ..self.doctor.silence_of(peer).into() });
         report.problems.splice(..0, silence.into_iter().chain(clock).filter_map(|check| Problem::of(check, None)));
         report.problems.sort_by_key(|problem| problem.severity);
-        Host { id, name, is_reachable, as_of: heard_at.map(|at| health.last_seen.unwrap_or(at)), report }
+        Host {
+            id,
+            name,
+            is_reachable,
+            as_of: heard_at.map(|at| health.last_seen.unwrap_or(at)),
+            report,
+            missing_endpoints: vec![],
+        }
     }
 
     /// Returns the members that are healthy and send reports, including this host.

@@ -13,6 +13,7 @@ const WORD_MAX_BYTES: usize = 32;
 /// The checks whose warnings describe how a host was set up, and not something that has gone wrong.
 const ADVISORY: [&str; 11] = [
     "member.administrators",
+    "member.endpoints",
     "policy.open",
     "fw.forward_open",
     "fw.capture",

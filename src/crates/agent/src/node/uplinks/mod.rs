@@ -42,6 +42,8 @@ use tokio_util::sync::CancellationToken;
 
 /// How often routes and counters are read. The kernel announces a change of a link or an address by itself.
 const READ_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a response is given to leave through an uplink that its request has exhausted.
+const RESPONSE_TIME: Duration = Duration::from_secs(2);
 
 pub struct Uplinks {
     env: Env,
@@ -64,6 +66,8 @@ struct State {
     uplinks: Vec<UplinkStatus>,
     interfaces: Interfaces,
     elsewhere: Vec<IpNet>,
+    /// Until when the store is not read.
+    postponed_until: Option<Instant>,
     silent_peers: BTreeSet<PeerId>,
     /// Whether the only session's peer responds over neither UDP nor TCP. Silent uplinks are then not reported as faulty.
     only_peer_is_silent: bool,
@@ -112,6 +116,11 @@ impl Uplinks {
         if self.refresh().await {
             self.changed.notify_one();
         }
+    }
+
+    /// Delays the effect of the next change, so that the response to its request can still leave.
+    pub fn postpone(&self) {
+        lock(&self.state).postponed_until = Some(Instant::now() + RESPONSE_TIME);
     }
 
     /// Watches the uplinks until the agent stops, and then saves their counts.
@@ -165,6 +174,10 @@ impl Uplinks {
     /// Updates the uplinks from the store and the kernel, and applies the result. Returns whether there are or were any.
     async fn refresh(&self) -> bool {
         let _reading = self.reading.lock().await;
+        let postponed_until = lock(&self.state).postponed_until.take();
+        if let Some(until) = postponed_until {
+            sleep_until(until).await;
+        }
         let (named, saved) = match self.store.read::<_, StoreError>(|v| Ok((v.uplinks()?, v.uplink_tallies()?))) {
             Ok(found) => found,
             Err(e) => {

@@ -1,6 +1,7 @@
 //! Records who used the links, hour by hour (operations.md §4).
 
 mod attribution;
+mod counted;
 mod files;
 mod recorder;
 mod summary;
@@ -8,7 +9,7 @@ mod summary;
 mod tests;
 
 pub(super) use recorder::Recorder;
-pub use summary::{Dimension, Group, RowKind, UsageQuery};
+pub use summary::{Dimension, Group, RowKind, UsageAnswer, UsageQuery};
 
 use arctic_core::model::{Account, Accounts, Mono, Tally, UnixTime, lock};
 use files::Files;
@@ -68,6 +69,8 @@ pub struct UsageRecord {
     files: Files,
     hides_clients: AtomicBool,
     state: Mutex<State>,
+    /// What the connections of the control plane have carried since the last sample.
+    counted: Mutex<Accounts>,
 }
 
 #[derive(Default)]
@@ -91,6 +94,7 @@ impl UsageRecord {
             state: Mutex::new(State { tallies: files.tallies(), ..State::default() }),
             files,
             hides_clients: false.into(),
+            counted: Mutex::default(),
         }
     }
 
@@ -148,8 +152,8 @@ impl UsageRecord {
         Ok(())
     }
 
-    /// Returns the groups in the order in which they are shown. This reads up to a thousand small files.
-    pub fn query(&self, query: &UsageQuery) -> Vec<Group> {
+    /// Answers a query. This reads up to a thousand small files.
+    pub fn query(&self, query: &UsageQuery) -> UsageAnswer {
         let (state, mut summary) = (lock(&self.state), summary::Summary::new(query));
         let mut hours = self.files.hours();
         hours.extend(state.unsaved.keys());
@@ -166,7 +170,7 @@ impl UsageRecord {
 
     pub fn largest_clients(&self, uplink: &str, since: UnixTime) -> Vec<String> {
         let filter = Account { uplink: Some(uplink.to_owned()), ..Account::default() };
-        let groups =
+        let UsageAnswer { groups, .. } =
             self.query(&UsageQuery { since, until: UnixTime::MAX, by: vec![Dimension::Client], filter, limit: 3 });
         groups.iter().filter_map(|group| Some(group.account.client?.to_string())).collect()
     }

@@ -58,11 +58,9 @@ impl Recorder {
             *uplinks = current;
         }
         let sessions = if uplinks.is_empty() { Default::default() } else { engines.sessions() };
-        self.record.add(
-            self.clock.unix(),
-            attribution.divide(engines.take_accounts(), used, &sessions, uplinks),
-            tallies,
-        );
+        let (mut accounts, counted) = (engines.take_accounts(), std::mem::take(&mut *lock(&self.record.counted)));
+        counted.iter().for_each(|(account, bytes)| accounts.add(account.clone(), bytes));
+        self.record.add(self.clock.unix(), attribution.divide(accounts, used, &sessions, uplinks), tallies);
         if let Err(error) = self.record.save(self.clock.mono(), is_last) {
             tracing::warn!(%error, "cannot save the usage record, so it stays in memory for now");
         }

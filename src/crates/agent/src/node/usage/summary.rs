@@ -1,7 +1,7 @@
 //! Filters and groups the recorded hours.
 
 use super::{Period, attribution::scaled};
-use arctic_core::model::{Account, UnixTime, json_words};
+use arctic_core::model::{Account, AccountPurpose, UnixTime, json_words};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -26,7 +26,10 @@ json_words! {
         Traffic, "traffic";
         /// Traffic whose details were not kept, or that is beyond the limit.
         Other, "other";
-        /// Headers, retransmissions, parity, relayed traffic and the cluster's own.
+        /// What this host has passed on between two peers. It counts for both, as it crosses the line twice.
+        Relayed, "relayed";
+        SpeedTest, "speed_test";
+        /// Headers, retransmissions, parity and the cluster's own traffic.
         Overhead, "overhead";
         /// What an uplink has carried outside Arctic.
         Bypass, "bypass";
@@ -52,17 +55,29 @@ pub struct Group {
     pub bytes: [u64; 2],
 }
 
+pub struct UsageAnswer {
+    /// The groups in the order in which they are shown.
+    pub groups: Vec<Group>,
+    /// Whether traffic that may belong to a group has lost the detail by which the query selects or groups.
+    pub is_lower_bound: bool,
+    /// Whether every hour had a named uplink, whose counter shows the traffic outside Arctic.
+    pub counts_bypass: bool,
+}
+
 pub(super) struct Summary<'a> {
+    is_lower_bound: bool,
+    counts_bypass: bool,
     query: &'a UsageQuery,
     groups: BTreeMap<(Option<UnixTime>, RowKind, Account), [u64; 2]>,
 }
 
 impl<'a> Summary<'a> {
     pub fn new(query: &'a UsageQuery) -> Self {
-        Self { query, groups: BTreeMap::new() }
+        Self { query, groups: BTreeMap::new(), is_lower_bound: false, counts_bypass: true }
     }
 
     pub fn add(&mut self, hour: u64, Period { accounts, wire, totals }: &Period) {
+        self.counts_bypass &= !totals.is_empty();
         let used = accounts.iter().map(|(account, _)| account.uplink.as_deref().unwrap_or_default());
         for name in BTreeSet::from_iter(used.chain(wire.keys().chain(totals.keys()).map(String::as_str))) {
             let whole = Account { uplink: (!name.is_empty()).then(|| name.to_owned()), ..Account::default() };
@@ -72,12 +87,12 @@ impl<'a> Summary<'a> {
             let total = totals.get(name).copied().unwrap_or(of_arctic);
             // Scale the payload down to the uplink's total, because datagrams dropped in the agent's queue never reached it.
             own().for_each(|(account, bytes)| {
-                self.count(
-                    hour,
-                    RowKind::Traffic,
-                    account,
-                    bytes.map(|bytes| scaled(bytes, payload.min(total), payload)),
-                )
+                let kind = match account.purpose {
+                    None => RowKind::Traffic,
+                    Some(AccountPurpose::Relayed) => RowKind::Relayed,
+                    Some(AccountPurpose::SpeedTest) => RowKind::SpeedTest,
+                };
+                self.count(hour, kind, account, bytes.map(|bytes| scaled(bytes, payload.min(total), payload)))
             });
             self.count(hour, RowKind::Overhead, &whole, [of_arctic.min(total).saturating_sub(payload), 0]);
             self.count(hour, RowKind::Bypass, &whole, [total.saturating_sub(of_arctic), 0]);
@@ -91,7 +106,17 @@ impl<'a> Summary<'a> {
         fn fits<T: PartialEq>(wanted: &Option<T>, found: &Option<T>) -> bool {
             wanted.is_none() || wanted == found
         }
-        let (Account { uplink, peer, client, destination }, UsageQuery { filter, by, .. }) = (account, self.query);
+        let (Account { uplink, peer, client, destination, .. }, UsageQuery { filter, by, .. }) = (account, self.query);
+        let by = |dimension| by.contains(&dimension);
+        let may_fit = fits(&filter.uplink, uplink)
+            && (peer.is_none() || fits(&filter.peer, peer))
+            && (client.is_none() || fits(&filter.client, client))
+            && (destination.is_none() || fits(&filter.destination, destination));
+        let lacks_address = (client.is_none() && (filter.client.is_some() || by(Dimension::Client)))
+            || (destination.is_none() && (filter.destination.is_some() || by(Dimension::Destination)));
+        let lacks_peer = peer.is_none() && (filter.peer.is_some() || by(Dimension::Peer));
+        self.is_lower_bound |=
+            may_fit && ((kind == RowKind::Traffic && lacks_address) || (kind < RowKind::Overhead && lacks_peer));
         if !(fits(&filter.uplink, uplink)
             && fits(&filter.peer, peer)
             && fits(&filter.client, client)
@@ -99,7 +124,6 @@ impl<'a> Summary<'a> {
         {
             return;
         }
-        let by = |dimension| by.contains(&dimension);
         let is_vague = by(Dimension::Peer) && peer.is_none()
             || by(Dimension::Client) && client.is_none()
             || by(Dimension::Destination) && destination.is_none();
@@ -109,6 +133,7 @@ impl<'a> Summary<'a> {
             peer: peer.filter(|_| by(Dimension::Peer)),
             client: client.filter(|_| by(Dimension::Client)),
             destination: destination.filter(|_| by(Dimension::Destination)),
+            purpose: None,
         };
         let kind = if is_vague { kind.max(RowKind::Other) } else { kind };
         self.insert(Group { time: start.map(|hour| UnixTime::from_secs(hour * 3600)), kind, account, bytes });
@@ -141,7 +166,7 @@ impl<'a> Summary<'a> {
             if group.account == rest {
                 self.insert(group);
             } else if count == 0 {
-                self.insert(Group { kind: RowKind::Other, account: rest, ..group });
+                self.insert(Group { kind: group.kind.max(RowKind::Other), account: rest, ..group });
             } else {
                 count -= 1;
                 self.insert(group);
@@ -149,10 +174,10 @@ impl<'a> Summary<'a> {
         }
     }
 
-    pub fn finish(mut self) -> Vec<Group> {
+    pub fn finish(mut self) -> UsageAnswer {
         self.keep_largest(self.query.limit);
         let mut all = self.take_by_size();
         all.sort_by_key(|group| (group.time, group.kind));
-        all
+        UsageAnswer { groups: all, is_lower_bound: self.is_lower_bound, counts_bypass: self.counts_bypass }
     }
 }

@@ -1,5 +1,5 @@
 use super::*;
-use arctic_core::model::{PeerId, Rng};
+use arctic_core::model::{AccountPurpose, PeerId, Rng};
 use std::net::{IpAddr, Ipv4Addr};
 
 const TODAY: u64 = 500_000;
@@ -31,7 +31,12 @@ fn clients(record: &UsageRecord, hours: std::ops::Range<u64>) -> Vec<(RowKind, O
         filter: Account::default(),
         limit: 2,
     };
-    record.query(&query).iter().map(|group| (group.kind, group.account.client, group.bytes.iter().sum())).collect()
+    record
+        .query(&query)
+        .groups
+        .iter()
+        .map(|group| (group.kind, group.account.client, group.bytes.iter().sum()))
+        .collect()
 }
 
 fn tally(bytes: u64) -> [(String, Tally); 1] {
@@ -103,4 +108,36 @@ fn only_much_traffic_is_worth_an_early_write() {
         record.save(Mono::from_ms(minutes * 60_000), false).unwrap();
         assert_eq!(record.files.hours().len(), files);
     }
+}
+
+fn ask(record: &UsageRecord, by: Dimension, filter: Account) -> UsageAnswer {
+    record.query(&UsageQuery { since: at(TODAY), until: at(TODAY + 1), by: vec![by], filter, limit: 20 })
+}
+
+#[test]
+fn a_total_by_destination_is_exact_or_says_that_it_is_a_lower_bound() {
+    for clients in [2, 60] {
+        let directory = tempfile::tempdir().unwrap();
+        let record = UsageRecord::open(directory.path());
+        record.add(at(TODAY), sample((1..=clients).flat_map(|n| (100..112).map(move |server| (n, server, 5000)))), []);
+        record.save(Mono::default(), true).unwrap();
+        let answer = ask(&record, Dimension::Peer, Account { destination: Some(address(111)), ..Account::default() });
+        let total: u64 = answer.groups.iter().flat_map(|group| group.bytes).sum();
+        assert_eq!([total < u64::from(clients) * 5000, answer.is_lower_bound], [clients == 60; 2]);
+        assert!(!ask(&record, Dimension::Peer, Account::default()).is_lower_bound);
+    }
+}
+
+#[test]
+fn relayed_traffic_and_speed_tests_keep_their_peers_and_their_kinds() {
+    let (directory, peer) = (tempfile::tempdir().unwrap(), PeerId::from_bytes([1; 16]));
+    let (record, mut period) = (UsageRecord::open(directory.path()), Period::default());
+    period.accounts.add(Account::of_peer(peer, AccountPurpose::Relayed), [700, 0]);
+    period.accounts.add(Account::of_peer(peer, AccountPurpose::SpeedTest), [0, 900]);
+    record.add(at(TODAY), period, []);
+    record.save(Mono::default(), true).unwrap();
+    let answer = ask(&record, Dimension::Client, Account { peer: Some(peer), ..Account::default() });
+    let rows = Vec::from_iter(answer.groups.iter().map(|group| (group.kind, group.bytes)));
+    assert_eq!(rows, [(RowKind::Relayed, [700, 0]), (RowKind::SpeedTest, [0, 900])]);
+    assert!(!answer.is_lower_bound && !answer.counts_bypass);
 }

@@ -1,5 +1,5 @@
 //! Stores what this host needs to undo two kinds of change: one that awaits its operator's confirmation (compose.md §5), and one
-//! made from another host, until a response from an administrator shows that it has not cut this host off (operations.md §6). The
+//! made from another host, until a response from another member shows that it has not cut this host off (operations.md §6). The
 //! undo data is written in the same transaction as the change.
 
 mod parts;
@@ -21,6 +21,8 @@ const KEPT: &str = "kept_site";
 const UNDONE: &str = "undone";
 /// The SQL condition that selects the remote changes. Each change has its own row, so adding one rewrites no earlier one.
 const REMOTE: &str = "key GLOB 'remote_change/*'";
+/// How often an undone change is made again. The limit ends the outages if a harmful change is never recognised as such.
+const RETRIES_MAX: u8 = 3;
 
 /// Who asks for a change. Operators may share a credential, so the token of the cluster lock is what distinguishes the requests
 /// of one `compose apply` from other requests.
@@ -60,6 +62,9 @@ pub(crate) struct RemoteChange {
     pub at: UnixTime,
     requester: Requester,
     differences: Vec<Difference>,
+    /// How often the change has been made again after an undo.
+    #[serde(default)]
+    retries: u8,
 }
 
 impl RemoteChange {
@@ -74,6 +79,15 @@ pub(crate) struct Undone {
     pub at: UnixTime,
     pub client: String,
     pub objects: BTreeSet<String>,
+    /// What each undo has written, oldest first. It is kept until the return of contact shows whether the undo was needed.
+    #[serde(default)]
+    provisional: Vec<RemoteChange>,
+}
+
+impl Undone {
+    pub fn is_provisional(&self) -> bool {
+        !self.provisional.is_empty()
+    }
 }
 
 impl View<'_> {
@@ -133,14 +147,15 @@ impl Tx<'_> {
             let old = services.iter().find(|old| old.id == id).map(|old| parts::of_service(&old.body, &old.options));
             before.push((Object::Service(id), old.unwrap_or_default()));
         }
-        let differences = self.differences_from(author, before)?;
+        let mut differences = self.differences_from(author, before)?;
         if let Some(mut kept) = of_another {
             kept.changed_by_others
                 .extend(differences.iter().map(|difference| (difference.object, difference.part.clone())));
             self.set_meta(KEPT, &kept)?;
         }
+        differences.retain(Difference::can_cut_off);
         if let Some(at) = remote_at.filter(|_| !differences.is_empty()) {
-            self.add_remote_change(&RemoteChange { at, requester, differences })?;
+            self.add_remote_change(&RemoteChange { at, requester, differences, retries: 0 })?;
         }
         Ok(result)
     }
@@ -183,17 +198,56 @@ impl Tx<'_> {
             return Ok(None);
         };
         let count = if whole_series || requester.lock.is_some() { changes.len() } else { 1 };
-        let mut objects = BTreeSet::new();
+        let (mut objects, mut provisional) =
+            self.undone()?.map(|old| (old.objects, old.provisional)).unwrap_or_default();
+        let mut has_written = false;
         for (key, change) in changes.iter().rev().take(count).take_while(|(_, change)| change.requester == *requester) {
-            objects.extend(self.undo(author, &change.differences, |_| true, now)?);
+            let (written, reversal) = self.reverse(author, change, true, now)?;
+            has_written |= !written.is_empty();
+            provisional.extend((!written.is_empty() && change.retries < RETRIES_MAX).then_some(reversal));
+            objects.extend(written);
             self.connection.execute("DELETE FROM meta WHERE key = ?1", [key])?;
         }
-        if objects.is_empty() {
+        if !has_written {
             return Ok(None);
         }
-        objects.extend(self.undone()?.into_iter().flat_map(|earlier| earlier.objects));
-        let undone = Undone { at: now, client: requester.client.clone(), objects };
+        let undone = Undone { at: now, client: requester.client.clone(), objects, provisional };
         self.set_meta(UNDONE, &undone).map(|()| Some(undone))
+    }
+
+    /// Makes the provisional undos final.
+    pub(crate) fn keep_undone(&self) -> Result<(), StoreError> {
+        self.set_meta(UNDONE, &self.undone()?.map(|undone| Undone { provisional: vec![], ..undone }))
+    }
+
+    /// Makes the provisionally undone changes again, as remote changes that await confirmation, and returns what they concern.
+    pub(crate) fn redo_remote_changes(&self, author: &Author, now: UnixTime) -> Result<Option<Undone>, StoreError> {
+        let Some(undone) = self.undone()?.filter(Undone::is_provisional) else { return Ok(None) };
+        for undo in undone.provisional.iter().rev() {
+            let (_, redone) = self.reverse(author, undo, false, now)?;
+            self.add_remote_change(&RemoteChange { retries: redone.retries + 1, ..redone })?;
+        }
+        self.set_meta(UNDONE, &None::<Undone>).map(|()| Some(undone))
+    }
+
+    /// Undoes `change`. Returns the names of the objects written, and the change that this has made in turn.
+    fn reverse(
+        &self,
+        author: &Author,
+        change: &RemoteChange,
+        keeps_guards: bool,
+        now: UnixTime,
+    ) -> Result<(Vec<String>, RemoteChange), StoreError> {
+        let mut before = vec![];
+        for of_object in change.differences.chunk_by(|a, b| a.object == b.object) {
+            before.push((of_object[0].object, self.parts_of(author, of_object[0].object)?));
+        }
+        let written = self.undo(author, &change.differences, |_| keeps_guards, now)?;
+        let differences = self.differences_from(author, before)?;
+        Ok((
+            written,
+            RemoteChange { at: now, requester: change.requester.clone(), differences, retries: change.retries },
+        ))
     }
 
     /// Saves what the revert of `change` will restore: the site of `site_of` if given, and the cluster's policy if `policy` is

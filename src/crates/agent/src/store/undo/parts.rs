@@ -43,6 +43,13 @@ pub(super) struct Difference {
     after: Value,
 }
 
+impl Difference {
+    /// Returns whether the difference could make this host unreachable. A withdrawn offer only ends what others capture.
+    pub fn can_cut_off(&self) -> bool {
+        !(matches!(self.part, Part::Offer(_)) && self.after.is_null())
+    }
+}
+
 pub(super) fn differences(object: Object, before: &Parts, after: &Parts) -> Vec<Difference> {
     let difference = |part: &Part| {
         let [before, after] = [before, after].map(|parts| parts.get(part).cloned().unwrap_or_default());

@@ -63,7 +63,7 @@ pub struct Globals {
     /// List only entries whose column or JSON key KEY has the value VALUE; may be repeated
     #[arg(long, global = true, value_name = "KEY=VALUE", value_parser = parse_filter)]
     pub filter: Vec<(String, String)>,
-    /// Show times as UTC dates, even on a terminal, which otherwise shows them as ages
+    /// Show times as UTC dates, even on a terminal, which otherwise shows them as ages or in local time
     #[arg(long, global = true)]
     pub utc: bool,
     /// Time to wait for each API response [default: 30s, or longer for slow requests such as a cluster sync]

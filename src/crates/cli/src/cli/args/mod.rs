@@ -43,7 +43,7 @@ pub use sites::{PolicyCommand, RuleArgs, SitesCommand};
 pub use switches::*;
 pub use up::UpArgs;
 pub use uplinks::{UplinkArgs, UplinksCommand};
-pub use usage::{DAY_S, UsageArgs};
+pub use usage::{UsageArgs, parse_day};
 
 use super::values::parse_rate_mbps;
 use arctic_core::model::{PeerStatus, PublicKey, Transport};
@@ -281,6 +281,10 @@ pub enum PeersCommand {
     Approve(WaitingHostArgument),
     /// Reject a host that is waiting for approval to join the cluster
     Reject(WaitingHostArgument),
+    /// Show which peers know the endpoints of the connected agent
+    ///
+    /// Exits with 0 if every peer has stored all of them, so that the host may move to any, and otherwise with 7.
+    Endpoints,
     /// Change a peer's name or QoS setting on the connected agent
     Update(PeersUpdateArgs),
     /// Remove a peer with its services, routes and the credentials that it issued, and set the admission mode to

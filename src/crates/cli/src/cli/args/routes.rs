@@ -53,6 +53,8 @@ pub struct RoutesAddArgs {
     #[command(flatten)]
     pub direct: switches::Direct,
     #[command(flatten)]
+    pub yields: switches::Yields,
+    #[command(flatten)]
     pub fail_open: switches::FailOpen,
     /// With --via, use or create a service that carries TCP as packets, as a plain tunnel does, instead of through the proxy
     #[arg(long, requires = "via", conflicts_with = "service")]
@@ -83,6 +85,8 @@ pub struct RoutesUpdateArgs {
     pub class: ClassArg,
     #[command(flatten)]
     pub direct: switches::Direct,
+    #[command(flatten)]
+    pub yields: switches::Yields,
 }
 
 #[derive(Args, Clone)]

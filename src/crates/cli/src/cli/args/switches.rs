@@ -78,3 +78,9 @@ switch!(
     no_direct,
     "Leave the route's traffic to plain routing, unless a narrower or a fail-closed route covers it"
 );
+switch!(
+    Yields,
+    yields,
+    no_yields,
+    "Let a route for everything yield to the host's own routing, as a new one does; --no-yields turns that off"
+);

@@ -1,12 +1,10 @@
 //! The arguments of `arctic usage`.
 
-use crate::cli::values::parse_since;
+use crate::cli::{values::parse_since, zone::DAY_S};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use clap::Args;
 use std::net::IpAddr;
-
-pub const DAY_S: u64 = 24 * 60 * 60;
 
 #[derive(Args, Clone)]
 pub struct UsageArgs {
@@ -14,18 +12,18 @@ pub struct UsageArgs {
     #[arg(long, value_name = "FIELD", value_delimiter = ',', ignore_case = true, default_value = "client")]
     #[arg(value_parser = ["client", "destination", "peer", "uplink", "hour", "day"])]
     pub by: Vec<String>,
-    /// Day in UTC: a date such as 2026-01-31, yesterday, or the last one of a weekday such as tuesday [default: today]
-    #[arg(long, value_name = "DAY", value_parser = |text: &str| parse_day(text, SystemClock::new().unix()))]
-    pub day: Option<UnixTime>,
-    /// Hour of that day in UTC
+    /// Day, which is local in a table at a terminal and otherwise in UTC: a date such as 2026-01-31, yesterday, or the last one of a weekday such as tuesday [default: today]
+    #[arg(long, value_name = "DAY", value_parser = |text: &str| parse_day(text, SystemClock::new().unix()).map(|_| text.to_owned()))]
+    pub day: Option<String>,
+    /// Hour of that day
     #[arg(long, value_name = "0-23", value_parser = clap::value_parser!(u64).range(0..=23))]
     pub hour: Option<u64>,
     /// Start of the period, as an age or a time, such as 30d or 2026-01-31T22:00
-    #[arg(long, value_name = "TIME", value_parser = parse_since, conflicts_with_all = ["day", "hour"])]
-    pub since: Option<UnixTime>,
+    #[arg(long, value_name = "TIME", value_parser = check_time, conflicts_with_all = ["day", "hour"])]
+    pub since: Option<String>,
     /// End of that period [default: now]
-    #[arg(long, value_name = "TIME", value_parser = parse_since, requires = "since")]
-    pub until: Option<UnixTime>,
+    #[arg(long, value_name = "TIME", value_parser = check_time, requires = "since")]
+    pub until: Option<String>,
     /// Count only the traffic of this client
     #[arg(long, value_name = "ADDRESS")]
     pub client: Option<IpAddr>,
@@ -43,8 +41,13 @@ pub struct UsageArgs {
     pub limit: u32,
 }
 
-/// Returns the start of a day.
-fn parse_day(text: &str, now: UnixTime) -> Result<UnixTime, String> {
+/// Validates a time, whose zone is known only once the output format is.
+fn check_time(text: &str) -> Result<String, String> {
+    parse_since(text).map(|_| text.to_owned())
+}
+
+/// Returns the start of a day, on the same clock as `now`.
+pub fn parse_day(text: &str, now: UnixTime) -> Result<UnixTime, String> {
     // 1970 began on a Thursday.
     const WEEK: [&str; 7] = ["thursday", "friday", "saturday", "sunday", "monday", "tuesday", "wednesday"];
     let (word, today) = (text.trim().to_lowercase(), now.as_secs() / DAY_S);

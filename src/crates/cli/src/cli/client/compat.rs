@@ -120,6 +120,7 @@ pub fn explain_refused_field(error: CliError) -> CliError {
         Some("ports") => "routes with ports",
         Some("class") => "classes",
         Some("direct") => "direct routes",
+        Some("yields") => "changing whether a route yields",
         Some("fail_open") => "--fail-open",
         Some("tcp_as_packets") => "--tcp-as-packets",
         _ => return error,

@@ -226,7 +226,14 @@ async fn join(
     let identity = session.identity().await?;
     let membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     let is_member = !matches!(membership, Membership::Alone);
+    let has_moved = has_moved(session, &membership, invitation).await?;
+    let add_inviter = async || {
+        let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
+        let request = ApiRequest::post("/v1/peers", &body);
+        peers::join(session, if is_member { request } else { request.joining() }).await.map_err(with_retry_hint)
+    };
     let inviter = match membership {
+        _ if has_moved => Some(add_inviter().await?),
         Membership::WithInviter(inviter) => Some(*inviter),
         Membership::WithOthers => None,
         Membership::Alone if invitation.is_restricted && session.own_peer().await?.restricted.is_none() => {
@@ -235,15 +242,16 @@ async fn join(
             let hint = "run `arctic remove-self`, delete peer.key in the agent's data directory, start the agent and try again";
             return Err(CliError::conflict(text).with_hint(hint));
         }
-        Membership::Alone => {
-            let body = json!({ "endpoints": invitation.endpoints, "public_key": invitation.public_key });
-            Some(peers::join(session, ApiRequest::post("/v1/peers", &body).joining()).await.map_err(with_retry_hint)?)
-        }
+        Membership::Alone => Some(add_inviter().await?),
     };
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let (name, with) = (&own.name, inviter.as_ref().map_or("", |peer| &peer.name));
-    let already = if is_member { already(is_changed) } else { "" };
+    let already = match is_member {
+        true if has_moved => format!(" already, and has found {with} at its new address"),
+        true => already(is_changed).to_owned(),
+        false => String::new(),
+    };
     let text = format!("{name} is a member of cluster {cluster}{already}");
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
         "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
@@ -253,6 +261,20 @@ async fn join(
         session.log.hint("To add another host, run: arctic peers invite");
     }
     Ok(inviter.and_then(|peer| peer.id.parse().ok()))
+}
+
+/// Returns whether a member has lost contact, and the invitation offers it an address that it does not know.
+async fn has_moved(session: &CliSession, membership: &Membership, invitation: &Invitation) -> Result<bool, CliError> {
+    Ok(match membership {
+        Membership::Alone => false,
+        Membership::WithOthers => session.peers().await?.iter().all(|peer| peer.is_local || peer.status != "healthy"),
+        Membership::WithInviter(inviter) => {
+            // A peer counts as healthy for half a minute after it was last heard, so it is probed.
+            let probe = ApiRequest::get(format!("/v1/peers/{}", inviter.id)).probing();
+            invitation.endpoints.iter().any(|at| !inviter.endpoints.contains(&at.to_string()))
+                && !session.send::<Peer>(probe).await?.responds.unwrap_or(inviter.status == "healthy")
+        }
+    })
 }
 
 /// How the connected agent relates to the cluster that issued an invitation.

@@ -94,6 +94,8 @@ pub struct RouteChange {
     pub class: Option<Option<TrafficClass>>,
     #[serde(skip)]
     pub direct: Option<bool>,
+    #[serde(skip)]
+    pub yields: Option<bool>,
 }
 
 impl RouteChange {
@@ -490,13 +492,19 @@ impl Planning<'_> {
         for route in &service.routes {
             match live.routes.iter().find(|l| l.is_like(route)) {
                 None => changes.push(new_route(route)),
-                Some(l) if l.priority != route.priority || l.class != route.class || l.direct != route.direct => {
+                Some(l)
+                    if l.priority != route.priority
+                        || l.class != route.class
+                        || l.direct != route.direct
+                        || l.changed_yielding(route).is_some() =>
+                {
                     let direct = (l.direct != route.direct).then_some(route.direct);
                     let class = (l.class != route.class).then_some(route.class);
                     changes.push(RouteChange {
                         priority: route.priority,
                         class,
                         direct,
+                        yields: l.changed_yielding(route),
                         ..old_route(l, Symbol::Change)
                     });
                 }
@@ -584,6 +592,7 @@ pub fn new_route(route: &Route) -> RouteChange {
         version: 0,
         class: route.class.map(Some),
         direct: route.direct.then_some(true),
+        yields: route.yields,
     }
 }
 
@@ -595,6 +604,7 @@ fn old_route(live: &LiveRoute, symbol: Symbol) -> RouteChange {
         version: live.version,
         class: None,
         direct: None,
+        yields: None,
         ..new_route(&live.as_listed())
     }
 }

@@ -318,3 +318,15 @@ fn only_direct_routes_change_before_a_service_becomes_fail_closed() {
         ]
     );
 }
+
+#[test]
+fn an_export_restores_the_yielding_of_a_route_and_a_file_that_omits_it_changes_nothing() {
+    let silent = file(&SERVICE.replace("10.0.0.0/8", "0.0.0.0/0"));
+    let mut live = apply(&two_peers(), &silent, false, None);
+    let exported = crate::compose::export(&live, &[], false).text;
+    assert!(exported.contains("yields: true"), "{exported}");
+    live.services[0].routes[0].yields = Some(false);
+    assert_eq!(titles(&silent, &live, false, None), [""; 0]);
+    let explicit = file(&SERVICE.replace("10.0.0.0/8", "0.0.0.0/0, yields: true"));
+    assert_eq!(apply(&live, &explicit, false, None).services[0].routes[0].yields, Some(true));
+}

@@ -129,7 +129,7 @@ fn suggests_the_intended_key_peer_or_syntax() {
     assert_eq!(suggestion(&with("target_peer: fra", "target_peer: tokyo")), "the file lists these peers: syd, fra");
     assert_eq!(
         suggestion(&with("source_cidr:", "src:")),
-        "valid keys: source_cidr, dest_cidr, ports, priority, class, direct"
+        "valid keys: source_cidr, dest_cidr, ports, priority, class, direct, yields"
     );
     assert_eq!(suggestion(&with("name: syd,", "name: 12,")), "write it in quotes: \"12\"");
     assert_eq!(suggestion(&with("version: v1", "version: 1")), "use `version: v1`");

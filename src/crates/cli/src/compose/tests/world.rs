@@ -53,6 +53,7 @@ fn routes(wished: Vec<(Option<u8>, Option<u8>, u16)>) -> Vec<LiveRoute> {
         let (source, dest) = (source.map(net), dest.map(net));
         let route = LiveRoute {
             direct: false,
+            yields: None,
             id: i as u32 + 1,
             version: 1,
             source,
@@ -205,6 +206,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
                 let (source, dest) = (cidr("source_cidr"), cidr("dest_cidr"));
                 service.routes.push(LiveRoute {
                     direct: route["direct"] == true,
+                    yields: dest.is_some_and(arctic_core::routing::is_default_route).then(|| route["yields"] != false),
                     id,
                     version: 1,
                     source,
@@ -222,6 +224,7 @@ fn service_work(live: &mut Live, file: &ClusterFile, work: &Work) {
             let route = service.routes.iter_mut().find(|r| r.id == *route).unwrap();
             (route.priority, route.class) = (priority, body.get("class").map_or(route.class, class));
             route.direct = body.get("direct").map_or(route.direct, |direct| direct == true);
+            route.yields = body.get("yields").and_then(|yields| yields.as_bool()).or(route.yields);
         }
         Work::Delete { id, route: Some(route), .. } => {
             live.services.iter_mut().find(|s| s.id == *id).unwrap().routes.retain(|r| r.id != *route);

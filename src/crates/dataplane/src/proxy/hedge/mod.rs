@@ -176,8 +176,6 @@ pub(super) struct Status {
     pub last_ack: Option<Duration>,
     /// Whether path probes have found the target peer to be down.
     pub is_target_down: bool,
-    /// Whether another target has taken over, and the client is still there to notice a reset and connect again.
-    pub can_reconnect: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -360,9 +358,6 @@ impl<'a> HedgedAttempt<'a> {
         if now >= wait.next_check {
             if wait.has_client_left {
                 return self.fail(NotOpened::ClientLeft { answers: false });
-            }
-            if status.can_reconnect && self.has_data_left() {
-                return self.fail(refused(Refusal::NoReply, MAY_HAVE_ARRIVED));
             }
             let limit = if owes_delivery() && self.outlast_outage(status) { OUTAGE_MAX } else { self.timing.reply };
             if now - wait.since >= limit {

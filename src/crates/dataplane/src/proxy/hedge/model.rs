@@ -115,7 +115,7 @@ impl World {
 
     fn status(&mut self, target: u8) -> Status {
         let is_target_down = target != self.target;
-        Status { is_acknowledged: self.one_in(5), last_ack: None, is_target_down, can_reconnect: is_target_down }
+        Status { is_acknowledged: self.one_in(5), last_ack: None, is_target_down }
     }
 
     fn reply(&mut self, connection: usize) -> Option<Reply> {

@@ -11,7 +11,7 @@ use std::sync::LazyLock;
 
 static TIMING: LazyLock<Timing> = LazyLock::new(Timing::default);
 const ROUND_TRIP: Duration = Duration::from_millis(100);
-const SILENT: Status = Status { is_acknowledged: false, last_ack: None, is_target_down: false, can_reconnect: false };
+const SILENT: Status = Status { is_acknowledged: false, last_ack: None, is_target_down: false };
 const ACKNOWLEDGED: Status = Status { is_acknowledged: true, ..SILENT };
 
 fn target() -> PeerId {
@@ -349,8 +349,10 @@ fn data_on_a_silent_connection_waits_20_seconds_if_another_process_is_reachable(
 }
 
 #[test]
-fn a_client_whose_data_has_left_is_reset_once_another_target_has_taken_over() {
-    let mut world = World::restarted_after(Plan::Kcp, Kcp);
-    assert_eq!(world.time_out(Status { can_reconnect: true, ..SILENT }), [failed(Refusal::NoReply, MAY_HAVE_ARRIVED)]);
-    assert_eq!(world.now - world.start, Duration::from_secs(5));
+fn a_client_whose_data_has_left_waits_for_a_target_that_is_down() {
+    for (plan, leg) in [(Plan::Kcp, Kcp), (Plan::Tcp, Fresh)] {
+        let mut world = World::restarted_after(plan, leg);
+        let (waited_ms, _) = world.starve(Status { is_target_down: true, ..SILENT });
+        assert_eq!(Duration::from_millis(waited_ms), OUTAGE_MAX, "{plan:?}");
+    }
 }

@@ -400,7 +400,7 @@ impl Source {
 }
 
 /// Returns whether a target peer is down, and another target of the service has taken over.
-pub(super) fn is_replaced(forwarding: &Forwarding, service: ServiceId, target: PeerId) -> bool {
+fn is_replaced(forwarding: &Forwarding, service: ServiceId, target: PeerId) -> bool {
     let is_down = |peer| forwarding.unreachable.contains(&peer);
     is_down(target) && forwarding.services.get(&service).is_some_and(|service| !is_down(service.target))
 }

@@ -72,6 +72,7 @@ struct State {
     alive: bool,
     policy: BTreeSet<PolicyItem>,
     forwards: bool,
+    uplinks: Vec<crate::kernel::UplinkFacts>,
     faults: VecDeque<Fault>,
     operations: Vec<Operation>,
     host: HostFacts,
@@ -369,7 +370,17 @@ fn needs(table: &Table) -> BTreeSet<Expression> {
     rules.flat_map(|(chain, rule)| [by_match(rule), by_action(&chain.name, rule)]).flatten().collect()
 }
 
+impl FakeKernel {
+    pub fn set_uplinks(&self, uplinks: Vec<crate::kernel::UplinkFacts>) {
+        self.state().uplinks = uplinks;
+    }
+}
+
 impl Kernel for FakeKernel {
+    fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<crate::kernel::UplinkFacts>, KernelError>> {
+        Box::pin(async { Ok(self.state().uplinks.clone()) })
+    }
+
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
         Box::pin(async { self.replace_tables_for(ruleset, &Adaptation::default()).await })
     }

@@ -7,12 +7,14 @@
 //! | `health` | Notices overdue acknowledgements, and sends keepalives. |
 //! | `quality` | Finds out whether a path flaps, loses packets or is throttled. |
 //! | `choice` | Decides which paths carry streams and datagrams. |
+//! | `nearest_relay` | Moves a busy relayed path to a relay with a shorter round trip. |
 //! | `report` | Tells the rest of the agent. |
 //!
 //! A session has at most one path for each pair of uplinks, one through a relay, and one inside TCP.
 
 mod choice;
 mod health;
+mod nearest_relay;
 mod quality;
 mod report;
 mod search;
@@ -22,7 +24,7 @@ mod validation;
 use super::{
     Transmit,
     facts::Facts,
-    message::{Announcement, Message, UNNAMED},
+    message::{Announcement, Message, RELAYS_MAX, UNNAMED},
 };
 use crate::multiplexer::{Multiplexer, PathId};
 use arctic_core::model::{LossTotals, Mono, Path, Uplink};
@@ -90,6 +92,7 @@ pub(super) struct Paths {
     preferred: Option<PathId>,
     search: Search,
     traversal: Traversal,
+    comparison: nearest_relay::Comparison,
     challenges: VecDeque<Challenge>,
 
     own: Announcement,
@@ -137,6 +140,7 @@ impl Paths {
             self.close_unusable(cx);
             self.traverse(cx, &mut review);
             self.search(cx, &mut review);
+            self.compare_relays(cx, &mut review);
             self.review_at = review.next;
         }
         self.choose(cx, &mut check);
@@ -246,7 +250,7 @@ impl Paths {
             is_leaving: facts.is_leaving,
             moves: self.moves,
             uplinks: facts.host.uplinks.iter().map(announced).collect(),
-            relays: facts.relays.clone(),
+            relays: facts.relays.iter().copied().take(RELAYS_MAX).collect(),
             observed: self.traversal.observed().collect(),
             degraded: self.all.iter().filter_map(|known| Some((known.id, known.quality.verdict?))).collect(),
         };

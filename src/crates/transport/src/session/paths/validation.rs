@@ -26,6 +26,8 @@ pub(super) enum Purpose {
     Reply,
     Announce,
     Echo,
+    /// The round trip through a relay is being measured.
+    Compare,
     /// The session with another peer wants to know the public address of a spare port.
     Observe {
         asker: PeerId,
@@ -212,6 +214,7 @@ impl Paths {
         match purpose {
             Purpose::Search | Purpose::Reply => self.on_validated(cx, path, peer_slot, round_trip),
             Purpose::Announce => {}
+            Purpose::Compare => self.on_relay_measured(cx, path, round_trip),
             Purpose::Echo => cx.facts.events.push_back(Event::Echo { token, round_trip }),
             Purpose::Observe { asker, spare } => {
                 let event = |address| Event::Note { to: asker, note: Note::Observed { spare, address } };

@@ -54,6 +54,8 @@ pub struct Peer {
     /// Whether something has changed since the timers last ran.
     has_news: bool,
     usage: Usage,
+    /// The bytes of other sessions that the peer has sent and received through this host since they were last taken.
+    relayed_bytes: [u64; 2],
 }
 
 impl Peer {
@@ -78,6 +80,7 @@ impl Peer {
         let (sessions, lost, outbox, uplink_bytes, predecessors, senders, usage) = Default::default();
         Self {
             facts,
+            relayed_bytes: [0; 2],
             number,
             sessions,
             next,
@@ -109,12 +112,14 @@ impl Peer {
         self.facts.addresses = addresses;
     }
 
-    /// Sets the members that may relay the session, best first.
-    pub fn set_relays(&mut self, _now: Mono, mut relays: Vec<PeerId>) {
-        relays.truncate(RELAYS_MAX);
-        if self.facts.relays != relays {
-            self.facts.relays = relays;
+    /// Sets the members that may relay the session, best first. The first two are announced and searched. The others only compete
+    /// with a relay that is in use.
+    pub fn set_relays(&mut self, _now: Mono, relays: Vec<PeerId>) {
+        let before = std::mem::replace(&mut self.facts.relays, relays);
+        if !before.iter().take(RELAYS_MAX).eq(self.facts.relays.iter().take(RELAYS_MAX)) {
             self.tell_paths(Paths::on_new_candidates);
+        } else if before != self.facts.relays {
+            self.tell_paths(Paths::review_soon);
         }
     }
 
@@ -328,6 +333,9 @@ impl Peer {
         self.has_news = true;
         if let Some(Event::Note { to, note: Note::Forward(_) }) = self.facts.events.back() {
             self.senders.entry(*to).and_modify(|consent| consent.renew(now));
+        }
+        if let Some(Event::Note { note: Note::Forward(relayed), .. }) = self.facts.events.get(events) {
+            self.relayed_bytes[0] += relayed.len() as u64;
         }
         // Leave out a relayed datagram, because it is counted in the usage of the member that sent it.
         if !matches!(self.facts.events.get(events), Some(Event::Relayed { .. })) {

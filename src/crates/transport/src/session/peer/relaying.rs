@@ -50,6 +50,11 @@ impl Peer {
         self.outbox.extend(sealed.map(|(path, sealed)| (path, dscp, sealed)));
     }
 
+    /// Returns the bytes of other sessions that the peer has sent and received through this host since the last call.
+    pub fn take_relayed_bytes(&mut self) -> [u64; 2] {
+        std::mem::take(&mut self.relayed_bytes)
+    }
+
     pub fn handle_note(&mut self, now: Mono, from: PeerId, note: Note) {
         match note {
             Note::Keep => self.keep(now),
@@ -58,6 +63,7 @@ impl Peer {
                     && let Some((path, sealed)) =
                         self.wrap(now, &datagram, &Message::FromRelay { from, datagram: &datagram })
                 {
+                    self.relayed_bytes[1] += datagram.len() as u64;
                     self.queue(path, sealed);
                 }
             }

@@ -49,6 +49,10 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
         Path::Relayed { .. } => "relay",
         Path::Tcp { .. } => "tcp",
     });
+    let session_relay = best.and_then(|best| {
+        let Path::Relayed { relay } = best.path else { return None };
+        Some(r.node().store().read(|v| v.peer(relay)).ok()??.display_name())
+    });
     let uplink =
         r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
     Extended {
@@ -56,6 +60,7 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
         more: PeerDelayView {
             queue_delay_ms,
             session_path,
+            session_relay,
             uplink: uplink.map(|uplink| uplink.named.name),
             congestion_mode: congestion.map(|c| c.mode.text()),
             congestion_reason: congestion.map(|c| c.mode.reason()),

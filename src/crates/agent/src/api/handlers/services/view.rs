@@ -11,10 +11,10 @@ use crate::{
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
-        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceOptions, ServiceRecord, ServiceState, TrafficClass,
-        Transport, interface_name,
+        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceRecord, ServiceState, TrafficClass, Transport,
+        interface_name,
     },
-    routing::{CompiledRoute, sort_routes},
+    routing::{CompiledRoute, is_default_route, sort_routes},
 };
 use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -25,7 +25,7 @@ pub(in crate::api) fn in_order(service: &ServiceRecord) -> Vec<RouteView> {
     sort_routes(&mut compiled);
     let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
-    routes.map(|route| RouteView::of(route, &service.options)).collect()
+    routes.map(|route| RouteView::of(route, service)).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -153,12 +153,27 @@ impl ViewContext<'_> {
 }
 
 impl RouteView {
-    pub(in crate::api) fn of(route: &Route, options: &ServiceOptions) -> Self {
+    pub(in crate::api) fn of(route: &Route, service: &ServiceRecord) -> Self {
+        let options = &service.options;
         let Route { id, source_cidr, dest_cidr, priority, version, created_at, .. } = *route;
         let ports = (!route.ports.is_any()).then(|| route.ports.to_string());
         let class = options.of_route(id).map(TrafficClass::text);
         let direct = options.is(id, RouteKind::Direct).then_some(true);
-        Self { ports, id, priority, source_cidr, dest_cidr, version, created_at, class, direct, fail_open: None }
+        let yields = (direct.is_none() && dest_cidr.is_some_and(is_default_route))
+            .then(|| options.is(id, RouteKind::Default) && !service.body.fail_closed);
+        Self {
+            ports,
+            id,
+            priority,
+            source_cidr,
+            dest_cidr,
+            version,
+            created_at,
+            class,
+            direct,
+            yields,
+            fail_open: None,
+        }
     }
 }
 

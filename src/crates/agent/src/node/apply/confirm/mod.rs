@@ -1,23 +1,27 @@
 //! Reverts a change that nobody has confirmed in time, even across a restart. The operator confirms a change made with
-//! `--confirm-within` (compose.md §5). A change made from another host is confirmed when an administrator responds to a probe.
+//! `--confirm-within` (compose.md §5). A change made from another host is confirmed when a witness responds to a probe.
 
 mod remote;
+mod witnesses;
 
-pub(crate) use remote::confirming_peers;
+pub(crate) use witnesses::confirming_peers;
 
 use crate::{
     node::{
         events::{Events, log::NewEvent},
         reachability::Reachability,
-        state::{LocalPeer, STORE_RETRY, Shared},
+        state::{LocalPeer, STORE_RETRY, Shared, SharedMember},
         uplinks::Uplinks,
     },
     store::{Store, StoreError},
 };
 use arctic_cluster::membership::PendingConfirm;
 use arctic_core::model::Mono;
-use arctic_host::env::Clock;
-use std::{sync::Arc, time::Duration};
+use arctic_host::{env::Clock, kernel::Kernel};
+use std::{
+    sync::{Arc, Mutex},
+    time::Duration,
+};
 use tokio_util::sync::CancellationToken;
 
 /// The shortest time that an API client may request for confirming a configuration change before the agent reverts the change.
@@ -34,6 +38,10 @@ pub struct ConfirmTimer {
     events: Arc<Events>,
     reachability: Arc<Reachability>,
     uplinks: Arc<Uplinks>,
+    kernel: Arc<dyn Kernel>,
+    member: Arc<SharedMember>,
+    /// When this process last undid a remote change.
+    undone_at: Mutex<Option<Mono>>,
 }
 
 impl ConfirmTimer {
@@ -45,11 +53,15 @@ impl ConfirmTimer {
             events: shared.events.clone(),
             reachability: reachability.clone(),
             uplinks: uplinks.clone(),
+            kernel: shared.env.kernel.clone(),
+            member: shared.member.clone(),
+            undone_at: Mutex::default(),
         })
     }
 
     pub async fn drive_confirm(self: Arc<Self>, stop: CancellationToken) {
-        tokio::join!(self.await_operator(&stop), stop.run_until_cancelled(self.await_administrators()));
+        let remote = async { tokio::join!(biased; self.judge_changes(), self.judge_undos()) };
+        tokio::join!(self.await_operator(&stop), stop.run_until_cancelled(remote));
     }
 
     /// The deadline is converted to monotonic time when this task first sees it, so setting the wall clock does not move it.

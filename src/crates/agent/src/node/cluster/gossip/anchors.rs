@@ -5,7 +5,7 @@ use crate::node::{
     reachability::{link::Need, peer_client::PeerRequest},
     state::not_bootstrapped,
 };
-use arctic_cluster::gossip::{Roster, RosterNote};
+use arctic_cluster::gossip::{NearAnchors, Roster, RosterNote};
 use arctic_core::model::{Code, PeerId, Refused};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};
@@ -18,8 +18,11 @@ struct RosterRequest {
 
 impl GossipDriver {
     pub(super) fn review_contacts(&self) {
-        let can_dial = self.reachability.links.can_dial();
-        let contacts = self.member.with(|member, now| member.gossip.review_contacts(can_dial, now).clone());
+        let (can_dial, distances) = (self.reachability.links.can_dial(), self.reachability.links.distances());
+        let contacts = self.member.with(|member, now| {
+            member.gossip.set_distances(distances);
+            member.gossip.review_contacts(can_dial, now).clone()
+        });
         self.reachability.set_contacts(contacts.unwrap_or_default());
     }
 

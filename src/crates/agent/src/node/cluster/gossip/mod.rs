@@ -292,6 +292,7 @@ impl GossipDriver {
             }
             _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &outgoing).await,
         };
+        self.health.note_answer(to, answered.as_ref().ok());
         let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &outgoing.body, answer, instance);
         let reply = match &answered {
             Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {

@@ -10,16 +10,16 @@ const REPORTED_FOR: Duration = Duration::from_secs(7 * 24 * 3600);
 pub(super) fn findings(view: &View<'_>, own: PeerId, now: UnixTime) -> Result<Vec<Finding>, StoreError> {
     let (mut found, is_recent) = (vec![], |at| now.saturating_since(at) < REPORTED_FOR);
     if let Some(undone) = view.undone()?.filter(|undone| is_recent(undone.at)) {
+        let fix = match undone.is_provisional() {
+            true => "Check this host's line and the other hosts. The change is made again when contact returns.",
+            false => "Find out why the change cut this host off before you repeat it.",
+        };
         let cause = format!(
-            "this host has undone a remote change of {} at {}, because it then heard no administrator for a minute",
+            "this host has undone a remote change of {} at {}, because it then could not be reached for a minute",
             listed(undone.objects),
             undone.at
         );
-        found.push(Finding::new(
-            "change.reverted",
-            cause,
-            "Find out why the change cut this host off before you repeat it.",
-        ));
+        found.push(Finding::new("change.reverted", cause, fix));
     }
     if let Some((_, lost)) = view.lost_settings()?.filter(|(at, _)| is_recent(*at)) {
         let cause = format!("this host has lost its database, and no peer has returned {}", listed(lost));

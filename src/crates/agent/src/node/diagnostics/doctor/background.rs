@@ -119,7 +119,8 @@ impl Doctor {
 
     pub fn silence_of(&self, peer: &PeerRow) -> Finding {
         let advice = silent_peer_advice(peer, &self.health, &self.store.read(|v| v.peers()).unwrap_or_default());
-        Finding::new("path.api", format!("{} does not respond", peer.display_name()), advice)
+        let state = if self.health.is_suspended(peer.peer_id) { "has a suspended license" } else { "does not respond" };
+        Finding::new("path.api", format!("{} {state}", peer.display_name()), advice)
     }
 
     /// Returns a check for each host whose clock is wrong. If this host disagrees with most peers, only this host is reported.

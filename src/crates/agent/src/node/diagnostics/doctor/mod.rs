@@ -4,6 +4,7 @@
 pub mod background;
 mod bypass;
 pub mod certificate;
+mod endpoints;
 mod exposure;
 mod firewall;
 mod paths;
@@ -156,6 +157,7 @@ impl Doctor {
         let mut found =
             permission_checks([&self.config.data_dir.join(identity::FILE_NAME), &self.config.recovery_token_path]);
         found.extend(self.exposure_check(&peers).await);
+        found.extend(self.single_address_check(&peers));
         found.extend(route_checks(&ours, &self.store.read(|v| v.services())?));
         found.extend(self.overlap_checks(&ours).await);
         found.extend(self.bypass_checks(&services).await);
@@ -420,10 +422,13 @@ fn is_older(version: &str, than: &str) -> bool {
     numbers(version) < numbers(than)
 }
 
-/// Returns the advice that `doctor` gives for a peer that does not respond. The advice depends on whether the peer
-/// announced its shutdown, has a skewed clock, needs an anchor that is down, or is silent for an unknown reason.
+/// Returns the advice that `doctor` gives for a peer that does not respond. The advice depends on whether the peer has a
+/// suspended license, announced its shutdown, has a skewed clock, needs an anchor that is down, or is silent for an unknown reason.
 fn silent_peer_advice(peer: &PeerRow, view: &HealthView, peers: &[PeerRow]) -> String {
     let (name, health) = (peer.display_name(), view.brief_health(peer.peer_id));
+    if view.is_suspended(peer.peer_id) {
+        return RENEWAL_COMMAND.to_owned();
+    }
     if health.reason.as_deref() == Some("stopped") {
         return format!("Start the agent on {name}, which was shut down cleanly.");
     }
@@ -589,7 +594,9 @@ impl Conditions<'_> {
         let peer = self.peers.iter().find(|peer| peer.peer_id == other);
         match (condition.reason.as_str(), peer) {
             (reason @ (TARGET_UNREACHABLE | PEER_UNREACHABLE), Some(peer))
-                if reason == TARGET_UNREACHABLE || self.health.missing_anchor(other).is_some() =>
+                if reason == TARGET_UNREACHABLE
+                    || self.health.is_suspended(other)
+                    || self.health.missing_anchor(other).is_some() =>
             {
                 let advice = silent_peer_advice(peer, self.health, self.peers);
                 Finding::new("path.api", format!("service {name}: {message}"), advice)

@@ -20,7 +20,7 @@ use crate::{
     store::Store,
 };
 use arctic_core::{
-    model::{Code, Mono, PeerId, Refused, Rng, Transport},
+    model::{AccountPurpose, Code, Mono, PeerId, Refused, Rng, Transport},
     wire::{
         detour::READY,
         handshake::{Message, decode},
@@ -280,7 +280,7 @@ impl PerfRunner {
     async fn take_part(&self, peer: PeerId, asked: &Perf, switched: Switched) -> io::Result<()> {
         let clock = &*self.clock;
         let mut line = self.data_plane.prepare_measurement(switched.ready().await?, asked.bbr)?;
-        self.reachability.meter.count(peer, &mut line.stream);
+        self.reachability.meter.count_as(AccountPurpose::SpeedTest, peer, &mut line.stream);
         if asked.sends {
             return Err(send(&mut line.stream, &line.counters, asked.max_mbps, clock).await);
         }
@@ -397,7 +397,7 @@ impl PerfRunner {
     async fn begin(&self, peer: PeerId, mut stream: BoxStream, asked: &Perf) -> io::Result<MeasuredStream> {
         stream.write_all(&[READY]).await?;
         let mut line = self.data_plane.prepare_measurement(stream, asked.bbr && !asked.sends)?;
-        self.reachability.meter.count(peer, &mut line.stream);
+        self.reachability.meter.count_as(AccountPurpose::SpeedTest, peer, &mut line.stream);
         if !asked.sends {
             timeout(SILENCE_MAX, line.stream.read_u8()).await??;
         }

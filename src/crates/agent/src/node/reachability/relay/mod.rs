@@ -13,7 +13,7 @@ use crate::node::{
     process::lifecycle::Phase,
     state::{not_bootstrapped, peers},
 };
-use arctic_core::model::{Code, PeerId, Refused};
+use arctic_core::model::{AccountPurpose, Code, PeerId, Refused};
 use copy::copy;
 use forgotten::forgotten;
 use std::{io, time::Duration};
@@ -86,7 +86,7 @@ impl Reachability {
         let mut onward = self.connect_directly(to).await.map_err(|e| unreachable(&e.to_string()))?.stream;
         let (meter, engines) = (self.meter.clone(), self.engines.clone());
         let lost_target = forgotten(to, meter.net.watch_silence(&onward), engines.reached_by_successor.subscribe());
-        meter.count(to, &mut onward);
+        meter.count_as(AccountPurpose::Relayed, to, &mut onward);
         // Only flows delay the exit of a draining process. A channel never ends by itself and is easily dialled again.
         let draining = (purpose == Purpose::Flow).then(|| self.engines.relayed_flows.token());
         let dismissed = self.dismissed(purpose, [from, to]);
@@ -95,7 +95,7 @@ impl Reachability {
                 let mut caller = switched.connection().await?;
                 let lost_caller =
                     forgotten(from, meter.net.watch_silence(&caller.stream), engines.reached_by_successor.subscribe());
-                meter.count(from, &mut caller.stream);
+                meter.count_as(AccountPurpose::Relayed, from, &mut caller.stream);
                 let ((from_caller, to_caller), (from_onward, to_onward)) = (split(caller), split(onward));
                 let charge = |bytes, is_optional| engines.questions()?.charge_memory(bytes, is_optional);
                 let both = async {

@@ -67,8 +67,7 @@ pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), Cli
         }
     };
     if to_stdout {
-        print(&text);
-        return Ok(());
+        return session::print_text(globals, &text);
     }
     files::replace(path, &text).map_err(|e| cannot_write(path, &e))?;
     let written = path.display().to_string();
@@ -106,6 +105,7 @@ pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(
     let formatted = compose::format(&document);
     if check {
         return match formatted == text {
+            true if globals.json => session::print_text(globals, &formatted),
             true => Ok(()),
             false => Err(CliError::new(Exit::General, "NOT_CANONICAL", format!("{} is not formatted", name_of(path)))
                 .with_hint(format!("arctic compose fmt {} --write", shell_word(&path.to_string_lossy())))),

@@ -525,12 +525,12 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         ipv4: parsed(&row.desired_ipv4_cidr),
         ipv6: parsed(&row.desired_ipv6_cidr),
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
-        routes: row.routes.iter().flatten().map(route_of).collect(),
+        routes: row.routes.iter().flatten().map(|route| route_of(route, row.json["fail_closed"] == true)).collect(),
         options: options_in(&row.json),
     })
 }
 
-fn route_of(route: &Route) -> LiveRoute {
+fn route_of(route: &Route, fails_closed: bool) -> LiveRoute {
     LiveRoute {
         id: route.id,
         version: route.version,
@@ -540,6 +540,7 @@ fn route_of(route: &Route) -> LiveRoute {
         priority: route.priority,
         class: route.class.as_deref().and_then(TrafficClass::from_text),
         direct: route.direct == Some(true),
+        yields: route.yields.filter(|_| !fails_closed),
         is_applied: false,
     }
 }

@@ -1,6 +1,7 @@
 //! `arctic peers …` (api.md §4).
 
 pub(super) mod approval;
+mod endpoints;
 pub mod invitations;
 
 use super::{
@@ -79,6 +80,7 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
         PeersCommand::Add(args) => add(globals, args).await,
         PeersCommand::Invite(args) => invitations::invite(globals, args).await,
         PeersCommand::Invitations(command) => invitations::run(globals, command).await,
+        PeersCommand::Endpoints => endpoints::run(&CliSession::open(globals).await?).await,
         PeersCommand::Pending => approval::pending(&CliSession::open(globals).await?).await,
         PeersCommand::Approve(args) => approval::approve(&CliSession::open(globals).await?, &args.host).await,
         PeersCommand::Reject(args) => approval::reject(&CliSession::open(globals).await?, &args.host).await,

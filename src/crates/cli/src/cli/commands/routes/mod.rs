@@ -4,7 +4,7 @@ mod choice;
 mod via;
 
 use crate::cli::{
-    args::{Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
+    args::{Format, Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
     client::{ApiRequest, given_options},
     errors::CliError,
     names::Named,
@@ -32,8 +32,8 @@ const SERVICE_ID: &str = "service_id";
 /// The JSON key under which the CLI adds the service's name to each route when it lists the routes of all services.
 const SERVICE_NAME: &str = "service_name";
 
-/// The columns of a route table. The first four describe the route itself, and the others its service.
-const COLUMNS: [Column<Route>; 6] = [
+/// The columns of a route table. The fifth and the sixth describe the route's service.
+const COLUMNS: [Column<Route>; 7] = [
     Column::new("ID", key!(Route.id), cell_plain),
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
@@ -44,10 +44,14 @@ const COLUMNS: [Column<Route>; 6] = [
     }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
+    Column::wide("YIELDS", key!(Route.yields), |route, _, _| {
+        route.yields.map_or("-", |yields| if yields { "yes" } else { "no" }).to_owned()
+    }),
 ];
 /// The table of routes from several services.
 const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &COLUMNS };
-const ROUTE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: COLUMNS.split_at(4).0 };
+const ROUTE: Noun<Route> =
+    Noun { keys: RouteView::KEYS, columns: &[COLUMNS[0], COLUMNS[1], COLUMNS[2], COLUMNS[3], COLUMNS[6]] };
 
 const HINT: &str = "No routes. Add one with: arctic routes add --service SERVICE --dest-cidr CIDR";
 
@@ -57,8 +61,8 @@ fn with_ports(dest: String, ports: &Option<String>) -> String {
 
 pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliError> {
     match command {
-        RoutesCommand::List { service: Some(service) } => list(&CliSession::open(globals).await?, service).await,
-        RoutesCommand::List { service: None } => list_all(&CliSession::open(globals).await?).await,
+        RoutesCommand::List { service: Some(service) } => list(CliSession::open(globals).await?, service).await,
+        RoutesCommand::List { service: None } => list_all(CliSession::open(globals).await?).await,
         RoutesCommand::Add(args) => add(globals, args).await,
         RoutesCommand::Update(args) => update(globals, args).await,
         RoutesCommand::Explain(args) => explain(&CliSession::open(globals).await?, args).await,
@@ -71,12 +75,23 @@ async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>,
     Ok(session.send::<RouteList>(ApiRequest::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
 }
 
-async fn list(session: &CliSession, service: &str) -> Result<(), CliError> {
+async fn list(session: CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
-    session.print_list(&ROUTE, routes_of(session, &id).await?, HINT)
+    let routes = routes_of(&session, &id).await?;
+    print_routes(session, &ROUTE, routes)
 }
 
-async fn list_all(session: &CliSession) -> Result<(), CliError> {
+/// Prints a list of routes. A table has the column `YIELDS` if it holds a route for everything.
+fn print_routes(mut session: CliSession, noun: &Noun<Route>, routes: Vec<Route>) -> Result<(), CliError> {
+    let view = &mut session.view;
+    if view.format == Format::Table && view.columns.is_empty() && routes.iter().any(|route| route.yields.is_some()) {
+        let shown = noun.columns.iter().filter(|column| !column.wide || column.key == key!(Route.yields));
+        view.columns = shown.map(|column| column.key.to_owned()).collect();
+    }
+    session.print_list(noun, routes, HINT)
+}
+
+async fn list_all(session: CliSession) -> Result<(), CliError> {
     let mut all = Vec::new();
     for mut service in session.services_with_routes().await? {
         for mut route in service.routes.take().unwrap_or_default() {
@@ -86,7 +101,7 @@ async fn list_all(session: &CliSession) -> Result<(), CliError> {
             all.push((rank, route));
         }
     }
-    session.print_list(&ROUTE_OF_SERVICE, in_evaluation_order(all), HINT)
+    print_routes(session, &ROUTE_OF_SERVICE, in_evaluation_order(all))
 }
 
 fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
@@ -150,7 +165,10 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
         Err(error) if is_new => Err(via::withdraw(&session, &id, error).await),
         added => added,
     };
-    if added.is_ok() && !is_for_everything(args) && args.direct.given().or(args.fail_open.given()).is_none() {
+    if added.is_ok()
+        && !is_for_everything(args)
+        && args.direct.given().or(args.fail_open.given()).or(args.yields.given()).is_none()
+    {
         let (peer, name) = (shell_word(peer), shell_word(&name));
         let networks = [("--source-cidr", &route.source_cidr), ("--dest-cidr", &route.dest_cidr)];
         let networks = networks.map(|(flag, cidr)| cidr.flatten().map(|c| format!(" {flag} {c}")).unwrap_or_default());
@@ -237,6 +255,7 @@ pub fn new_route(args: &RoutesAddArgs) -> Result<RouteSettings, CliError> {
         priority: Some(args.priority),
         class: args.class.given(),
         direct: args.direct.given(),
+        yields: args.yields.given(),
     })
 }
 
@@ -252,6 +271,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
         priority: args.priority,
         class: args.class.given(),
         direct: args.direct.given(),
+        yields: args.yields.given(),
     };
     if settings == RouteSettings::default() {
         return Err(CliError::missing("--source-cidr, --dest-cidr or --priority"));
@@ -317,34 +337,60 @@ fn explain_text(response: &Explanation) -> String {
 }
 
 async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
-    if !args.network.as_deref().is_some_and(is_default) {
-        return delete_one(globals, args).await;
+    if args.network.as_deref().is_some_and(is_default) {
+        return delete_default(globals, args).await;
     }
-    let of = |family: Family| RoutesDeleteArgs { network: Some(family.everything().to_string()), ..args.clone() };
-    let is_missing = |outcome: &Result<(), CliError>| outcome.as_ref().is_err_and(|e| e.code == "NOT_FOUND");
-    let first = delete_one(globals, &of(Family::V4)).await;
-    if first.is_err() && !is_missing(&first) {
-        return first;
-    }
-    let second = delete_one(globals, &of(Family::V6)).await;
-    if is_missing(&second) { first } else { second }
+    let (choice, asks) = (RouteChoice::of(args)?, must_ask(globals)?);
+    let session = CliSession::open(globals).await?;
+    let (route, response) = delete_one(&session, &choice, asks).await?;
+    session.print_deleted("Route", route, &response)
 }
 
-async fn delete_one(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
-    let choice = RouteChoice::of(args)?;
-    let asks = must_ask(globals)?;
+/// Deletes the default route of each address family that has one. Structured output is one list of both.
+async fn delete_default(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
+    let of = |family: Family| RoutesDeleteArgs { network: Some(family.everything().to_string()), ..args.clone() };
+    let (v4, v6) = (of(Family::V4), of(Family::V6));
+    let (choices, asks) = ([RouteChoice::of(&v4)?, RouteChoice::of(&v6)?], must_ask(globals)?);
     let session = CliSession::open(globals).await?;
-    let (id, route) = choice.find(&session).await?;
+    let (mut deleted, mut missing, mut outcome) = (vec![], None, Ok(()));
+    for choice in &choices {
+        match delete_one(&session, choice, asks).await {
+            Ok((route, response)) => {
+                deleted.push(output::deleted_if(route, !session.writing.dry_run));
+                outcome = outcome.and(match session.view.is_structured() {
+                    true => session.writing.check(&response),
+                    false => session.print_deleted("Route", route, &response),
+                });
+            }
+            Err(e) if e.code == "NOT_FOUND" => missing = missing.or(Some(e)),
+            Err(e) => {
+                outcome = Err(e);
+                break;
+            }
+        }
+    }
+    if deleted.is_empty() {
+        return outcome.and(missing.map_or(Ok(()), Err));
+    }
+    if session.view.is_structured() {
+        session.print_list(&output::DELETED, deleted, "")?;
+    }
+    outcome
+}
+
+/// Deletes one route, and returns its id and the agent's response.
+async fn delete_one(session: &CliSession, choice: &RouteChoice<'_>, asks: bool) -> Result<(u32, Value), CliError> {
+    let (id, route) = choice.find(session).await?;
     let service = session.service_to_delete(&id).await?;
     if asks {
-        let routes = routes_of(&session, &id).await?;
+        let routes = routes_of(session, &id).await?;
         let what = routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), description);
         confirm(&format!("Delete {what} of service {}?", service.title()), &[])?;
     }
     let response: Value =
         session.write(ApiRequest::delete(format!("/v1/services/{id}/routes/{route}")).applied()).await?;
     session.print_name(&service);
-    session.print_deleted("Route", route, &response)
+    Ok((route, response))
 }
 
 fn description(route: &Route) -> String {

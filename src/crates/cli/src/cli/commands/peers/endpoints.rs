@@ -1,0 +1,45 @@
+//! `arctic peers endpoints`: shows whether every peer has learned of this host's addresses, before the host moves.
+
+use crate::cli::{
+    client::{ApiRequest, compat},
+    errors::{CliError, Exit},
+    output::{Column, Noun, cell_plain},
+    session::CliSession,
+};
+use arctic_agent::api::responses::{Host, HostList};
+use serde_json::json;
+
+const ENDPOINT: Noun = Noun {
+    keys: &["endpoint", "known_by", "missing_at"],
+    columns: &[
+        Column::new("ENDPOINT", "endpoint", cell_plain),
+        Column::new("KNOWN-BY", "known_by", cell_plain),
+        Column::new("MISSING-AT", "missing_at", cell_plain),
+    ],
+};
+
+pub(super) async fn run(session: &CliSession) -> Result<(), CliError> {
+    let listed = session.send(ApiRequest::get("/v1/cluster/hosts").no_failover()).await;
+    let HostList { hosts, .. } = listed.map_err(|e| compat::explain_missing_endpoint(session, e))?;
+    let (own, others): (Vec<Host>, Vec<Host>) = hosts.into_iter().partition(|host| host.is_local);
+    let Some(own) = own.first().filter(|own| own.missing_endpoints.is_some()) else {
+        return Err(CliError::conflict("the agent is too old to tell which peers know its endpoints")
+            .with_hint("run `arctic agent upgrade --from ./arctic` on its host"));
+    };
+    let peers = session.peers().await?;
+    let lacks = |host: &Host, endpoint: &String| host.missing_endpoints.iter().flatten().any(|at| at == endpoint);
+    let row = |endpoint: &String| {
+        let missing = Vec::from_iter(others.iter().filter(|host| lacks(host, endpoint)).map(|host| &host.name));
+        json!({"endpoint": endpoint, "known_by": others.len() - missing.len(), "missing_at": missing})
+    };
+    let rows = peers.iter().filter(|peer| peer.id == own.id).flat_map(|peer| &peer.endpoints).map(row).collect();
+    session.print_list(&ENDPOINT, rows, "This host has no endpoints yet.")?;
+    let behind = others.iter().filter(|host| host.missing_endpoints.iter().flatten().next().is_some()).count();
+    if behind > 0 {
+        let text = format!("{behind} of {} peers are not known to have every endpoint of {}", others.len(), own.name);
+        return Err(CliError::new(Exit::NotApplied, "NOT_APPLIED", text)
+            .with_hint("keep the old address until those peers have been online, and run this command again"));
+    }
+    session.log.hint(&format!("Every peer knows all endpoints of {}.", own.name));
+    Ok(())
+}
