@@ -81,7 +81,14 @@ mod tests {
             [(1, vec![2, 3]), (2, vec![1]), (3, vec![1]), (4, vec![1, 5]), (5, vec![])].map(|(n, peers)| {
                 let lossy = |peer| Problem { id: "path.loss".into(), peer: Some(id(peer)), ..problem("one path") };
                 let report = Report { problems: peers.into_iter().map(lossy).collect(), ..Report::default() };
-                Host { id: id(n), name: String::new(), is_reachable: true, as_of: None, report }
+                Host {
+                    id: id(n),
+                    name: String::new(),
+                    is_reachable: true,
+                    as_of: None,
+                    report,
+                    missing_endpoints: vec![],
+                }
             });
         summarize(&mut hosts);
         let causes = hosts.map(|host| String::from_iter(host.report.problems.into_iter().map(|problem| problem.cause)));

@@ -32,6 +32,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("peers list", &["", "--remote --status healthy", "-o wide"]),
     ("peers get", &["tokyo", "tokyo -j | jq -r .public_key"]),
     ("peers add", &["lima:8080 --name lima", "lima:8080 --debug"]),
+    ("peers endpoints", &[""]),
     ("peers pending", &["", "--peer tokyo"]),
     ("peers approve", &["lima"]),
     ("peers reject", &["lima"]),

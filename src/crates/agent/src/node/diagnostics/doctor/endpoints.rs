@@ -12,10 +12,16 @@ impl Doctor {
     /// Reports a host that its members behind NAT can find only at one literal address, and through no other member.
     pub(super) fn single_address_check(&self, peers: &[PeerRow]) -> Option<Check> {
         let own = self.local.identity()?.peer_id;
-        let address = sole_address(&peers.iter().find(|peer| peer.peer_id == own)?.body.as_ref()?.endpoints)?;
+        let endpoints = &peers.iter().find(|peer| peer.peer_id == own)?.body.as_ref()?.endpoints;
+        // A host that has only invited restricted members lists no endpoints, because it learns none from them.
+        let address = if endpoints.is_empty() {
+            "the address in their invitation".to_owned()
+        } else {
+            sole_address(endpoints)?.to_string()
+        };
         let members = || peers.iter().filter(|peer| peer.trusted).map(|peer| peer.peer_id);
         // A neighbour that this host reaches at a private address is no way in for other sites.
-        let is_way_in = |at: Endpoint| is_site_private(address) || !at.ip().is_some_and(is_site_private);
+        let is_way_in = |at: Endpoint| !self.health.is_dialled_from_outside() || !at.ip().is_some_and(is_site_private);
         let has_second_way = members().filter_map(|peer| self.health.dialled_endpoint(peer)).any(is_way_in);
         if has_second_way || !members().any(|peer| self.health.is_behind_nat(peer)) {
             return None;

@@ -32,8 +32,16 @@ pub(super) async fn run(session: &CliSession) -> Result<(), CliError> {
         let missing = Vec::from_iter(others.iter().filter(|host| lacks(host, endpoint)).map(|host| &host.name));
         json!({"endpoint": endpoint, "known_by": others.len() - missing.len(), "missing_at": missing})
     };
-    let rows = peers.iter().filter(|peer| peer.id == own.id).flat_map(|peer| &peer.endpoints).map(row).collect();
-    session.print_list(&ENDPOINT, rows, "This host has no endpoints yet.")?;
+    let rows: Vec<_> =
+        peers.iter().filter(|peer| peer.id == own.id).flat_map(|peer| &peer.endpoints).map(row).collect();
+    if rows.is_empty() {
+        return session.print_list(
+            &ENDPOINT,
+            rows,
+            "This host announces no endpoints. List them in its setting ADVERTISE_ENDPOINTS.",
+        );
+    }
+    session.print_list(&ENDPOINT, rows, "")?;
     let behind = others.iter().filter(|host| host.missing_endpoints.iter().flatten().next().is_some()).count();
     if behind > 0 {
         let text = format!("{behind} of {} peers are not known to have every endpoint of {}", others.len(), own.name);
