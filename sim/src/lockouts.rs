@@ -80,7 +80,7 @@ impl History {
     }
 
     async fn make(self, op: Operator) {
-        let (remote, author) = (forwarding_to(&op, self.host).await, self.author);
+        let (remote, author) = (forwarding_to(&op, self.author, self.host).await, self.author);
         match self.change {
             Change::Allowance => remote.put(author, "/v1/uplinks/wan0", json!({"allowance": "50GB"})).await.expect(201),
             Change::ExceededAllowance => {
@@ -91,7 +91,8 @@ impl History {
                 let service = json!({"name": "web", "target_peer_id": identity(&op, "n4").await["peer_id"]});
                 remote.post(author, "/v1/services", service).await.expect(201)
             }
-            Change::DeadUplink => remote.put(author, "/v1/uplinks/wan1", json!({})).await.expect(201),
+            // This change may cut off its own response.
+            Change::DeadUplink => remote.put(author, "/v1/uplinks/wan1", json!({})).await.body,
         };
     }
 
@@ -106,7 +107,9 @@ impl History {
     }
 }
 
-async fn forwarding_to(op: &Operator, host: &str) -> Operator {
+async fn forwarding_to(op: &Operator, author: &str, host: &str) -> Operator {
+    // Renew the access token first, because the request for one cannot be forwarded.
+    op.get(author, "/v1/peers").await.expect(200);
     let id = identity(op, host).await["peer_id"].as_str().expect("an id").to_owned();
     op.with_headers(vec![("x-arctic-target-peer", id)])
 }
@@ -185,7 +188,7 @@ pub fn run(seed: u64) {
     cluster.act(|op| async move {
         let is_harmless = change != Change::DeadUplink;
         assert_eq!(history.is_in_force(&op).await, is_harmless, "U1: whether the change is in force in {history:?}");
-        let asked = forwarding_to(&op, host).await.get(author, "/v1/uplinks").await;
+        let asked = forwarding_to(&op, author, host).await.get(author, "/v1/uplinks").await;
         assert_eq!(asked.status, 200, "U1: the author cannot reach the host in {history:?}: {}", asked.body);
     });
 }
