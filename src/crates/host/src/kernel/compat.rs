@@ -194,6 +194,7 @@ fn condition(condition: program::Match) -> Match {
         | Own::OpenedFrom(_)
         | Own::OpenedFromPort(_)
         | Own::SourcePort(_)
+        | Own::SocketUser(_)
         | Own::OriginalPackets(_)
         | Own::OriginalBytesTo(_)
         | Own::LongerThan(_)

@@ -18,8 +18,9 @@ pub enum OuterPackets {
     Translated { device: String, source: Option<IpNet> },
     /// What the host sends to the far end of a tunnel. That is a whole address family if the tunnel has no fixed end.
     SentTo { far_end: IpNet, protocol: u8, port: Option<u16> },
-    /// What the host sends from a tunnel's own UDP port.
-    SentFrom { port: u16 },
+    /// What the host sends from a tunnel's own UDP port. A program's port counts only for its user, because another user could
+    /// bind it on another address. The kernel's tunnels have no user.
+    SentFrom { port: u16, user: Option<u32> },
 }
 
 /// An interface as `/etc/config/network` names it. Its device depends on its protocol, and may change at a reconnection.
@@ -50,7 +51,9 @@ pub fn device_of<'a>(name: &str, devices: &'a [UplinkFacts], logical: &[LogicalI
     // On a line without IPv4, the DHCP client stays down while another interface uses its device for IPv6.
     let of_dhcp = interface.device.as_ref().filter(|_| interface.protocol == "dhcp");
     let candidates = family.filter_map(|member| member.l3_device.as_ref()).chain(of_dhcp);
-    let candidates = candidates.filter_map(|name| device(name)).chain(device(name));
+    // A device may have the interface's name too, and count for it unless it is the line of another interface.
+    let is_taken = logical.iter().any(|other| other.l3_device.as_deref() == Some(name));
+    let candidates = candidates.filter_map(|name| device(name)).chain(device(name).filter(|_| !is_taken));
     // IPv4 comes first, because more peers have it.
     let routed = |family| candidates.clone().find(|facts| facts.default_routes.contains(&family));
     routed(Family::V4).or_else(|| routed(Family::V6)).or_else(|| device(interface.l3_device.as_ref()?))
@@ -94,6 +97,7 @@ mod tests {
             (&["wan", "pppoe-wan 4"], &["wan pppoe wan pppoe-wan"], Some("pppoe-wan")),
             (&["wan"], &["wan pppoe wan"], None),
             (&["eth1 4"], &["wan pppoe eth1", "modem dhcp eth1 eth1"], None),
+            (&["wan 4"], &["wan pppoe wan", "modem dhcp wan wan"], None),
             (&["eth1 6", "ds-wan6_4 4"], &["wan dhcp eth1", "wan6_4 dslite - ds-wan6_4"], Some("ds-wan6_4")),
             (&["wwan0 6", "464-wan_6_4 4"], &["wan qmi - wwan0", "wan_6_4 464xlat - 464-wan_6_4"], Some("464-wan_6_4")),
             (&["eth1 6", "eth2 4"], &["wan dhcpv6 eth1 eth1", "wan_4 static eth2 eth2"], Some("eth1")),

@@ -215,6 +215,8 @@ pub enum Match {
     SourceNotLocal,
     Dest(IpNet),
     SourcePort(u16),
+    /// The user with this ID has created the packet's socket.
+    SocketUser(u32),
     SourcePortBelow(u16),
     DestPort(u16),
     DestPortIsNot(u16),

@@ -135,7 +135,8 @@ impl RoutingLock {
     pub fn passing(mut self, ruleset: &Ruleset, outer: &[OuterPackets]) -> Self {
         for packets in outer {
             let &OuterPackets::SentTo { far_end, protocol, port } = packets else { continue };
-            let covers = |guard: &&Capture| guard.dest.is_none_or(|dest| dest.contains(&far_end));
+            let covers =
+                |guard: &&Capture| guard.dest.is_none_or(|dest| dest.contains(&far_end) || far_end.contains(&dest));
             let family = Family::of(far_end.addr());
             let guards = ruleset.guards.iter().filter(|guard| guard.families().any(|of| of == family));
             let mut covering = guards.filter(|guard| guard.interface.is_none()).filter(covers).peekable();

@@ -12,9 +12,12 @@ use std::sync::Arc;
 
 impl Lines for LinuxKernel {
     fn read_outer_packets(&self) -> BoxFuture<'_, Result<Vec<OuterPackets>, KernelError>> {
-        let programs = self.line_programs.clone();
-        run_with(self.main_table.clone(), "reading the tunnels of the host's lines", move |reader| {
-            tunnels::outer_packets(reader.read()?.1, &mut lock(&programs))
+        let main_table = self.main_table.clone();
+        run_with(self.line_programs.clone(), "reading the tunnels of the host's lines", move |programs| {
+            // The search for programs may be slow, so it must not keep others from reading the table.
+            let (mut found, served) = tunnels::outer_packets(lock(&main_table).read()?.1)?;
+            found.extend(programs.outer_packets(&served));
+            Ok(found.into_iter().collect())
         })
     }
 

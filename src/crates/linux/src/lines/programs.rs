@@ -11,53 +11,78 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The most far ends that are remembered for one device.
+/// The most far ends that count for one device. A program that has more is a proxy, and no tunnel.
 const FAR_ENDS_MAX: usize = 16;
-/// The column of a socket table in `/proc/net` that holds the inode.
+/// The columns of a socket table in `/proc/net` that hold the user and the inode.
+const USER_COLUMN: usize = 7;
 const INODE_COLUMN: usize = 9;
 const ICMP_PROTOCOLS: [u8; 2] = [1, 58];
 
-/// What is known about the programs of each device, by its index.
+/// What is known about the programs of each device, by its name.
 #[derive(Default)]
-pub struct Programs(BTreeMap<u32, Served>);
+pub struct Programs(BTreeMap<String, Served>);
 
-#[derive(Default)]
 struct Served {
-    /// The directories in `/proc` of the processes that have the device open.
-    processes: Vec<PathBuf>,
-    /// The far ends of their connections, oldest first. They outlast a connection, so that the next one is not captured.
+    processes: Vec<Process>,
+    /// Whether the agent could not see any process that has the device open.
+    is_hidden: bool,
+    /// The far ends of their latest connections. They outlast a connection, so that the next one is not captured.
     far_ends: Vec<OuterPackets>,
 }
 
+struct Process {
+    /// Its directory in `/proc`.
+    directory: PathBuf,
+    /// Its program, which tells it from a later process with the same ID.
+    program: Option<PathBuf>,
+}
+
+impl Process {
+    fn at(directory: PathBuf) -> Self {
+        Self { program: fs::read_link(directory.join("exe")).ok(), directory }
+    }
+
+    fn is_running(&self) -> bool {
+        self.program.is_some() && Self::at(self.directory.clone()).program == self.program
+    }
+}
+
 impl Programs {
-    /// Returns the packets that the programs of these devices send. A device is given by its index and its name.
-    pub fn outer_packets(&mut self, devices: &[(u32, String)]) -> Vec<OuterPackets> {
-        self.0.retain(|known, _| devices.iter().any(|(index, _)| index == known));
+    /// Returns the packets that the programs of these devices send. A program still counts after it has removed its device or its
+    /// route, because it must then reach its server to restore them.
+    pub fn outer_packets(&mut self, devices: &[String]) -> Vec<OuterPackets> {
+        self.0.retain(|name, served| {
+            served.processes.retain(Process::is_running);
+            !served.processes.is_empty() || (devices.contains(name) && served.is_hidden)
+        });
+        for name in devices {
+            // A search that has found nothing is not repeated, because it reads the descriptors of every process.
+            if self.0.get(name).is_none_or(|known| !known.processes.iter().all(|old| has_open(&old.directory, name))) {
+                let processes = processes_of(name);
+                self.0.insert(name.clone(), Served { is_hidden: processes.is_empty(), processes, far_ends: vec![] });
+            }
+        }
         let mut found = vec![];
-        for (index, name) in devices {
-            let Served { processes, far_ends } = self.0.entry(*index).or_default();
-            if processes.is_empty() || !processes.iter().all(|process| has_open(process, name)) {
-                // A program in another network namespace sends its outer packets there.
-                let here = fs::read_link("/proc/thread-self/ns/net").ok();
-                let is_process = |path: &PathBuf| {
-                    path.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
-                        && fs::read_link(path.join("ns/net")).ok() == here
-                };
-                *processes =
-                    entries(Path::new("/proc")).filter(|path| is_process(path) && has_open(path, name)).collect();
+        for Served { processes, far_ends, .. } in self.0.values_mut() {
+            let is_far_end = |packets: &OuterPackets| matches!(packets, OuterPackets::SentTo { .. });
+            let (connected, others): (BTreeSet<_>, _) = sent_by(processes).into_iter().partition(is_far_end);
+            if !connected.is_empty() {
+                *far_ends = connected.into_iter().take(FAR_ENDS_MAX).collect();
             }
-            for packets in sent_by(processes) {
-                match packets {
-                    OuterPackets::SentTo { .. } if far_ends.contains(&packets) => {}
-                    OuterPackets::SentTo { .. } => far_ends.push(packets),
-                    _ => found.push(packets),
-                }
-            }
-            far_ends.drain(..far_ends.len().saturating_sub(FAR_ENDS_MAX));
-            found.extend_from_slice(far_ends);
+            found.extend(others.into_iter().chain(far_ends.iter().cloned()));
         }
         found
     }
+}
+
+/// Returns the processes that have a device open. Those in another network namespace send their outer packets there.
+fn processes_of(device: &str) -> Vec<Process> {
+    let here = fs::read_link("/proc/thread-self/ns/net").ok();
+    let is_process = |path: &PathBuf| {
+        path.to_string_lossy().ends_with(|c: char| c.is_ascii_digit())
+            && fs::read_link(path.join("ns/net")).ok() == here
+    };
+    entries(Path::new("/proc")).filter(|path| is_process(path) && has_open(path, device)).map(Process::at).collect()
 }
 
 /// Lists a directory of `/proc`. It is empty if its process has ended or belongs to another user.
@@ -74,12 +99,12 @@ fn has_open(process: &Path, device: &str) -> bool {
 }
 
 /// Returns what the sockets of these processes send in this network namespace.
-fn sent_by(processes: &[PathBuf]) -> Vec<OuterPackets> {
+fn sent_by(processes: &[Process]) -> Vec<OuterPackets> {
     let inode = |descriptor| {
         let file = fs::read_link(descriptor).ok()?;
         Some(file.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.to_owned())
     };
-    let descriptors = processes.iter().flat_map(|process| entries(&process.join("fd")));
+    let descriptors = processes.iter().flat_map(|process| entries(&process.directory.join("fd")));
     let inodes: BTreeSet<String> = descriptors.filter_map(inode).collect();
     let mut found = vec![];
     for (table, protocol) in [("udp", Some(UDP)), ("tcp", Some(TCP)), ("raw", None)] {
@@ -101,7 +126,10 @@ fn parse_socket(line: &str, protocol: Option<u8>) -> Option<OuterPackets> {
     let far_end = Some(remote.ip().to_canonical()).filter(|ip| !ip.is_unspecified());
     match (protocol, far_end) {
         _ if local.ip().to_canonical().is_loopback() => None,
-        (Some(UDP), None) => Some(OuterPackets::SentFrom { port: local.port() }),
+        (Some(UDP), None) => {
+            let user = line.split_whitespace().nth(USER_COLUMN)?.parse().ok()?;
+            Some(OuterPackets::SentFrom { port: local.port(), user: Some(user) })
+        }
         // The program may look up its server's name, but the host's other DNS queries must stay in their routes.
         (Some(_), Some(_)) if remote.port() == 53 => None,
         (Some(protocol), _) => {
@@ -124,13 +152,16 @@ mod tests {
     fn only_sockets_that_can_carry_a_tunnel_count() {
         let parsed = |protocol, ends: [([u8; 4], u16); 2]| {
             let [local, remote] = ends.map(|(ip, port)| format!("{:08X}:{port:04X}", u32::from_ne_bytes(ip)));
-            parse_socket(&format!("  7: {local} {remote} 07"), protocol)
+            parse_socket(&format!("  7: {local} {remote} 07 0:0 0:0 0 998"), protocol)
         };
         let to = |far_end: &str, protocol, port| {
             Some(OuterPackets::SentTo { far_end: far_end.parse().unwrap(), protocol, port })
         };
         let (any, own, far) = ([0; 4], [10, 0, 0, 1], [192, 0, 2, 1]);
-        assert_eq!(parsed(Some(UDP), [(any, 1194), (any, 0)]), Some(OuterPackets::SentFrom { port: 1194 }));
+        assert_eq!(
+            parsed(Some(UDP), [(any, 1194), (any, 0)]),
+            Some(OuterPackets::SentFrom { port: 1194, user: Some(998) })
+        );
         assert_eq!(parsed(Some(TCP), [(own, 40000), (far, 443)]), to("192.0.2.1/32", TCP, Some(443)));
         assert_eq!(parsed(None, [(any, 47), (any, 0)]), to("0.0.0.0/0", 47, None));
         assert_eq!(parsed(Some(TCP), [(any, 7505), (any, 0)]), None);

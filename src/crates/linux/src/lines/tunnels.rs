@@ -1,7 +1,6 @@
 //! Works out the outer packets of each line that is a tunnel or a translator. The constants come from `linux/if_tunnel.h`,
 //! `linux/if_link.h`, `linux/genetlink.h` and `linux/wireguard.h`.
 
-use super::Programs;
 use crate::{
     failed,
     netlink::{NLM_F_ACK, NLM_F_DUMP, Netlink, attribute, text},
@@ -22,6 +21,8 @@ const IPV4_IN_IP: u8 = 4;
 const IPV6_IN_IP: u8 = 41;
 const GRE: u8 = 47;
 const ESP: u8 = 50;
+/// IPsec exchanges its keys on these UDP ports. Behind NAT, the second carries its traffic too.
+const IKE_PORTS: [u16; 2] = [500, 4500];
 
 /// How the kernel describes one kind of tunnel.
 struct Encapsulation {
@@ -51,19 +52,27 @@ impl Encapsulation {
 
     fn outer_packets(&self, settings: &[u8]) -> Vec<OuterPackets> {
         let address = |&(_, kind)| ip::address(attribute(settings, kind)?).filter(|ip| !ip.is_unspecified());
-        let far_ends = match self.far_ends.iter().find_map(address) {
-            Some(fixed) => vec![IpNet::from(fixed)],
-            None => self.far_ends.iter().map(|(family, _)| family.everything()).collect(),
-        };
+        let fixed = self.far_ends.iter().find_map(address).map(IpNet::from);
         let port = self.port.and_then(|kind| attribute(settings, kind)?.first_chunk().copied());
         let port = port.map(u16::from_be_bytes).filter(|port| *port != 0);
-        let protocols = if port.is_some() { &[UDP] } else { self.protocols };
-        let to = |far_end| protocols.iter().map(move |&protocol| OuterPackets::SentTo { far_end, protocol, port });
-        far_ends.into_iter().flat_map(to).collect()
+        // Any user can send UDP, so a port is never opened towards every address.
+        let ports = port.into_iter().chain(IKE_PORTS.into_iter().filter(|_| self.protocols == [ESP]));
+        let in_udp =
+            ports.filter_map(|port| Some(OuterPackets::SentTo { far_end: fixed?, protocol: UDP, port: Some(port) }));
+        let far_ends = match fixed {
+            _ if port.is_some() => vec![],
+            Some(fixed) => vec![fixed],
+            None => self.far_ends.iter().map(|(family, _)| family.everything()).collect(),
+        };
+        let to = |far_end| {
+            self.protocols.iter().map(move |&protocol| OuterPackets::SentTo { far_end, protocol, port: None })
+        };
+        far_ends.into_iter().flat_map(to).chain(in_udp).collect()
     }
 }
 
-pub fn outer_packets(table: &MainTable, programs: &mut Programs) -> Result<Vec<OuterPackets>, KernelError> {
+/// Returns the outer packets that the kernel knows of, and the names of the lines that a program serves through a TUN device.
+pub fn outer_packets(table: &MainTable) -> Result<(BTreeSet<OuterPackets>, Vec<String>), KernelError> {
     let [with_v4, with_v6] = Family::BOTH.map(|family| table.lines(family));
     let netlink = Netlink::open(NETLINK_ROUTE).map_err(|e| failed(READING, &e))?;
     let (mut found, mut served) = (BTreeSet::new(), vec![]);
@@ -76,11 +85,13 @@ pub fn outer_packets(table: &MainTable, programs: &mut Programs) -> Result<Vec<O
         if attribute(attributes, IFLA_LINK_NETNSID).is_none() {
             found.extend(Encapsulation::of(&kind).iter().flat_map(|known| known.outer_packets(info(IFLA_INFO_DATA))));
             if kind == "wireguard" {
-                found.extend(wireguard_port(&name)?.map(|port| OuterPackets::SentFrom { port }));
+                found.extend(wireguard_port(&name)?.map(|port| OuterPackets::SentFrom { port, user: None }));
             }
         }
-        if kind == "tun" {
-            served.push((index, name.clone()));
+        // A TUN device has a carrier while a program has it open.
+        let flags = u32::from_ne_bytes([header[8], header[9], header[10], header[11]]);
+        if kind == "tun" && flags & libc::IFF_LOWER_UP as u32 != 0 {
+            served.push(name.clone());
         }
         // A translator takes IPv4 by its default route, and returns IPv6 that leaves by another line.
         if !with_v6.is_empty() && !with_v6.contains(&index) {
@@ -89,17 +100,16 @@ pub fn outer_packets(table: &MainTable, programs: &mut Programs) -> Result<Vec<O
             found.extend(sources.into_iter().map(|source| OuterPackets::Translated { device: name.clone(), source }));
         }
     }
-    found.extend(programs.outer_packets(&served));
-    Ok(found.into_iter().collect())
+    Ok((found, served))
 }
 
 /// Returns the sources of the IPv6 packets that may come from a translator behind a device. `None` stands for any source.
 fn translated_sources(kind: &str, is_ethernet: bool, routed: impl Fn() -> Vec<IpNet>) -> Vec<Option<IpNet>> {
     match (kind, is_ethernet) {
         // The device of OpenWrt's translator, nat46, has no kind.
-        ("" | "tun" | "nat46" | "ipxlat", false) => vec![None],
+        ("" | "nat46" | "ipxlat", false) => vec![None],
         // Clients may be behind such a device too, so only a single address with a route of its own counts.
-        ("veth" | "tun", true) => routed().into_iter().filter(|net| net.prefix_len() == 128).map(Some).collect(),
+        ("veth" | "tun", _) => routed().into_iter().filter(|net| net.prefix_len() == 128).map(Some).collect(),
         _ => vec![],
     }
 }
@@ -157,6 +167,9 @@ mod tests {
         assert_eq!(sent("sit", &[(3, &[0; 4])]), ["0.0.0.0/0 4 0", "0.0.0.0/0 41 0"]);
         assert_eq!(sent("gre", &[(7, &[192, 0, 2, 1]), (17, &[0x15, 0xb3])]), ["192.0.2.1/32 17 5555"]);
         assert_eq!(sent("vxlan", &[(16, &aftr), (15, &[0x12, 0xb5])]), ["2001:db8::1/128 17 4789"]);
+        assert_eq!(sent("vxlan", &[(15, &[0x12, 0xb5])]), [""; 0]);
+        let ipsec = ["192.0.2.1/32 50 0", "192.0.2.1/32 17 500", "192.0.2.1/32 17 4500"];
+        assert_eq!(sent("vti", &[(5, &[192, 0, 2, 1])]), ipsec);
     }
 
     #[test]
@@ -165,5 +178,6 @@ mod tests {
         assert_eq!(translated_sources("", true, routed), []);
         assert_eq!(translated_sources("wireguard", false, routed), []);
         assert_eq!(translated_sources("veth", true, routed), [Some(routed()[1])]);
+        assert_eq!(translated_sources("tun", false, routed), [Some(routed()[1])]);
     }
 }

@@ -94,6 +94,8 @@ fn conditions(packets: &OuterPackets) -> Vec<Match> {
             };
             [Match::Protocol(*protocol), to].into_iter().chain(port.map(Match::DestPort)).collect()
         }
-        OuterPackets::SentFrom { port } => vec![Match::Protocol(UDP), Match::SourcePort(*port)],
+        OuterPackets::SentFrom { port, user } => {
+            [Match::Protocol(UDP), Match::SourcePort(*port)].into_iter().chain(user.map(Match::SocketUser)).collect()
+        }
     }
 }

@@ -178,7 +178,11 @@ fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
         // These packets come from clients, and conntrack has followed their connections from the start.
         Match::SourcePortBelow(_) | Match::Invalid | Match::Related => false,
         // These match only a probe, or the few later segments that pass the forward chains.
-        Match::DestTranslated | Match::SourcePort(_) | Match::OpenedFromPort(_) | Match::NotJudged(_) => false,
+        Match::DestTranslated
+        | Match::SourcePort(_)
+        | Match::SocketUser(_)
+        | Match::OpenedFromPort(_)
+        | Match::NotJudged(_) => false,
         Match::Judged(_) => false,
         Match::OriginalPackets(_) | Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
         Match::MarkOfService { mask } => captured(table, packet.mark & mask),

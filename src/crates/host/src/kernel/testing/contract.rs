@@ -289,7 +289,7 @@ pub fn sample_adaptation() -> Adaptation {
             OuterPackets::Translated { device: "464-wan".into(), source: "fd05::1/128".parse().ok() },
             OuterPackets::SentTo { far_end: Family::V4.everything(), protocol: 41, port: None },
             OuterPackets::SentTo { far_end: address(5).into(), protocol: 17, port: Some(4789) },
-            OuterPackets::SentFrom { port: 1194 },
+            OuterPackets::SentFrom { port: 1194, user: Some(0) },
         ],
         balancer_mask: 0x3f00,
         uplinks: [1, 2].map(|n| (format!("wan{n}"), vec![address(n)])).into(),

@@ -415,6 +415,10 @@ impl Expressions {
                 self.look_up_judged(*family, matches!(m, Match::NotJudged(_)));
             }
             Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
+            Match::SocketUser(user) => {
+                self.meta(META_SKUID, REG_1);
+                self.compare(CMP_EQ, &user.to_ne_bytes());
+            }
             Match::SourcePortBelow(port) => self.port(0, CMP_LT, *port),
             Match::DestPort(port) => self.port(2, CMP_EQ, *port),
             Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
