@@ -241,6 +241,23 @@ fn a_relay_may_reload_or_die() {
 }
 
 #[test]
+fn a_call_keeps_its_rate_if_only_one_end_moves_to_a_nearer_relay() {
+    let mut world = Mesh::with_relays(rng(1), [one(Nat::Random), one(Nat::Random)]);
+    let now = world.now;
+    world.hosts[2].lines[0].delay = Duration::from_millis(60);
+    // Only the first two relays are announced, so site 0 does not learn of the near one, like a site of an earlier release.
+    world.peer(0, 1).set_relays(now, vec![id(2)]);
+    world.peer(1, 0).set_relays(now, vec![id(2), id(2), id(3)]);
+    world.peer(0, 3).set_wanted(now, true);
+    world.run_for(secs(30));
+    let (since, relayed) = (world.now, [2, 3].map(|relay| Path::Relayed { relay: id(relay) }));
+    assert_eq!([0, 1].map(|site| world.preferred(site).path), relayed);
+    world.run_for(secs(200));
+    world.assert_no_gap(since, 40);
+    assert_eq!([0, 1].map(|site| world.preferred(site).path), relayed);
+}
+
+#[test]
 fn forged_replayed_and_raced_packets_move_no_path() {
     let mut world = Mesh::with_relays(rng(1), [two(Nat::Random, Primary), one(Nat::None)]);
     world.attacker = Some(Attacker::new(1));

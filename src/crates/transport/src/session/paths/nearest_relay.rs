@@ -22,6 +22,8 @@ const PAUSE_MAX: Duration = Duration::from_secs(300);
 const SAMPLES_MIN: u32 = 3;
 /// How long the shortest round trip counts. It outlasts the queue of a transfer, which would otherwise drive the path away.
 const SHORTEST_LASTS: Duration = Duration::from_secs(15 * 60);
+/// A relay passes a peer's traffic only for 30 s after this end has sent something back through it.
+const CONSENT_INTERVAL: Duration = Duration::from_secs(8);
 
 #[derive(Default)]
 pub(super) struct Comparison {
@@ -29,6 +31,7 @@ pub(super) struct Comparison {
     rounds: u32,
     round_at: Mono,
     keep_at: Mono,
+    consent_at: Mono,
 }
 
 #[derive(Default)]
@@ -96,6 +99,17 @@ impl Paths {
         for relay in relays {
             self.comparison.delays.entry(relay).or_insert(Delay { since: cx.now, ..Delay::default() }).ask(cx.now);
             self.challenge(cx, Path::Relayed { relay }.into(), Purpose::Compare);
+        }
+    }
+
+    /// Handles a packet that has arrived through another relay than the one that this end sends through. A challenge and its
+    /// response take the same relay, so they renew the consent of both ends, even if the peer does not know of this need.
+    pub(super) fn keep_consent(&mut self, cx: &mut Context<'_>, relays: [Path; 2]) {
+        if cx.now >= self.comparison.consent_at {
+            self.comparison.consent_at = cx.now + CONSENT_INTERVAL;
+            for path in relays {
+                self.challenge(cx, path.into(), Purpose::Announce);
+            }
         }
     }
 

@@ -182,11 +182,15 @@ impl Paths {
         match alternative {
             _ if is_same(known.path, arrival) => {}
             _ if known.silence.is_some() => self.reply(cx, id, arrival),
+            Some(_) if id == RELAYED => {
+                let own = known.path;
+                self.keep_consent(cx, [own, arrival]);
+            }
             Some((path, round_trip)) => {
                 let peer_moved_at = self.peer_moved_at.filter(|at| *at > known.opened_at);
                 let since = peer_moved_at.max((!cx.facts.leads()).then_some(known.working_since));
                 let is_no_worse = cx.facts.place(path) <= cx.facts.place(known.path);
-                if since.is_some_and(|since| cx.now - since < AGREE_WITHIN) && is_no_worse && id != RELAYED {
+                if since.is_some_and(|since| cx.now - since < AGREE_WITHIN) && is_no_worse {
                     known.reopen(cx, path, round_trip);
                 }
             }
