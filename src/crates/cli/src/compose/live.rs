@@ -176,9 +176,9 @@ impl LiveRoute {
         Route { source, dest, ports: self.ports.clone(), priority, class, direct, yields }
     }
 
-    /// Returns whether the route is to yield, if the compose file changes that.
-    pub(super) fn changed_yielding(&self, listed: &Route) -> Option<bool> {
-        listed.yields.filter(|wanted| self.yields != Some(*wanted) && (self.yields.is_some() || self.direct))
+    /// Returns whether the route is to yield, if the compose file changes that. No route of a fail-closed service yields.
+    pub(super) fn changed_yielding(&self, listed: &Route, fails_closed: bool) -> Option<bool> {
+        listed.yields.filter(|wanted| self.yields != Some(*wanted) && !fails_closed)
     }
 
     pub fn is_like(&self, route: &Route) -> bool {

@@ -66,7 +66,9 @@ pub(super) fn option_changes(service: &Service, live: Option<&LiveService>) -> V
     }
     for route in &service.routes {
         let old = live.and_then(|live| live.routes.iter().find(|l| l.is_like(route)));
-        if let Some((old, yields)) = old.and_then(|old| Some((old.yields, old.changed_yielding(route)?))) {
+        if let Some((old, yields)) =
+            old.and_then(|old| Some((old.yields, old.changed_yielding(route, service.fail_closed)?)))
+        {
             all.push(field(format!("{YIELDS} of route {}", route.words()), json!(old), json!(yields)));
         }
         let (class, direct) = old.map_or((None, false), |old| (old.class, old.direct));

@@ -92,6 +92,11 @@ impl RouteRequest {
             yields: None,
         }
         .with(settings)
+        .map(|changed| {
+            let is_plain = route.dest_cidr.is_some_and(is_default_route)
+                && ![RouteKind::Default, RouteKind::Direct].into_iter().any(|kind| options.is(route.id, kind));
+            Self { yields: changed.yields.or(is_plain.then_some(false)), ..changed }
+        })
     }
 
     fn kind(&self, target: Option<&PeerRow>) -> Option<RouteKind> {

@@ -194,6 +194,7 @@ pub fn restore_from(
         // not be reverted.
         tx.set_pending_confirm(None)?;
         tx.confirm_remote_changes(None)?;
+        tx.keep_undone()?;
         // Delete the invitations, because they may have been revoked or used up since the backup.
         tx.set_invitations(&Default::default())?;
         tx.set_restored_from(is_behind.then_some(backup.summary.saved_at))?;

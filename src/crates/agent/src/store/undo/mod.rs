@@ -217,7 +217,7 @@ impl Tx<'_> {
 
     /// Makes the provisional undos final.
     pub(crate) fn keep_undone(&self) -> Result<(), StoreError> {
-        self.set_meta(UNDONE, &self.undone()?.map(|undone| Undone { provisional: vec![], ..undone }))
+        self.undone()?.map_or(Ok(()), |undone| self.set_meta(UNDONE, &Undone { provisional: vec![], ..undone }))
     }
 
     /// Makes the provisionally undone changes again, as remote changes that await confirmation, and returns what they concern.

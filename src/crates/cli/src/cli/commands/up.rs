@@ -266,8 +266,8 @@ async fn join(
 /// Returns whether a member has lost contact, and the invitation offers it an address that it does not know.
 async fn has_moved(session: &CliSession, membership: &Membership, invitation: &Invitation) -> Result<bool, CliError> {
     Ok(match membership {
-        Membership::Alone => false,
-        Membership::WithOthers => session.peers().await?.iter().all(|peer| peer.is_local || peer.status != "healthy"),
+        // Anybody can write an invitation, so a member follows only one from a peer that it already trusts.
+        Membership::Alone | Membership::WithOthers => false,
         Membership::WithInviter(inviter) => {
             // A peer counts as healthy for half a minute after it was last heard, so it is probed.
             let probe = ApiRequest::get(format!("/v1/peers/{}", inviter.id)).probing();

@@ -71,7 +71,11 @@ pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
     session.print_list(&ROW, rows, &format!("Nothing was recorded from {since} to {until}.{advice}"))?;
     let is_filtered = args.client.is_some() || args.destination.is_some() || via.is_some();
     if total_bytes > 0 && !session.view.is_structured() {
-        let bound = if is_filtered && is_lower_bound == Some(true) { "At least " } else { "" };
+        let bound = if is_filtered && (has_clients || via.is_none()) && is_lower_bound == Some(true) {
+            "At least "
+        } else {
+            ""
+        };
         session.log.hint(&format!("{bound}{} in all, from {since} to {until}.", bytes_text(total_bytes)));
         if !has_clients {
             session.log.hint("This host records no clients and no destinations, because it has USAGE_CLIENTS=off.");

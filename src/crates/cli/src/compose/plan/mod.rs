@@ -496,7 +496,7 @@ impl Planning<'_> {
                     if l.priority != route.priority
                         || l.class != route.class
                         || l.direct != route.direct
-                        || l.changed_yielding(route).is_some() =>
+                        || l.changed_yielding(route, service.fail_closed).is_some() =>
                 {
                     let direct = (l.direct != route.direct).then_some(route.direct);
                     let class = (l.class != route.class).then_some(route.class);
@@ -504,7 +504,7 @@ impl Planning<'_> {
                         priority: route.priority,
                         class,
                         direct,
-                        yields: l.changed_yielding(route),
+                        yields: l.changed_yielding(route, service.fail_closed),
                         ..old_route(l, Symbol::Change)
                     });
                 }

@@ -329,4 +329,7 @@ fn an_export_restores_the_yielding_of_a_route_and_a_file_that_omits_it_changes_n
     assert_eq!(titles(&silent, &live, false, None), [""; 0]);
     let explicit = file(&SERVICE.replace("10.0.0.0/8", "0.0.0.0/0, yields: true"));
     assert_eq!(apply(&live, &explicit, false, None).services[0].routes[0].yields, Some(true));
+    (live.services[0].fail_closed, live.services[0].routes[0].yields) = (true, None);
+    let reopened = file(&SERVICE.replace("10.0.0.0/8", "0.0.0.0/0, yields: false"));
+    assert_eq!(apply(&live, &reopened, false, None).services[0].routes[0].yields, Some(false));
 }

@@ -353,6 +353,6 @@ fn a_client_whose_data_has_left_waits_for_a_target_that_is_down() {
     for (plan, leg) in [(Plan::Kcp, Kcp), (Plan::Tcp, Fresh)] {
         let mut world = World::restarted_after(plan, leg);
         let (waited_ms, _) = world.starve(Status { is_target_down: true, ..SILENT });
-        assert_eq!(Duration::from_millis(waited_ms), OUTAGE_MAX, "{plan:?}");
+        assert_eq!(waited_ms, OUTAGE_MAX.as_millis(), "{plan:?}");
     }
 }

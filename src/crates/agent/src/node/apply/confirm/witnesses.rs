@@ -6,7 +6,7 @@ use crate::{
     store::{StoreError, View},
 };
 use arctic_cluster::membership::Detour;
-use arctic_core::model::PeerId;
+use arctic_core::{model::PeerId, routing::is_default_route};
 use std::time::Duration;
 use tokio::{
     task::JoinSet,
@@ -69,15 +69,16 @@ impl ConfirmTimer {
         }
     }
 
-    /// Returns whether a member is connected directly, and from outside this host's own networks. A neighbour proves nothing,
-    /// because it may be cut off together with this host.
+    /// Returns whether a member is connected directly, and through the default route. A neighbour proves nothing, because it may
+    /// be cut off together with this host.
     async fn is_at_another_site(&self, peer: PeerId) -> bool {
         let address = self.reachability.proven_addresses().borrow().get(&peer).copied().flatten();
         let is_relayed = matches!(self.reachability.view(peer).detour, Some(Detour::Relay(_)));
         let Some(address) = address.filter(|_| !is_relayed) else { return false };
-        self.kernel
-            .read_host()
-            .await
-            .is_ok_and(|host| !host.networks().iter().any(|network| network.contains(&address)))
+        let (Ok(host), Ok(routing)) = (self.kernel.read_host().await, self.kernel.read_host_routing().await) else {
+            return false;
+        };
+        let routed = routing.routes.iter().map(|route| route.network).filter(|network| !is_default_route(*network));
+        !routed.chain(host.networks()).any(|network| network.contains(&address))
     }
 }

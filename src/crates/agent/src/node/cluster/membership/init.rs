@@ -64,6 +64,7 @@ impl Membership {
                 membership::start_new_cluster(tx, &author, &foreign, id, now)?;
                 // Discard the undo data of unconfirmed changes, because a revert would restore services of the old cluster.
                 tx.confirm_remote_changes(None)?;
+                tx.keep_undone()?;
                 tx.set_pending_confirm(None)
             })
             .await?;

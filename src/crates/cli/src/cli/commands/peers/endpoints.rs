@@ -35,11 +35,8 @@ pub(super) async fn run(session: &CliSession) -> Result<(), CliError> {
     let rows: Vec<_> =
         peers.iter().filter(|peer| peer.id == own.id).flat_map(|peer| &peer.endpoints).map(row).collect();
     if rows.is_empty() {
-        return session.print_list(
-            &ENDPOINT,
-            rows,
-            "This host announces no endpoints. List them in its setting ADVERTISE_ENDPOINTS.",
-        );
+        return Err(CliError::new(Exit::NotApplied, "NOT_APPLIED", format!("{} announces no endpoints", own.name))
+            .with_hint("list them in its setting ADVERTISE_ENDPOINTS, and reload its agent"));
     }
     session.print_list(&ENDPOINT, rows, "")?;
     let behind = others.iter().filter(|host| host.missing_endpoints.iter().flatten().next().is_some()).count();

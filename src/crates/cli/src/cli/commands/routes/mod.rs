@@ -346,7 +346,7 @@ async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliErr
     session.print_deleted("Route", route, &response)
 }
 
-/// Deletes the default route of each address family that has one. Structured output is one list of both.
+/// Deletes the default route of each address family that has one. Structured output is one list if both have.
 async fn delete_default(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
     let of = |family: Family| RoutesDeleteArgs { network: Some(family.everything().to_string()), ..args.clone() };
     let (v4, v6) = (of(Family::V4), of(Family::V6));
@@ -372,8 +372,10 @@ async fn delete_default(globals: &Globals, args: &RoutesDeleteArgs) -> Result<()
     if deleted.is_empty() {
         return outcome.and(missing.map_or(Ok(()), Err));
     }
-    if session.view.is_structured() {
-        session.print_list(&output::DELETED, deleted, "")?;
+    match &deleted[..] {
+        _ if !session.view.is_structured() => {}
+        [only] => session.print_result("", only.clone())?,
+        _ => session.print_list(&output::DELETED, deleted, "")?,
     }
     outcome
 }
