@@ -10,7 +10,8 @@ use std::time::Duration;
 
 /// The goals hold on links of at least this rate. On a slower return path, the tunnel's headers alone miss them.
 const RETURN_MIN_BPS: u64 = 500_000;
-const BULK: Download = Download { controller: Controller::Cubic, bytes: 1480, supply: None, start: Duration::ZERO };
+const BULK: Download =
+    Download { controller: Controller::Cubic, bytes: 1480, packets_per_ack: 2, supply: None, start: Duration::ZERO };
 const QUIC: Download = Download { controller: Controller::PacedCubic, bytes: 1280, ..BULK };
 /// A download that begins while the flow already carries something else.
 const LATER: Download = Download { start: Duration::from_secs(4), ..BULK };
@@ -109,7 +110,13 @@ impl FlowCase {
             lossy("slow", 0.5, 80),
         ];
         let case = |name: &str, link: &Link, mix| Self::new(name.to_owned(), link.clone(), mix);
+        let sparse = Download { packets_per_ack: 10, ..QUIC };
+        let slow_video = Media { frames_per_second: 15, ..VIDEO };
         let special = [
+            case("sparse-acks/ocean", &ocean, Mix::download(sparse)),
+            case("sparse-acks/bursts", &typical[1], Mix::download(sparse)),
+            case("sparse-acks/near", &lossy("near", 50.0, 40), Mix::download(sparse)),
+            case("slow-video/bursts", &typical[1], Mix::media(slow_video, 2.0)),
             case("cubic/clean", &clean, Mix::download(BULK)),
             case("quic/clean", &clean, Mix::download(QUIC)),
             case("call-and-download/far", &lossy("far", 10.0, 160), Mix { has_call: true, ..Mix::download(LATER) }),

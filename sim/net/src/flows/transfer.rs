@@ -27,6 +27,8 @@ pub struct Download {
     pub controller: Controller,
     /// The size of each IP packet.
     pub bytes: usize,
+    /// The number of packets for which the receiver sends one acknowledgement.
+    pub packets_per_ack: usize,
     /// The rate in Mbit/s at which the application produces data, and the time between two portions. `None` is unlimited.
     pub supply: Option<(f64, Duration)>,
     pub start: Duration,
@@ -143,7 +145,7 @@ impl Transfer {
         let is_next = self.arrived.last().is_none_or(|last| number == last + 1);
         self.arrived.push(number);
         self.ack_due_ns.get_or_insert(now + ACK_DELAY_NS);
-        if !is_next || self.arrived.len() >= self.reported + 2 {
+        if !is_next || self.arrived.len() >= self.reported + self.download.packets_per_ack {
             self.acknowledge(out);
         }
     }

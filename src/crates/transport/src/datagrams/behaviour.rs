@@ -12,7 +12,7 @@
 //! verdict of `Download` stalls a stream. So a flow must earn that verdict, and each stall tests it.
 
 use super::{
-    MEMORY, SETTLING,
+    DELAY_MAX, MEMORY, SETTLING,
     calls::{Cadence, FULL_PACKET_BYTES},
 };
 use crate::{
@@ -116,6 +116,7 @@ struct Round {
     /// The packets that differed in size from the one before, and those that found no backlog.
     resized: u32,
     unqueued: u32,
+    longest_pause: Duration,
 }
 
 /// Watches for two rounds how a flow reacts to a lost packet, or to the stall while that is retransmitted.
@@ -126,8 +127,9 @@ struct Trial {
     /// The lowest recent rate, which excludes a video's key frames, and the bytes since the start.
     rate_before: f64,
     bytes: f64,
-    /// The longest time without data.
+    /// The longest time without data, and the time up to which a pause is only that between two frames.
     silence: Duration,
+    usual_pause: Duration,
     /// Whether a packet has found no backlog.
     has_drained: bool,
     has_begun: bool,
@@ -151,6 +153,8 @@ pub(super) struct Behaviour {
     /// The rates of the last rounds, newest first, and how many of them in a row have grown.
     rates: [f64; 3],
     grown_rounds: i8,
+    /// The longest pause of each of those rounds.
+    pauses: [Duration; 3],
     /// The rate when the flow last grew.
     level: f64,
     /// By how much the recent answers exceed those of a flow that just counts as acknowledged.
@@ -285,7 +289,7 @@ impl Behaviour {
         self.round_length = rtt.max(ROUND_MIN);
         if let Some(trial) = self.trial.as_mut().filter(|trial| now > trial.start || trial.has_begun) {
             // Measure from the start of a frame, because a part of the pause between two frames would look like a slowdown.
-            if !std::mem::replace(&mut trial.has_begun, true) && pause < ROUND_MIN {
+            if !std::mem::replace(&mut trial.has_begun, true) && pause < trial.usual_pause {
                 trial.start = now;
             }
             trial.silence = trial.silence.max(pause);
@@ -305,15 +309,19 @@ impl Behaviour {
             if self.state != State::Elastic || now - self.since > ELASTIC_FOR {
                 self.enter(now, State::New, 0);
             }
-        } else if now - self.round.start >= self.round_length {
-            self.end_round(now);
+        } else {
+            self.round.longest_pause = self.round.longest_pause.max(pause);
+            if now - self.round.start >= self.round_length {
+                self.end_round(now);
+            }
         }
         self.round.bytes += bytes as f64;
         self.round.packets += 1;
         self.shortened = (self.shortened << 1) | u32::from(bytes < self.size - self.size / 16);
         self.round.resized += u32::from(std::mem::replace(&mut self.size, bytes) != bytes);
         self.round.unqueued += u32::from(!has_backlog);
-        if has_backlog && !self.is_intermittent {
+        // The queue may be that of other traffic, which must not keep a new stream from its priority.
+        if has_backlog && !self.is_intermittent && (self.state != State::New || self.is_acknowledged) {
             self.since = now;
         }
     }
@@ -334,6 +342,7 @@ impl Behaviour {
         let is_starting = self.rates[1] == 0.0;
         let signs = self.grown_rounds.saturating_add(i8::from(self.is_acknowledged) * (1 + i8::from(is_starting)));
         self.rates = [rate, self.rates[0], self.rates[1]];
+        self.pauses = [round.longest_pause, self.pauses[0], self.pauses[1]];
         let is_higher = rate > GROWTH * self.level;
         if is_higher {
             (self.level, self.since) = (rate, now);
@@ -366,7 +375,11 @@ impl Behaviour {
         let is_measurable =
             |rate: &f64| rate * self.round_length.as_secs_f64() > MTU_BYTES as f64 && !self.is_intermittent;
         if let Some(rate_before) = rate_before.filter(is_measurable).filter(|_| self.trial.is_none()) {
-            self.trial = Some(Trial { is_stall, start, rate_before, ..Trial::default() });
+            // No video pauses for longer, but a download on a long path does between its windows.
+            let usual_pause =
+                self.pauses.into_iter().min().map(|pause| pause * 3 / 2).filter(|pause| *pause <= DELAY_MAX);
+            let usual_pause = usual_pause.unwrap_or_default().max(ROUND_MIN);
+            self.trial = Some(Trial { is_stall, start, rate_before, usual_pause, ..Trial::default() });
         }
     }
 
@@ -376,7 +389,7 @@ impl Behaviour {
         let has_slowed = trial.bytes < SLOWDOWN * expected;
         if trial.is_stall {
             // A stall of one RTT exhausts a download's window. That of a paced download has room to spare at times.
-            if has_slowed || trial.silence > (rtt / 2).max(ROUND_MIN) {
+            if has_slowed || trial.silence > (rtt / 2).max(trial.usual_pause) {
                 return self.enter(now, State::Elastic, (2 * SIGNS).min(self.signs + SIGNS));
             } else if rtt > ROUND_MIN {
                 self.signs = (-SIGNS).max(self.signs - 1);

@@ -139,3 +139,35 @@ fn a_flow_may_ignore_any_number_of_stalls() {
     }
     assert_ne!(sender.offer(&data).kind, Kind::Download);
 }
+
+#[test]
+fn the_pause_between_the_frames_of_a_slow_video_is_no_reaction_to_a_stall() {
+    let (mut sender, data) = (Sender::new(), packet(QUIC, 1280));
+    let id = exchange_of(&data, Header::parse(&data).ok().as_ref());
+    let kinds = Vec::from_iter((0..8000).step_by(100).map(|ms| {
+        sender.wait(100);
+        sender.receive(QUIC, 80);
+        if ms > 1000 && ms % 500 == 0 {
+            sender.session.datagrams.exchanges.entry(sender.now, id).on_gap(sender.now, Order::Reliable);
+        }
+        // The encoder raises its rate at first, which looks like slow start.
+        Vec::from_iter((0..slow_start(ms)).map(|_| sender.offer(&data)))[0].kind
+    }));
+    assert_eq!([kinds[9], kinds[79]], [Kind::Download, Kind::Stream]);
+}
+
+#[test]
+fn a_video_that_starts_behind_the_queue_of_other_traffic_becomes_a_stream() {
+    let mut behaviour = behaviour::Behaviour::default();
+    let rtt = Duration::from_millis(100);
+    let kinds = Vec::from_iter((1000..5000).step_by(33).map(Mono::from_ms).map(|now| {
+        behaviour.on_received(now, 80, None);
+        let sending =
+            |bytes| behaviour::Sending { bytes, rtt, has_backlog: true, is_tcp: false, allows_overtaking: false };
+        [[1280; 5], [1280, 1280, 1280, 1280, 900]]
+            .concat()
+            .into_iter()
+            .fold(Kind::Messages, |_, bytes| behaviour.on_sent(now, sending(bytes)).kind)
+    }));
+    assert_eq!(kinds.last(), Some(&Kind::Stream));
+}
