@@ -44,6 +44,13 @@ impl Packing<'_> {
     fn accepts(&self, tos: u8) -> bool {
         self.out.is_empty() || tos == self.tos || (self.out.len() == self.start && tos >> 2 == 0)
     }
+
+    /// Fills the few bytes in which no further piece of a download fits, because only packets of equal size leave in one GSO batch.
+    fn fill_up(&mut self, order: Order) {
+        while order == Order::Reliable && !self.pieces.is_empty() && self.out.len() < self.piece_room {
+            Frame::Ping.encode(self.out);
+        }
+    }
 }
 
 impl DatagramQueue {
@@ -119,14 +126,14 @@ impl DatagramQueue {
                         expires: packing.pieces_expire,
                     };
                     let put = sequences.put(origin, &packet.bytes, packet.sent_bytes, packing.piece_room, packing.out);
-                    let Some((index, length)) = put else { return };
+                    let Some((index, length)) = put else { return packing.fill_up(order) };
                     packing.pieces.push(SentFrame::Piece(index));
                     packing.kind = if order == Order::Reliable { Kind::Download } else { flow.kind };
                     packing.tos = tos;
                     packet.sent_bytes += length;
                     self.holds.avoids_metered |= key.1;
                     if packet.sent_bytes < packet.bytes.len() {
-                        return;
+                        return packing.fill_up(order);
                     }
                 } else if packing.out.len() + bytes <= packing.room {
                     (packing.tos, packing.kind) = (tos, flow.kind);
