@@ -149,6 +149,24 @@ fn a_client_on_the_gateway_is_carried_while_its_connection_mark_is_erased() {
     assert_eq!(plaintext.packets(), 0);
 }
 
+/// A firewall that saves and restores whole marks does this to a SYN that arrives while a SYN-ACK is on its way.
+#[test]
+fn a_repeated_syn_that_is_given_the_fwmark_of_the_proxy_stays_captured() {
+    require!(PRODUCT);
+    let restore = "iifname to-client tcp flags == syn ct status confirmed meta mark set 0xfff00000";
+    let chain =
+        |hook, rule| format!("table inet race {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}");
+    let world = carrying("restored", "");
+    let TwoSites { client, london, tokyo, server, .. } = &world.sites;
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
+    let _service = TcpService::echo(server, at(SERVER, OWN_PORT)).unwrap();
+    nft(london, &chain("prerouting", restore));
+    nft(client, &chain("input", "tcp flags & (syn | ack) == syn | ack numgen inc mod 1000 < 2 drop"));
+    let session = connect(client, at(SERVER, OWN_PORT));
+    assert_eq!(plaintext.packets(), 0);
+    pass(&session, &session).unwrap();
+}
+
 #[test]
 fn flows_survive_a_conntrack_flush_whichever_end_sends_next() {
     require!(PRODUCT);

@@ -367,6 +367,7 @@ impl Ruleset {
         let is_forwarded = self.device_for_tcp(entry).is_some();
         if is_forwarded {
             prerouting.extend([forward::take_reinjected(), self.restore_erased_mark(), self.divert_restored()]);
+            prerouting.push(self.undo_restored_own_mark());
         }
         prerouting.extend(self.exclusions());
         output.extend(self.answers());

@@ -213,6 +213,22 @@ impl Ruleset {
         rule
     }
 
+    /// Returns the rule that takes the agent's fwmark from a client's segment that [`Self::divert_restored`] has not diverted,
+    /// which would otherwise leave by plain routing. That is mostly a SYN, because a client repeats it at the very time when the
+    /// proxy repeats its SYN-ACK. The outer packets of a line keep the mark.
+    pub(super) fn undo_restored_own_mark(&self) -> Rule {
+        let mask = self.mask.bits();
+        let matches = [
+            Match::Mark { value: self.mask.own(), mask },
+            Match::EnteredFromOutside,
+            Match::Original,
+            Match::Established,
+            Match::ConnectionMarkIsNot { value: self.mask.tunnel_bit(), mask },
+            Match::DestForwarded,
+        ];
+        Rule::new(matches, self.clear_mark(), "capture a client's segment, even if it was given the mark of the proxy")
+    }
+
     /// Returns the rules that pass the ACK of a SYN cookie to the proxy's listener if its connection mark had to be restored.
     /// Such a connection has no socket yet, so the rules that look for one miss it.
     pub(super) fn accept_repaired_cookie(&self) -> [Rule; 2] {
