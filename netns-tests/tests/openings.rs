@@ -21,6 +21,8 @@ use rustix::process::Signal;
 /// The servers behind the services with the transports `tcp` and `kcp`.
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_DIRECT];
 const INBOX_PORT: u16 = 514;
+/// By this time, another target has taken over, and release 0.4.0 would have reset a connection that still opens.
+const FAILOVER_ENDS: Duration = Duration::from_secs(16);
 const ORDERS_PORT: u16 = 515;
 /// A wait that is long enough for a TCP client to retransmit its SYN.
 const TWO_SYNS: Duration = Duration::from_millis(1500);
@@ -143,26 +145,37 @@ fn an_opening_connection_fails_over_unless_its_data_has_left() {
     for host in [&sites.oslo, &sites.london] {
         drop_input(host, &format!("ip saddr {}", ThreeSites::TOKYO));
     }
-    thread::scope(|scope| {
+    let clients = thread::scope(|scope| {
         let london = &sites.london;
-        for server in servers {
+        let clients = servers.map(|server| {
             scope.spawn(move || {
                 assert_eq!(seen_from_within(london, at(server, MIRROR_PORT), DEADLINE).unwrap(), ThreeSites::OSLO);
             });
             scope.spawn(move || {
                 let mut stream = london.run(|| TcpStream::connect(at(server, ORDERS_PORT))).unwrap();
-                stream.set_read_timeout(Some(DEADLINE)).unwrap();
+                stream.set_read_timeout(Some(FAILOVER_ENDS)).unwrap();
                 stream.write_all(b"order").unwrap();
-                // An order that is written after the failover is served by oslo.
+                // An order that is written after the failover is served by oslo. Any other waits for tokyo.
                 let ended = stream.read(&mut [0]).map_err(|e| e.kind());
-                assert!(matches!(ended, Ok(0) | Err(ErrorKind::ConnectionReset)), "{server}: {ended:?}");
-            });
-        }
+                assert!(matches!(ended, Ok(0) | Err(ErrorKind::WouldBlock)), "{server}: {ended:?}");
+                stream
+            })
+        });
+        clients.map(|client| client.join().unwrap())
     });
-    let orders: Vec<IpAddr> = orders.try_iter().collect();
-    assert!(servers.iter().all(|server| orders.iter().filter(|at| *at == server).count() <= 1), "{orders:?}");
     post_all();
     assert_eq!(assert_delivered(&inbox, &servers), [ThreeSites::OSLO; 3]);
+
+    for host in [&sites.oslo, &sites.london] {
+        host.sh("nft delete table inet outage").unwrap();
+    }
+    for (mut client, server) in clients.into_iter().zip(servers) {
+        client.set_read_timeout(Some(DEADLINE)).unwrap();
+        assert_eq!(client.read(&mut [0]).map_err(|e| e.kind()), Ok(0), "{server}");
+    }
+    let mut orders: Vec<IpAddr> = orders.try_iter().collect();
+    orders.sort();
+    assert_eq!(orders, servers);
 }
 
 #[test]
