@@ -150,7 +150,7 @@ fn lab() -> (FakeAgent, Workstation) {
         .on(
             "GET /v1/cluster/hosts",
             200,
-            json!({"hosts":[{"id":"peer_1","name":"london","is_local":true,"missing_endpoints":[]}]}),
+            json!({"hosts":[{"id":LONDON,"name":"london","is_local":true,"missing_endpoints":[]}]}),
         )
         .on("GET /v1/capture", 200, json!({"mode":"input"}))
         .on("PUT /v1/capture", 200, json!({"mode":"forward"}))

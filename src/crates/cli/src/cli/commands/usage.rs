@@ -64,7 +64,11 @@ pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
     }
     if matches!(session.view.format, Format::Table) && session.view.columns.is_empty() {
         let groups = by.iter().map(|field| if matches!(*field, "hour" | "day") { "time" } else { field });
-        session.view.columns = groups.chain(["kind", "bytes", "sent", "received"]).map(str::to_owned).collect();
+        for column in groups.chain(["kind", "bytes", "sent", "received"]).map(str::to_owned) {
+            if !session.view.columns.contains(&column) {
+                session.view.columns.push(column);
+            }
+        }
     }
     let (since, until) = (shown(&since), shown(&until));
     let advice = if or_empty(&args.uplink).is_empty() { "" } else { " `arctic uplinks list` names the uplinks." };
