@@ -14,6 +14,8 @@ use std::{
 /// The limits on sequences and on their memory. Beyond them, packets are sent like other datagrams, without retransmission.
 pub(super) const SEQUENCES_MAX: usize = 256;
 pub(super) const MEMORY_MAX_BYTES: usize = 32 << 20;
+/// A packet that is not retransmitted is not cut to fill less room than this, because each piece is another chance to lose it.
+const BRIEF_PIECE_MIN_BYTES: usize = 64;
 pub(super) const PERSISTENCE_MAX: Duration = Duration::from_secs(4);
 
 /// Returns how long the sender keeps retransmitting a lost piece, and the receiver waits for it (RFC 3366 §2).
@@ -97,7 +99,7 @@ impl Sequences {
         let data = &rest[..rest.len().min(room.checked_sub(start)?)];
         let (is_first, is_last) = (offset == 0, data.len() == rest.len());
         // Without retransmission, a packet that is cut is twice as likely to be lost.
-        if !is_last && (data.is_empty() || (is_brief && packet.len() <= room)) {
+        if !is_last && (data.is_empty() || (is_brief && (packet.len() <= room || data.len() < BRIEF_PIECE_MIN_BYTES))) {
             return None;
         }
         Frame::Piece(Piece { sequence: *id, number: *next, is_brief, is_first, is_last, data }).encode(out);
