@@ -109,7 +109,7 @@ impl History {
 
 async fn forwarding_to(op: &Operator, author: &str, host: &str) -> Operator {
     // Renew the access token first, because the request for one cannot be forwarded.
-    op.get(author, "/v1/peers").await.expect(200);
+    op.renew_token(author).await;
     let id = identity(op, host).await["peer_id"].as_str().expect("an id").to_owned();
     op.with_headers(vec![("x-arctic-target-peer", id)])
 }

@@ -104,6 +104,12 @@ impl Operator {
         self.tokens.borrow_mut().remove(host);
     }
 
+    /// Replaces the cached access token for `host`, so that the next requests need no renewal.
+    pub async fn renew_token(&self, host: &str) {
+        self.tokens.borrow_mut().remove(host);
+        self.own_token(host).await;
+    }
+
     async fn own_token(&self, host: &str) -> Option<String> {
         let now = turmoil::sim_elapsed().unwrap_or_default();
         let known = self.tokens.borrow().get(host).cloned();
