@@ -142,7 +142,7 @@ impl Reachability {
         let path_to = |peer| Some(self.engines.questions()?.session(peer)?.preferred()?.path);
         let first_hop =
             path_to(peer).and_then(|path| if let Path::Relayed { relay } = path { path_to(relay) } else { Some(path) });
-        // The channels are dialled anew when the reserve opens, so its use shows that a new connection has worked.
+        // The channels reconnect when the reserve opens, so its use shows that a new connection has worked.
         first_hop.and_then(Path::remote).is_some()
             || (self.is_on_reserve() && !peer.is_restricted())
             || self.open_connection(peer, Purpose::Request).await.is_ok()

@@ -53,7 +53,7 @@ impl ConfirmTimer {
     }
 
     /// Waits for contact to return after a provisional undo. If it returns at once, the undo becomes final. Otherwise the line
-    /// or the other hosts were down, so the change is made again and judged anew.
+    /// or the other hosts were down, so the change is made and judged again.
     async fn judge_undo(&self) -> Result<(), StoreError> {
         if !self.store.read(|v| v.undone())?.is_some_and(|undone| undone.is_provisional()) {
             return Ok(());

@@ -346,7 +346,7 @@ async fn delete(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliErr
     session.print_deleted("Route", route, &response)
 }
 
-/// Deletes the default route of each address family that has one. Structured output is one list if both have.
+/// Deletes the default route of each address family that has one. Structured output is a list only if it deletes two.
 async fn delete_default(globals: &Globals, args: &RoutesDeleteArgs) -> Result<(), CliError> {
     let of = |family: Family| RoutesDeleteArgs { network: Some(family.everything().to_string()), ..args.clone() };
     let (v4, v6) = (of(Family::V4), of(Family::V6));
