@@ -123,12 +123,23 @@ impl TwoSites {
         Ok([client, london, tokyo, server])
     }
 
-    pub fn build(mut lab: Lab, profile: Profile, seed: u64) -> Result<TwoSites> {
+    pub fn build(lab: Lab, profile: Profile, seed: u64) -> Result<TwoSites> {
+        TwoSites::build_with(lab, profile, seed, false)
+    }
+
+    /// Does [`TwoSites::build`]. `has_offloads` applies to the WAN emulator, as in [`Wan::connect_with`].
+    pub fn build_with(mut lab: Lab, profile: Profile, seed: u64, has_offloads: bool) -> Result<TwoSites> {
         let [client, london, tokyo, server] = TwoSites::lans(&mut lab)?;
         let wan_london: &[&str] = &["10.71.0.1/30", "fd71:0::1/64"];
         let wan_tokyo: &[&str] = &["10.71.0.2/30", "fd71:0::2/64"];
         let wan = if profile.rate_mbps.is_some() {
-            Some(Wan::connect((&london, wan_london), (&tokyo, wan_tokyo), profile.conditions(), seed)?)
+            Some(Wan::connect_with(
+                (&london, wan_london),
+                (&tokyo, wan_tokyo),
+                profile.conditions(),
+                seed,
+                has_offloads,
+            )?)
         } else {
             lab.veth(&london, &tokyo, wan_london, wan_tokyo)?;
             None

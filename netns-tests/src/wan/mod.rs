@@ -44,11 +44,23 @@ impl Wan {
     /// Connects two hosts with an emulated WAN link that has `conditions` in both directions. `seed` determines the
     /// link's random decisions.
     pub fn connect(a: (&Host, &[&str]), b: (&Host, &[&str]), conditions: Conditions, seed: u64) -> Result<Wan> {
-        let devices = [device(a.0, b.0, a.1)?, device(b.0, a.0, b.1)?];
+        Wan::connect_with(a, b, conditions, seed, false)
+    }
+
+    /// Does [`Wan::connect`]. If the link `has_offloads`, a batch of up to 64 KiB crosses it whole and counts as one packet.
+    /// That is the best case for every program, and lets the emulator carry several Gbit/s.
+    pub fn connect_with(
+        a: (&Host, &[&str]),
+        b: (&Host, &[&str]),
+        conditions: Conditions,
+        seed: u64,
+        has_offloads: bool,
+    ) -> Result<Wan> {
+        let devices = [device(a.0, b.0, a.1, has_offloads)?, device(b.0, a.0, b.1, has_offloads)?];
         let shared = Shared { conditions: [conditions; 2], conditions_changed: true, ..Shared::default() };
         let shared = Arc::new(Mutex::new(shared));
         let wake = Arc::new(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?);
-        let pump = Pump::new(devices, seed, shared.clone(), wake.clone());
+        let pump = Pump::new(devices, has_offloads, seed, shared.clone(), wake.clone());
         let name = format!("wan {}-{}", a.0, b.0);
         let (started, thread_id) = mpsc::channel();
         let thread = thread::Builder::new().name(name).spawn(move || {
@@ -146,9 +158,10 @@ impl fmt::Debug for Wan {
     }
 }
 
-fn device(host: &Host, peer: &Host, addresses: &[&str]) -> Result<std::fs::File> {
+fn device(host: &Host, peer: &Host, addresses: &[&str], has_offloads: bool) -> Result<std::fs::File> {
     let name = format!("wan-{peer}");
-    let file = host.run(|| tun::open(&name)).with_context(|| format!("creating device {name} in {host}"))?;
+    let open = if has_offloads { tun::open_with_offloads } else { tun::open };
+    let file = host.run(|| open(&name)).with_context(|| format!("creating device {name} in {host}"))?;
     // The device gets no link-local address, so that the link carries only the traffic that the hosts send on purpose.
     host.ip(&format!("link set {name} addrgenmode none txqueuelen {DEVICE_QUEUE_PACKETS} mtu 1500"))?;
     host.configure_device(&name, addresses)?;

@@ -18,7 +18,11 @@ const BATCH: usize = 64;
 /// The most packets that the WAN emulator can delay at once in one direction. That is enough for a delay of 600 ms at
 /// 1.3 Gbit/s with full-size packets. A packet buffer takes physical memory only after its first use.
 const MAX_IN_FLIGHT: usize = 65_536;
+/// The size of the buffer for one packet, and for one batch of a device with offloads.
 const SLOT_BYTES: usize = 1536;
+const BATCH_SLOT_BYTES: usize = 65 << 10;
+/// The most batches that the emulator can delay at once in one direction.
+const BATCHES_MAX: usize = 8192;
 const NS_PER_S: u64 = 1_000_000_000;
 
 /// The state that the `Wan` handle shares with the emulator thread.
@@ -45,9 +49,16 @@ pub(super) struct Pump {
 }
 
 impl Pump {
-    pub fn new(devices: [File; 2], seed: u64, shared: Arc<Mutex<Shared>>, wake: Arc<OwnedFd>) -> Pump {
+    pub fn new(
+        devices: [File; 2],
+        has_offloads: bool,
+        seed: u64,
+        shared: Arc<Mutex<Shared>>,
+        wake: Arc<OwnedFd>,
+    ) -> Pump {
+        let (count, size) = if has_offloads { (BATCHES_MAX, BATCH_SLOT_BYTES) } else { (MAX_IN_FLIGHT, SLOT_BYTES) };
         let lanes =
-            [Lane::new(Path::new(Conditions::default(), seed)), Lane::new(Path::new(Conditions::default(), !seed))];
+            [seed, !seed].map(|seed| Lane::new(Path::new(Conditions::default(), seed), Slots::new(count, size)));
         Pump { devices, lanes, shared, wake, start: Instant::now(), is_held: false }
     }
 
@@ -134,9 +145,9 @@ struct InFlight {
 }
 
 impl Lane {
-    fn new(path: Path) -> Lane {
+    fn new(path: Path, slots: Slots) -> Lane {
         let in_flight = BinaryHeap::with_capacity(MAX_IN_FLIGHT);
-        Lane { path, in_flight, slots: Slots::new(), sequence: 0 }
+        Lane { path, in_flight, slots, sequence: 0 }
     }
 
     fn due_ns(&self) -> Option<u64> {
@@ -206,11 +217,12 @@ impl Lane {
 struct Slots {
     memory: Vec<u8>,
     free: Vec<usize>,
+    size: usize,
 }
 
 impl Slots {
-    fn new() -> Slots {
-        Slots { memory: vec![0; (MAX_IN_FLIGHT + 1) * SLOT_BYTES], free: (0..=MAX_IN_FLIGHT).rev().collect() }
+    fn new(count: usize, size: usize) -> Slots {
+        Slots { memory: vec![0; (count + 1) * size], free: (0..=count).rev().collect(), size }
     }
 
     fn take(&mut self) -> usize {
@@ -221,7 +233,7 @@ impl Slots {
     /// free slot.
     fn copy(&mut self, slot: usize, len: usize) -> Option<usize> {
         let copy = (self.free.len() > 1).then(|| self.take())?;
-        self.memory.copy_within(slot * SLOT_BYTES..slot * SLOT_BYTES + len, copy * SLOT_BYTES);
+        self.memory.copy_within(slot * self.size..slot * self.size + len, copy * self.size);
         Some(copy)
     }
 
@@ -234,7 +246,7 @@ impl Slots {
     }
 
     fn bytes(&mut self, slot: usize) -> &mut [u8] {
-        &mut self.memory[slot * SLOT_BYTES..][..SLOT_BYTES]
+        &mut self.memory[slot * self.size..][..self.size]
     }
 }
 

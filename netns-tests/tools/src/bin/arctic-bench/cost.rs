@@ -49,7 +49,6 @@ enum Goal {
 
 struct Case {
     profile: Profile,
-    /// Whether a veth pair keeps its offloads. The WAN emulator never has any.
     has_offloads: bool,
     /// Whether the traffic is UDP in batches, as from a QUIC server, instead of one TCP download.
     is_udp: bool,
@@ -60,7 +59,7 @@ struct Case {
     goal: Goal,
 }
 
-fn cases() -> [Case; 6] {
+fn cases() -> [Case; 7] {
     use {Carrier::*, Goal::*};
     let veth = |name| Profile { name, ..Profile::CLEAN };
     let line = |name, mbps, ms| Profile { rate_mbps: Some(mbps), rtt: Duration::from_millis(ms), ..veth(name) };
@@ -75,6 +74,7 @@ fn cases() -> [Case; 6] {
     [
         case(line("home", 100, 30), "auto", Haproxy, CostAtMost(2.2)),
         case(line("gigabit", 1000, 20), "auto", Haproxy, CostAtMost(1.2)),
+        Case { has_offloads: true, ..case(line("server", 10_000, 10), "auto", Haproxy, RateAtLeast(1.0)) },
         Case { has_offloads: true, ..case(veth("kcp"), "kcp", Haproxy, CostAtMost(1.4)) },
         Case { has_offloads: true, is_udp: true, ..case(veth("udp"), "tcp", WireGuard, RateAtLeast(1.1)) },
         case(veth("bare"), "tcp", Haproxy, RateAtLeast(0.7)),
@@ -82,11 +82,17 @@ fn cases() -> [Case; 6] {
     ]
 }
 
-/// Returns the number of measurements that failed.
-pub fn run(plan: &Plan) -> Result<usize> {
+pub fn names() -> [&'static str; 7] {
+    cases().map(|case| case.profile.name)
+}
+
+/// Measures the `chosen` cases, or all if there is none. Returns the number of measurements that failed.
+pub fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
     plan.print_preamble("Each figure covers the programs of both gateways. A ratio compares Arctic with the rival.")?;
     let mut failures = 0;
-    for case in cases() {
+    for case in
+        cases().into_iter().filter(|case| chosen.is_empty() || chosen.iter().any(|name| name == case.profile.name))
+    {
         let mut verdicts = Verdicts::default();
         verdicts.attempt(case.profile.name, |verdicts| compare(&case, plan, verdicts));
         verdicts.print();
@@ -96,7 +102,7 @@ pub fn run(plan: &Plan) -> Result<usize> {
 }
 
 fn compare(case: &Case, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
-    let mut link = Link::new(case.profile, Subject::Flows);
+    let mut link = Link { has_offloads: case.has_offloads, ..Link::new(case.profile, Subject::Flows) };
     link.description += if case.has_offloads { ", with offloads" } else { ", without offloads" };
     link.description += if case.is_udp { ", UDP in batches" } else { ", one TCP download" };
     link.description.extend(case.confined_to.map(|percent| format!(", {percent} % of a core for each gateway")));

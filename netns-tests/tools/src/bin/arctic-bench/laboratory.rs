@@ -174,7 +174,7 @@ pub fn until_ready<T>(attempt: impl Fn() -> Result<T>) -> Result<()> {
 fn sites(link: &Link) -> Result<TwoSites> {
     // Any profile with a rate limit creates the WAN emulator. The caller sets the link's real conditions.
     let profile = if link.is_clean() { Profile::CLEAN } else { Profile { rtt: link.rtt(), ..Profile::CONTINENT } };
-    let sites = TwoSites::build(Lab::new("bench")?, profile, link.seed)?;
+    let sites = TwoSites::build_with(Lab::new("bench")?, profile, link.seed, link.has_offloads)?;
     for gateway in [&sites.london, &sites.tokyo] {
         gateway.sysctl("net/ipv4/tcp_congestion_control", "bbr").context("cannot enable BBR on the gateways")?;
         wait_for_links(gateway)?;

@@ -39,6 +39,8 @@ pub struct Link {
     pub subject: Subject,
     /// The seed of the emulator's random losses and delays.
     pub seed: u64,
+    /// Whether the emulator passes batches whole, like a network card with offloads.
+    pub has_offloads: bool,
 }
 
 /// The set of measurements that the benchmark runs on a WAN profile.
@@ -112,7 +114,7 @@ impl Link {
     }
 
     fn sustained(emulated: arctic_links::Link) -> Link {
-        Link { description: emulated.to_string(), emulated, subject: Subject::Sustained, seed: 1 }
+        Link { description: emulated.to_string(), emulated, subject: Subject::Sustained, seed: 1, has_offloads: false }
     }
 
     pub fn pantheon() -> Vec<Link> {
@@ -129,7 +131,7 @@ impl Link {
                 format!("{rtt} ms RTT, {percent:.2} % downstream loss, {mbps} Mbit/s, queue of {packets} packets");
             let emulated =
                 arctic_links::Link { name: name.to_owned(), down: Conditions { loss, ..up }, up, trace: None };
-            Link { emulated, description, subject: Subject::Flows, seed: 1 }
+            Link { emulated, description, subject: Subject::Flows, seed: 1, has_offloads: false }
         });
         links.into()
     }
@@ -137,7 +139,7 @@ impl Link {
     pub fn new(profile: Profile, subject: Subject) -> Link {
         let both = profile.conditions();
         let emulated = arctic_links::Link { name: profile.name.to_owned(), down: both, up: both, trace: None };
-        Link { emulated, description: profile.to_string(), subject, seed: 1 }
+        Link { emulated, description: profile.to_string(), subject, seed: 1, has_offloads: false }
     }
 
     pub fn name(&self) -> &str {

@@ -95,8 +95,8 @@ fn run(plan: &Plan) -> Result<()> {
     if let Some(faults) = plan.soak {
         return soak::run(faults, plan.seed.into());
     }
-    let failures = if plan.cost {
-        cost::run(plan)?
+    let failures = if let Some(chosen) = &plan.cost {
+        cost::run(chosen, plan)?
     } else if let Some(count) = plan.waits {
         waits::run(count, plan)?
     } else if let Some(traces) = &plan.uplinks {
