@@ -5,7 +5,7 @@ use crate::platform::{Bound, SimulatedSocket};
 use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
 use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
 use arctic_transport::{
-    coalescing::{COALESCE_DELAY, Coalescing, can_wait},
+    coalescing::{Coalescing, UNTIL_TICK, affordable_ticks},
     packet::BASE_MTU_BYTES,
     session::Transmit,
 };
@@ -176,12 +176,12 @@ impl Sessions {
         let (mut buffers, mut coalescing) = (Buffers::default(), Coalescing::default());
         loop {
             let (received, has_more) = self.read(&socket, LocalPort::Main, &mut buffers);
-            let coalesces = coalescing.fetched(self.now(), received, || self.all_can_wait());
-            let is_watched = socket.watch(!coalesces).is_ok() && !coalesces;
+            let delay = coalescing.fetched(self.now(), received, || self.affordable_ticks());
+            let is_watched = socket.watch(delay.is_none()).is_ok() && delay.is_none();
             if has_more {
                 yield_now().await;
             } else if !is_watched || socket.readable().await.is_err() {
-                sleep(COALESCE_DELAY).await;
+                sleep(delay.unwrap_or(UNTIL_TICK)).await;
             }
         }
     }
@@ -200,17 +200,17 @@ impl Sessions {
         (received, true)
     }
 
-    /// Returns whether some session carries something, and every such session can afford receive coalescing.
-    fn all_can_wait(&self) -> bool {
+    /// Returns the least [`affordable_ticks`] of the sessions that carry something, or 0 if none does.
+    fn affordable_ticks(&self) -> u32 {
         let now = self.now();
-        let verdicts = self.drivers().into_iter().filter_map(|driver| {
+        let ticks = self.drivers().into_iter().filter_map(|driver| {
             driver.with_session(|session| {
                 let is_used =
                     session.streams.count() > 0 || session.last_data().is_some_and(|at| now < at + IN_USE_FOR);
-                is_used.then(|| can_wait(session.shortest_round_trip(), session.keeps_queue_short()))
+                is_used.then(|| affordable_ticks(session.shortest_round_trip(), session.keeps_queue_short()))
             })?
         });
-        verdicts.min() == Some(true)
+        ticks.min().unwrap_or(0)
     }
 
     pub(super) fn open_spare(self: &Arc<Self>, port: LocalPort) -> Option<Arc<Socket>> {

@@ -16,7 +16,7 @@ use crate::{
 use arctic_core::model::Mono;
 use arctic_transport::{
     Way,
-    coalescing::{COALESCE_DELAY, Coalescing, can_wait},
+    coalescing::{Coalescing, UNTIL_TICK, affordable_ticks},
 };
 use std::{net::SocketAddr, pin::pin, sync::Arc};
 use tokio::{task::yield_now, time::sleep_until};
@@ -77,9 +77,10 @@ impl Driver {
             let Self { shared, socket, .. } = self;
             let now = shared.now();
             // This protocol does not know about calls, so it assumes that there is one.
-            let all_can_wait = || shared.lock().endpoint.shortest_round_trip().is_some_and(|rtt| can_wait(rtt, true));
-            let coalesces = coalescing.fetched(now, received, all_can_wait);
-            let next_poll = (!socket.watch(!coalesces)).then_some(now + COALESCE_DELAY);
+            let affordable =
+                || shared.lock().endpoint.shortest_round_trip().map_or(0, |rtt| affordable_ticks(rtt, true));
+            let delay = coalescing.fetched(now, received, affordable);
+            let next_poll = (!socket.watch(delay.is_none())).then(|| now + delay.unwrap_or(UNTIL_TICK));
             if has_more {
                 // Let the tasks of the streams run. A timer would wait for the next tick instead.
                 yield_now().await;
