@@ -28,7 +28,7 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
                 let at = [service.source, service.target].iter().find_map(|end| silent.get_key_value(end));
                 let message = |(peer, at)| match over_tcp.contains(peer) {
                     true => format!("no response from {at}/udp, so datagrams go over TCP, which is slower"),
-                    false => format!("no response from {at}/udp, so UDP and ICMP are being dropped"),
+                    false => format!("no response from {at}/udp, so the service cannot carry UDP and ICMP"),
                 };
                 let skipped = at.map(|at| Skipped::failed(PEER_UNREACHABLE, message(at)));
                 compiled.skipped.extend(skipped.map(|skipped| ((*id, Reconciler::Iptun), skipped)));

@@ -578,7 +578,7 @@ fn an_unreachable_tunnel_peer_is_reported_with_address_and_port() {
     assert!(compiled.skipped[&(silent.id, Reconciler::Iptun)].message.contains("so datagrams go over TCP"));
     iptun::complete(&mut compiled, &desired, &state([].into()));
     let skipped = compiled.skipped.get(&(silent.id, Reconciler::Iptun)).unwrap();
-    assert_eq!(skipped.message, "no response from 192.0.2.2:51840/udp, so UDP and ICMP are being dropped");
+    assert_eq!(skipped.message, "no response from 192.0.2.2:51840/udp, so the service cannot carry UDP and ICMP");
     assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
 }
 
