@@ -464,16 +464,16 @@ fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
     let (readme, benchmarks) = (read("README.md").replace('\n', " "), read("docs/benchmarks.md"));
     // Returns the n-th number of a cell, rounded, from the first table that has a row for the link.
     let figure = |link: &str, column: &str, n: usize| {
-        let start = format!("| `{link}` |");
+        let start = if link.starts_with("HTTP") { format!("| {link} |") } else { format!("| `{link}` |") };
         let table = benchmarks.split("\n\n").find(|table| table.contains(&start)).unwrap();
         let row = table.lines().find(|row| row.starts_with(&start)).unwrap();
         let (_, cell) = table.split('|').zip(row.split('|')).find(|(title, _)| title.trim() == column).unwrap();
-        cell.split(['·', '/']).nth(n).unwrap().trim().parse::<f64>().unwrap().round()
+        cell.split(['·', '/']).nth(n).unwrap().trim_matches([' ', 's', '\\', '*']).parse::<f64>().unwrap().round()
     };
     let download = |link| ["direct cubic", "direct bbr", "arctic auto"].map(|column| figure(link, column, 0));
     let [cubic, bbr, arctic] = download("ocean");
     let mut claims = vec![
-        format!("**{} ms to a call through Arctic**", figure("dsl", "arctic", 1)),
+        format!("**{} ms to a call through Arctic**", figure("dsl", "arctic auto", 1)),
         format!(" {} ms without it", figure("dsl", "direct cubic", 1)),
         format!("**{arctic} Mbit/s through Arctic**"),
         format!(" {cubic} Mbit/s with CUBIC"),
@@ -487,6 +487,11 @@ fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
     ] {
         let [cubic, bbr, arctic] = download(link);
         claims.push(format!("| {name} | {cubic} % | {bbr} % | {arctic} % |"));
+    }
+    for name in ["HTTPS", "HTTP/3 from Caddy", "HTTPS inside WireGuard"] {
+        let [plain, arctic, ideal] =
+            ["Plain routing", "Arctic", "Plain routing without loss"].map(|column| figure(name, column, 0));
+        claims.push(format!("| {name} | {plain} s | {arctic} s | {ideal} s |"));
     }
     claims.retain(|claim| !readme.contains(claim));
     assert!(claims.is_empty(), "README.md does not say {claims:#?}");

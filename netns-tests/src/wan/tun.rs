@@ -19,7 +19,11 @@ pub fn open_with_offloads(name: &str) -> io::Result<File> {
     let file = open_with(name, libc::IFF_VNET_HDR)?;
     // SAFETY: TUNSETOFFLOAD takes an integer rather than a pointer, and the descriptor is open.
     let status = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(OFFLOADS)) };
-    if status < 0 { Err(io::Error::last_os_error()) } else { Ok(file) }
+    if status < 0 {
+        let cause = io::Error::last_os_error();
+        return Err(io::Error::other(format!("cannot enable offloads, which need Linux 6.2 or later: {cause}")));
+    }
+    Ok(file)
 }
 
 fn open_with(name: &str, flags: libc::c_int) -> io::Result<File> {
