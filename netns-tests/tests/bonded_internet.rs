@@ -117,6 +117,8 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
     router.sh(r#"nft 'add rule inet firewall forward iifname to-guest oifname "arctic-tun*" accept'"#).unwrap();
     wait_for_source(&house.guest, WEB, SERVER);
     wait_for_findings(&house.router, &[]);
+    router.sh(r#"nft 'insert rule inet firewall forward iifname to-guest oifname "arctic-tun*" drop'"#).unwrap();
+    wait_for_source(&house.guest, WEB, LINES[0]);
 }
 
 #[test]

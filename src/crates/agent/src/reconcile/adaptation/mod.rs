@@ -53,7 +53,7 @@ pub(super) struct Surroundings {
 /// The parts of the desired state that decide which [`Surroundings`] matter.
 #[derive(Default)]
 pub(super) struct SurroundingsQuery {
-    has_default_routes: bool,
+    pub has_default_routes: bool,
     uplinks: Vec<String>,
     public_addresses: BTreeSet<IpAddr>,
 }

@@ -121,6 +121,8 @@ pub struct Reconcile<S> {
     asks_firewall: bool,
     query: SurroundingsQuery,
     surroundings: Surroundings,
+    /// The number of changes that other programs had made to their firewall rules when the last pass began.
+    firewall_changes: u64,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
@@ -201,6 +203,7 @@ impl<S: Source> Reconcile<S> {
             asks_firewall: false,
             query: SurroundingsQuery::default(),
             surroundings: Surroundings::default(),
+            firewall_changes: 0,
             exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
             plain_flows: PlainFlows::default(),
@@ -299,6 +302,9 @@ impl<S: Source> Reconcile<S> {
                     let is_fed = self.feed_liveness().await.is_ok();
                     if self.recover_from_stall(due_liveness) || !is_fed || !self.fits().await {
                         next_pass = Instant::now();
+                    } else if self.query.has_default_routes && self.count_firewall_changes() != self.firewall_changes {
+                        // The firewall decides which networks a route for everything captures.
+                        next_pass = next_pass.min(self.repairing_pass(&engines, Ok(None), Rewrite::IfChanged).await);
                     }
                     self.hold_settings().await;
                     self.delete_stale_bindings().await;
@@ -517,10 +523,15 @@ impl<S: Source> Reconcile<S> {
     /// Reads the host's routes, rules and addresses that `desired` depends on. After an error, the previous values stay in use.
     async fn look_around(&mut self, desired: &Desired) {
         self.query = SurroundingsQuery::of(desired);
+        self.firewall_changes = self.count_firewall_changes();
         match Surroundings::read(&*self.kernel, &self.query).await {
             Ok(found) => self.surroundings = found,
             Err(e) => self.reports.firewall.warn(&e.to_string()),
         }
+    }
+
+    fn count_firewall_changes(&self) -> u64 {
+        self.kernel.leak_control().map_or(0, |control| *control.observer().firewall_changes().borrow())
     }
 
     /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.
