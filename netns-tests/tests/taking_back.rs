@@ -130,6 +130,10 @@ fn a_pause_outlasts_a_restart_and_keeps_fail_closed_traffic_closed() {
     let service = services[0]["name"].as_str().unwrap();
     office.cli.ok(&["services", "pause", service]).unwrap();
     assert!(branch.cli.run(&["up"]).unwrap().stderr.contains("stays paused"));
+    for list in [&["routes", "list"][..], &["routes", "list", "--service", service]] {
+        let routes = branch.cli.ok(list).unwrap();
+        assert!(routes.contains("10.71.1.0/24 paused") && routes.matches("paused").count() == 1, "{routes}");
+    }
     assert_eq!(seen(branch).unwrap(), plain);
     branch.cli.ok(&["services", "resume", service]).unwrap();
     assert_eq!(seen(branch).unwrap(), carried);

@@ -31,6 +31,8 @@ use via::ViaService;
 const SERVICE_ID: &str = "service_id";
 /// The JSON key under which the CLI adds the service's name to each route when it lists the routes of all services.
 const SERVICE_NAME: &str = "service_name";
+/// The JSON key with which the CLI marks the routes of a paused service.
+const PAUSED: &str = key!(Service.paused);
 
 /// The columns of a route table. The fifth and the sixth describe the route's service.
 const COLUMNS: [Column<Route>; 7] = [
@@ -40,7 +42,8 @@ const COLUMNS: [Column<Route>; 7] = [
     Column::new("DEST-CIDR", key!(Route.dest_cidr), |route, _, _| {
         let class = route.class.as_ref().map(|class| format!(" class {class}"));
         let direct = if route.direct == Some(true) { " direct" } else { "" };
-        with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default() + direct
+        let paused = if route.json[PAUSED] == true { " paused" } else { "" };
+        with_ports(or_else(&route.dest_cidr, "any"), &route.ports) + &class.unwrap_or_default() + direct + paused
     }),
     Column::new("SERVICE", SERVICE_NAME, cell_plain),
     Column::wide("SERVICE-ID", SERVICE_ID, cell_plain),
@@ -77,8 +80,16 @@ async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>,
 
 async fn list(session: CliSession, service: &str) -> Result<(), CliError> {
     let id = session.service_id(service).await?;
-    let routes = routes_of(&session, &id).await?;
+    let mut routes = routes_of(&session, &id).await?;
+    let service: Service = session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?;
+    routes.iter_mut().for_each(|route| note_pause(route, &service));
     print_routes(session, &ROUTE, routes)
+}
+
+fn note_pause(route: &mut Route, service: &Service) {
+    if service.paused == Some(true) {
+        route.json[PAUSED] = json!(true);
+    }
 }
 
 /// Prints a list of routes. A table has the column `YIELDS` if it holds a route for everything.
@@ -97,6 +108,7 @@ async fn list_all(session: CliSession) -> Result<(), CliError> {
         for mut route in service.routes.take().unwrap_or_default() {
             route.json[SERVICE_ID] = json!(service.id);
             route.json[SERVICE_NAME] = json!(service.name);
+            note_pause(&mut route, &service);
             let rank = compile(&service, &route);
             all.push((rank, route));
         }
