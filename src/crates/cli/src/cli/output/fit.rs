@@ -10,6 +10,10 @@ pub fn fit(text: &str, width: Option<usize>) -> String {
     text.split('\n').map(|line| fit_line(line, width)).collect::<Vec<_>>().join("\n")
 }
 
+pub fn fits(text: &str, width: Option<usize>) -> bool {
+    width.is_none_or(|width| text.lines().all(|line| columns(line) <= width))
+}
+
 fn columns(text: &str) -> usize {
     text.chars().count()
 }

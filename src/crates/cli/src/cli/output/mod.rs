@@ -12,6 +12,7 @@ use super::{args::Format, errors::CliError};
 use arctic_agent::api::responses::Response;
 use arctic_core::model::same_name;
 use comfy_table::{Table, presets};
+use fit::fits;
 use serde::Serialize;
 use serde_json::{Value, json};
 use std::{cmp::Ordering, collections::BTreeSet};
@@ -112,7 +113,7 @@ pub fn render_one<T: Response>(noun: &Noun<T>, mut item: T, view: &View) -> Resu
     fill_absent(item.json_mut(), noun.keys);
     match view.format {
         Format::Table | Format::Wide | Format::Dot | Format::Mermaid => {
-            Ok(fit::fit(&record(noun.keys, item.json()), view.width))
+            Ok(fit::fit(&record(noun.keys, item.json(), view.width), view.width))
         }
         Format::Json => Ok(pretty(item.json())),
         Format::Yaml => yaml(item.json()),
@@ -147,9 +148,8 @@ fn table<T>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     let headings: Vec<&str> = if view.headers { columns.iter().map(|c| c.heading).collect() } else { Vec::new() };
     let row = |item: &T| columns.iter().map(|c| (c.cell)(item, c.key, view)).collect();
     let mut rows: Vec<Vec<String>> = items.iter().map(row).collect();
-    let fits = |text: &str| view.width.is_none_or(|width| text.lines().all(|line| line.chars().count() <= width));
     let text = lines(&headings, &rows);
-    if fits(&text) {
+    if fits(&text, view.width) {
         return text;
     }
     let has_ids = rows.iter().all(|row| is_id(&row[0]));
@@ -157,7 +157,8 @@ fn table<T>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     let text = lines(&headings, &rows);
     // Every command accepts a name in place of an id, so the ids give way next, unless two rows have the same name.
     let has_names = || BTreeSet::from_iter(rows.iter().map(|row| &row[1])).len() == rows.len();
-    if fits(&text) || !(has_ids && view.columns.is_empty() && headings.get(1) == Some(&"NAME") && has_names()) {
+    let can_omit_ids = || has_ids && view.columns.is_empty() && headings.get(1) == Some(&"NAME") && has_names();
+    if fits(&text, view.width) || !can_omit_ids() {
         return fit::fit(&text, view.width);
     }
     rows.iter_mut().for_each(|row| drop(row.remove(0)));
@@ -232,8 +233,10 @@ fn without_terminal_codes(field: &str) -> String {
 /// columns follow these.
 const NESTED_FIRST: [&str; 8] =
     ["id", "priority", "source_cidr", "dest_cidr", "reconciler", "status", "reason", "message"];
+/// The columns that a nested table omits if it is too wide for the terminal.
+const NESTED_OPTIONAL: [&str; 4] = ["at", "observed_version", "created_at", "version"];
 
-fn record(keys: &[&str], item: &Value) -> String {
+fn record(keys: &[&str], item: &Value, width: Option<usize>) -> String {
     let (nested, flat): (Vec<_>, Vec<_>) = ordered(keys, item).into_iter().partition(|(_, v)| is_list_of_objects(v));
     let mut out = labelled(flat.into_iter().map(|(k, v)| (k, words(v))));
     for (key, value) in nested {
@@ -245,15 +248,21 @@ fn record(keys: &[&str], item: &Value) -> String {
             }
         }
         columns.sort_by_key(|c| NESTED_FIRST.iter().position(|first| first == c).unwrap_or(usize::MAX));
-        let headings: Vec<String> = columns.iter().map(|c| c.to_uppercase().replace('_', "-")).collect();
-        let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
-        let rows: Vec<Vec<String>> = list.iter().map(|o| columns.iter().map(|c| words(&o[*c])).collect()).collect();
-        out.push_str(&format!("\n{key}\n"));
-        for line in lines(&headings, &rows).lines() {
-            out.push_str(&format!("  {line}\n"));
+        let mut table = nested_table(&columns, list);
+        if !fits(&table, width) {
+            columns.retain(|column| !NESTED_OPTIONAL.contains(column));
+            table = nested_table(&columns, list);
         }
+        out.push_str(&format!("\n{key}\n{table}"));
     }
     out
+}
+
+fn nested_table(columns: &[&str], list: &[Value]) -> String {
+    let headings: Vec<String> = columns.iter().map(|c| c.to_uppercase().replace('_', "-")).collect();
+    let headings: Vec<&str> = headings.iter().map(String::as_str).collect();
+    let rows: Vec<Vec<String>> = list.iter().map(|o| columns.iter().map(|c| words(&o[*c])).collect()).collect();
+    lines(&headings, &rows).lines().map(|line| format!("  {line}\n")).collect()
 }
 
 fn is_list_of_objects(value: &Value) -> bool {
@@ -454,6 +463,19 @@ mod tests {
         }
         let tables = [tables(&PEER, &peers), tables(&SERVICE, &services)];
         insta::assert_snapshot!(tables.join("\n"));
+    }
+
+    #[test]
+    fn a_nested_table_that_is_too_wide_omits_its_times_and_versions() {
+        let condition = json!({"reason": "APPLIED", "message": "the TCP proxy carries this service",
+            "at": "2027-01-02T07:34:50.342Z", "observed_version": 9});
+        let item = json!({ "conditions": [condition] });
+        let shown = |width| render_one(&OBJECT, item.clone(), &View { width, ..view(Format::Table) }).unwrap();
+        assert_eq!(
+            shown(Some(80)),
+            "\nconditions\n  REASON   MESSAGE\n  APPLIED  the TCP proxy carries this service\n"
+        );
+        assert!([None, Some(100)].map(shown).iter().all(|text| text.ends_with("50.342Z  9\n")));
     }
 
     #[test]
