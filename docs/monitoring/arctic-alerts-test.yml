@@ -118,8 +118,8 @@ tests:
   - name: ArcticPathLosesPackets
     interval: 1m
     input_series:
-      - { series: 'arctic_peer_loss_ratio{instance="faulty"}', values: 0.15x30 }
-      - { series: 'arctic_peer_loss_ratio{instance="sound"}', values: 0.042x28 0.5x1 }
+      - { series: 'arctic_peer_loss_ratio{instance="faulty"}', values: 0.25x30 }
+      - { series: 'arctic_peer_loss_ratio{instance="sound"}', values: 0.15x28 0.5x1 }
     promql_expr_test:
       - expr: count by (instance) (ALERTS{alertname="ArcticPathLosesPackets",alertstate="firing"})
         eval_time: 30m

@@ -85,7 +85,7 @@ groups:
           fix: arctic uplinks update --help
       - alert: ArcticPathLosesPackets
         # Arctic repairs lighter loss. `arctic doctor` reports it if it slows a service on the transport tcp.
-        expr: arctic_peer_loss_ratio > 0.1
+        expr: arctic_peer_loss_ratio > 0.2
         for: 5m
         labels: { severity: warning }
         annotations:
