@@ -518,8 +518,11 @@ fn an_agent_that_leaves_its_cluster_cleans_up_and_restarts_unbootstrapped() {
     assert_eq!(std::fs::read(london.settings().data_dir().join("peer.key")).unwrap(), key);
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::CLIENT);
 
-    // The credentials that london issued are no longer valid, but the operator still has access.
-    let at_tokyo = |arguments: &[&str]| operator.json::<serde_json::Value>(arguments).unwrap();
+    // The credentials that london issued are no longer valid, but the operator still has access to a member that they name.
+    assert_ne!(operator.run(&["peers", "list"]).unwrap().exit, 0);
+    let tokyo = format!("http://{}:{API_PORT}", topology::TOKYO_WAN);
+    let at_tokyo =
+        |arguments: &[&str]| operator.json::<serde_json::Value>(&[arguments, &["--url", &tokyo]].concat()).unwrap();
     wait("tokyo knows that london left", DEADLINE, || {
         let (peers, listed) = (at_tokyo(&["peers", "list"]), at_tokyo(&["services", "list"]));
         ensure!(peers.as_array().is_some_and(|all| all.len() == 1), "{peers}");

@@ -212,6 +212,8 @@ fn the_advised_rules_admit_only_the_lan_and_leave_block_rules_in_force() {
         let found = check(operator, "fw.forward_drop");
         assert_eq!(found["status"], "fail", "{rules}");
         london.sh(&found["fix"].as_str().unwrap().replace("iptables ", "iptables-nft ")).unwrap();
+        // This also reads the counters, so the agent knows that the following packets pass under the new rules.
+        assert_eq!(check(operator, "fw.forward_drop")["status"], "pass", "after {found}");
         assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
         ask_udp(client, at(SERVER, DNS), b"who asks", DEADLINE).unwrap();
         assert!(seen_from_within(client, at(SERVER_DIRECT, MIRROR_PORT), DROPPED).is_err(), "{found}");

@@ -330,10 +330,15 @@ fn a_connection_is_reset_and_not_sent_in_clear_when_its_route_changes_or_goes() 
     require!(PRODUCT);
     let sites = Sites::with_packets("packets-change", &[]);
     let cli = &sites.branch.cli;
-    // Without any service for packets, the rules are those of an earlier release.
+    // Without any service for packets, no rule knows their conntrack label, as in an earlier release.
+    let knows_label = || {
+        let rules = sites.branch.gateway.sh("nft list ruleset").unwrap();
+        rules.contains("ct label 97") || rules.contains("ct label set 97")
+    };
+    assert!(knows_label());
     let stream = sites.connect();
     cli.ok(&["services", "update", SERVICE, "--no-tcp-as-packets", "--wait"]).unwrap();
-    assert!(!sites.branch.gateway.sh("nft list ruleset").unwrap().contains("ct label"));
+    assert!(!knows_label());
     assert_is_reset(&sites, stream);
 
     // A connection of the proxy stays there.
@@ -386,6 +391,10 @@ fn a_fail_closed_route_sends_nothing_in_clear_and_its_connections_outlast_restar
     let mut restarted = vec![];
     for (agent, gateway) in [(branch.agent, &branch.gateway), (office.agent, &office.gateway)] {
         let settings = agent.settings().clone();
+        // A stopped target has no NAT rules, so its kernel would respond to a retransmission of the server with a reset.
+        eventually("the server has no data in flight", DEADLINE, || {
+            !office.host.sh(&format!("ss -tni state established sport {ECHO_PORT}")).unwrap().contains("unacked")
+        });
         agent.stop().unwrap();
         stream.write_all(b"?").unwrap();
         assert!(seen_from_within(&branch.host, at(address(1, 2), MIRROR_PORT), SHORT).is_err());
