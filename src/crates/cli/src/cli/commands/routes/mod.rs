@@ -86,8 +86,9 @@ async fn list(session: CliSession, service: &str) -> Result<(), CliError> {
     print_routes(session, &ROUTE, routes)
 }
 
+/// Marks a route of a paused service, unless it is a direct route, which stays in force.
 fn note_pause(route: &mut Route, service: &Service) {
-    if service.paused == Some(true) {
+    if service.paused == Some(true) && route.direct != Some(true) {
         route.json[PAUSED] = json!(true);
     }
 }
