@@ -2,6 +2,7 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
+use std::time::Instant;
 
 use netns_tests::agent::{Agent, Cli};
 use netns_tests::deadline::take_priority;
@@ -114,11 +115,13 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
 
     wait_for_source(&house.guest, WEB, LINES[0]);
     wait_for_findings(&house.router, &["route.firewall"]);
+    let opened = Instant::now();
     router.sh(r#"nft 'add rule inet firewall forward iifname to-guest oifname "arctic-tun*" accept'"#).unwrap();
     wait_for_source(&house.guest, WEB, SERVER);
     wait_for_findings(&house.router, &[]);
     router.sh(r#"nft 'insert rule inet firewall forward iifname to-guest oifname "arctic-tun*" drop'"#).unwrap();
     wait_for_source(&house.guest, WEB, LINES[0]);
+    assert!(opened.elapsed() < DEADLINE, "each change has waited for the full pass that runs once a minute");
 }
 
 #[test]
