@@ -115,6 +115,7 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
 
     wait_for_source(&house.guest, WEB, LINES[0]);
     wait_for_findings(&house.router, &["route.firewall"]);
+    #[allow(clippy::disallowed_methods, reason = "this test runs on the real clock")]
     let opened = Instant::now();
     router.sh(r#"nft 'add rule inet firewall forward iifname to-guest oifname "arctic-tun*" accept'"#).unwrap();
     wait_for_source(&house.guest, WEB, SERVER);
