@@ -348,6 +348,18 @@ def check_problem_of_another_host(browser, world, credential):
     print("the overview opens with history, and leads to another host's dead uplink")
 
 
+def check_pause(browser, world, credential):
+    visitor = Visitor(browser)
+    health = visitor.page.locator(".health")
+    world.cli("london", "services", "pause", "london-to-tokyo")
+    visitor.sign_in(*credential)
+    expect(health).to_contain_text("london-to-tokyo is paused.")
+    world.cli("london", "services", "resume", "london-to-tokyo")
+    expect(health).not_to_contain_text("paused")
+    visitor.finish()
+    print("the overview names a paused service")
+
+
 def day_with_a_bad_night():
     """Returns 24 hours of a peer's history, of which two have loss and delay."""
     return [
@@ -745,6 +757,7 @@ def main():
                 check_every_page(browser, credential, viewport, scheme, options.shots)
                 for sites in (4, 5, 50):
                     check_many_sites(browser, world, credential, (viewport, scheme), sites, options.shots)
+            check_pause(browser, world, credential)
             check_problem_of_another_host(browser, world, credential)
             check_reload_and_sign_out(browser, credential)
             check_sign_in_link(browser, world)

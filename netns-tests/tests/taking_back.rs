@@ -130,6 +130,8 @@ fn a_pause_outlasts_a_restart_and_keeps_fail_closed_traffic_closed() {
     let service = services[0]["name"].as_str().unwrap();
     office.cli.ok(&["services", "pause", service]).unwrap();
     assert!(branch.cli.run(&["up"]).unwrap().stderr.contains("stays paused"));
+    let conditions = branch.cli.json::<Value>(&["services", "get", service]).unwrap()["conditions"].take();
+    assert_eq!(Vec::from_iter(conditions.as_array().unwrap().iter().map(|one| &one["reason"])), ["PAUSED"; 3]);
     for list in [&["routes", "list"][..], &["routes", "list", "--service", service]] {
         let routes = branch.cli.ok(list).unwrap();
         assert!(routes.contains("10.71.1.0/24 paused") && routes.matches("paused").count() == 1, "{routes}");

@@ -319,7 +319,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     // The engines keep a paused service that does not fail closed, so that its open connections can finish. Only its routes go.
     carried.retain(|service| {
         let Some(paused) = pause_of(desired, service) else { return true };
-        skipped.extend([Reconciler::Firewall, Reconciler::Tproxy].map(|by| ((service.id, by), paused.clone())));
+        let reconcilers = [Reconciler::Firewall, Reconciler::Tproxy, Reconciler::Iptun];
+        skipped.extend(reconcilers.map(|by| ((service.id, by), paused.clone())));
         false
     });
     let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();

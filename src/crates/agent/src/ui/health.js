@@ -133,16 +133,19 @@ export function headline(cluster, found = issues(cluster)) {
         return { level: "warn", text: `${names(troubled)} ${troubled.length === 1 ? "needs" : "need"} attention.` };
     }
     const members = peers.filter((peer) => peer.is_local || peer.status === "healthy").length;
+    const paused = services.filter((service) => service.paused).map((service) => service.name);
+    const running = services.length - paused.length;
+    const pause = paused.length ? ` ${names(paused)} ${paused.length === 1 ? "is" : "are"} paused.` : "";
     const subject = [
         { 1: "The only peer", 2: "Both peers" }[members] ?? `All ${members} peers`,
-        services.length > 0 && count(services.length, "service"),
+        running > 0 && count(running, "service"),
     ]
         .filter(Boolean)
         .join(" and ");
-    const verb = members === 1 && !services.length ? "is" : "are";
+    const verb = members === 1 && !running ? "is" : "are";
     return {
         level: found.length ? "warn" : "ok",
-        text: `${subject} ${verb} healthy${found.length ? `, but ${needAttention(found.length)}` : ""}.`,
+        text: `${subject} ${verb} healthy${found.length ? `, but ${needAttention(found.length)}` : ""}.${pause}`,
     };
 }
 
