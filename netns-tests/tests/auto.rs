@@ -106,6 +106,7 @@ mod slow {
     #[test]
     fn a_processor_that_limits_kcp_on_a_clean_path_gives_new_flows_tcp() {
         require!(PRODUCT);
+        take_priority();
         let world = World::new("auto-processor", Profile { rate_mbps: Some(10_000), ..FAR });
         let (operator, client) = (&world.cluster.operator, &world.sites.client);
         operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
