@@ -316,3 +316,19 @@ fn the_rule_for_offloaded_flows_outlasts_the_device() {
     });
     assert!(!has_lost_rule);
 }
+
+/// The agent can find such a device while it replaces its own: that of a draining process, or its next one.
+#[test]
+fn datagrams_stay_captured_while_the_host_has_only_a_device_that_is_not_ready() {
+    require!(PRODUCT);
+    let world = carrying("unready", "");
+    let TwoSites { client, london, .. } = &world.sites;
+    london.sh("ip link add arctic-tun9 type veth && ip link set arctic-tun9 up && ip link delete arctic-tun0").unwrap();
+    let mut has_captured_only_tcp = false;
+    wait("the agent has a new device", DEADLINE, || {
+        has_captured_only_tcp |= london.sh("nft list table inet arctic_iptun")?.contains("capture only TCP");
+        london.ip("link show arctic-tun0").map(drop)
+    });
+    assert!(!has_captured_only_tcp);
+    wait("datagrams are carried again", DEADLINE, || ask_udp(client, at(SERVER, DNS), b"secret", SHORT).map(drop));
+}

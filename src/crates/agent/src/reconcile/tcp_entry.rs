@@ -12,9 +12,13 @@ use arctic_host::{
 };
 
 /// Returns the tunnel's device. It also exists while the tunnel has failed only because its UDP port is taken.
-pub(super) async fn device(kernel: &dyn Kernel, tunnel: &TunnelState) -> Option<Tunnel> {
+///
+/// A tunnel that `was_ready` has its port, so it has failed by losing its device. Any device that the host has now is that of
+/// another process, or is not ready yet. Rules for such a device would capture only TCP, and datagrams would leave unencrypted.
+pub(super) async fn device(kernel: &dyn Kernel, tunnel: &TunnelState, was_ready: bool) -> Option<Tunnel> {
     match tunnel {
         TunnelState::Off => None,
+        TunnelState::Failed(_) if was_ready => None,
         TunnelState::Ready { device, index, .. } => Some(Tunnel { device: device.clone(), index: *index }),
         TunnelState::Failed(_) => {
             let mut links = kernel.read_host().await.ok()?.links.into_iter();

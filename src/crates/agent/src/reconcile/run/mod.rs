@@ -130,6 +130,8 @@ pub struct Reconcile<S> {
     /// Counts the TCP connections that were ended because they had escaped the rules.
     escaped: Arc<AtomicU64>,
     tunnel: IpTunnel,
+    /// Whether a pass has found the IP tunnel ready since the engines started.
+    was_tunnel_ready: bool,
     reports: Reports,
     failures_in_a_row: u32,
     /// When a pass last rewrote the tables while no drift was known. That may have repaired another program's change before its
@@ -209,6 +211,7 @@ impl<S: Source> Reconcile<S> {
             plain_flows: PlainFlows::default(),
             escaped: Arc::default(),
             tunnel: IpTunnel::default(),
+            was_tunnel_ready: false,
             reports: Reports {
                 network: Report::new(Reconciler::Network),
                 firewall: Report::new(Reconciler::Firewall),

@@ -84,7 +84,12 @@ impl<S: Source> Reconcile<S> {
             without_engines(&mut compiled, reason);
         }
         let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
-        let device = tcp_entry::device(&*self.kernel, &tunnel_state).await;
+        self.was_tunnel_ready = match tunnel_state {
+            TunnelState::Off => false,
+            TunnelState::Ready { .. } => true,
+            TunnelState::Failed(_) => self.was_tunnel_ready,
+        };
+        let device = tcp_entry::device(&*self.kernel, &tunnel_state, self.was_tunnel_ready).await;
         if let Some(capture) = &self.capture {
             let (mask, was_member) = (self.settings.mask, self.settings.awaits_engines);
             let host = Situation {
