@@ -18,7 +18,8 @@ fn state(host: &Host, interface: &str) -> String {
     let settings: String = settings.split(' ').map(|key| format!("cat /proc/sys/net/{key} 2>/dev/null;")).collect();
     let links = format!("ip -o -d link show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //; s/qdisc.*group/group/'");
     host.sh(&format!(
-        "nft -s list ruleset | sed 's/ expires [0-9a-z]*//; /set vouched/,/^\t}}/{{/ [.] 0x/d}}; /set judged/,/^\t}}/{{/ [.] [0-9]/d}}'
+        "nft -s list ruleset | sed 's/ expires [0-9a-z]*//; /set vouched/,/^\t}}/{{/ [.] 0x/d}}; /set judged/,/^\t}}/{{/ [.] [0-9]/d}}' |
+           sed '/map clients/,/^\t}}/{{/ : [0-9a-f]*[.:]/d}}'
          for family in -4 -6; do ip $family rule | sort; for table in 610 611; do ip $family route show table $table; done; done
          {settings} {links}; ip -o address show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80
          ip -o address show dev arctic-tun0 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80; true"
