@@ -322,13 +322,17 @@ fn the_rule_for_offloaded_flows_outlasts_the_device() {
 fn datagrams_stay_captured_while_the_host_has_only_a_device_that_is_not_ready() {
     require!(PRODUCT);
     let world = carrying("unready", "");
-    let TwoSites { client, london, .. } = &world.sites;
+    let TwoSites { client, london, tokyo, .. } = &world.sites;
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
+    let socket = client.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
     london.sh("ip link add arctic-tun9 type veth && ip link set arctic-tun9 up && ip link delete arctic-tun0").unwrap();
     let mut has_captured_only_tcp = false;
     wait("the agent has a new device", DEADLINE, || {
+        socket.send_to(b"secret", at(SERVER, DNS))?;
         has_captured_only_tcp |= london.sh("nft list table inet arctic_iptun")?.contains("capture only TCP");
         london.ip("link show arctic-tun0").map(drop)
     });
+    world.wait_until_carried(DEADLINE);
+    assert_eq!(plaintext.packets(), 0);
     assert!(!has_captured_only_tcp);
-    wait("datagrams are carried again", DEADLINE, || ask_udp(client, at(SERVER, DNS), b"secret", SHORT).map(drop));
 }
