@@ -2,7 +2,7 @@
 //! is interrupted at each step.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
+use std::io::{self, BufRead, BufReader, PipeReader, PipeWriter, Read, Write};
 use std::net::IpAddr;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -16,6 +16,7 @@ use netns_tests::lab::{Host, Lab};
 use netns_tests::topology::ThreeSites;
 use netns_tests::vendor::{Grant, Vendor};
 use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
+use rustix::io::ioctl_fionbio;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 
@@ -392,6 +393,17 @@ fn a_service_moves_with_room_in_the_license_and_without_and_is_never_deleted_fir
 mod slow {
     use super::*;
 
+    /// Returns a pipe that is filled with spaces, except for `free_bytes`.
+    fn pipe_with_room_for(free_bytes: usize) -> io::Result<(PipeReader, PipeWriter)> {
+        let ((mut reader, mut writer), mut spaces) = (io::pipe()?, vec![b' '; 16 << 20]);
+        ioctl_fionbio(&writer, true)?;
+        let capacity = writer.write(&spaces)?;
+        ioctl_fionbio(&writer, false)?;
+        reader.read_exact(&mut spaces[..capacity])?;
+        writer.write_all(&spaces[free_bytes..capacity])?;
+        Ok((reader, writer))
+    }
+
     #[test]
     fn a_move_that_outlasts_its_deadline_keeps_the_old_service() {
         require!(PRODUCT);
@@ -399,18 +411,17 @@ mod slow {
         let file = |name, target| trio.file(name, &service("a", "oslo", target, &["10.91.0.0/16"]));
         let (before, after) = (file("before.yaml", "tokyo"), file("after.yaml", "london"));
         trio.apply(&before);
-        let mut command =
-            trio.operator.command(&["compose", "apply", &after, "--yes", "--confirm-within", "10s"]).unwrap();
-        let mut child = command.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        let mut lines = BufReader::new(child.stderr.take().unwrap()).lines().map_while(Result::ok);
-        assert!(lines.any(|line| line.starts_with("[1/")));
-        kill_process(Pid::from_child(&child), Signal::STOP).unwrap();
-        eventually("the deadline passes", DEADLINE, || {
+        // The pipe has room only for the plan's warnings, so the CLI blocks when it announces its first step.
+        let (stderr, pipe) = pipe_with_room_for(trio.run(&["diff", &after]).stderr.len()).unwrap();
+        let apply = ["compose", "apply", &after, "--yes", "--confirm-within", "10s"];
+        let child = trio.operator.command(&apply).unwrap().stdout(Stdio::piped()).stderr(pipe).spawn().unwrap();
+        let is_pending = || {
             let shown: Value = trio.operator.json(&["api", "GET", "/v1/cluster/pending-confirm"]).unwrap();
-            shown["pending"].as_array().unwrap().is_empty()
-        });
-        kill_process(Pid::from_child(&child), Signal::CONT).unwrap();
-        let mut report = lines.collect::<Vec<_>>().join("\n");
+            !shown["pending"].as_array().unwrap().is_empty()
+        };
+        eventually("the revert is scheduled", DEADLINE, is_pending);
+        eventually("the deadline passes", DEADLINE, || !is_pending());
+        let mut report = io::read_to_string(stderr).unwrap().trim_start().to_owned();
         let ended = child.wait_with_output().unwrap();
         report += &String::from_utf8_lossy(&ended.stdout);
         assert!(!ended.status.success() && report.contains("the automatic revert is about to run"), "{report}");
