@@ -4,11 +4,13 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::Agent;
 use netns_tests::company::{Company, Site, address};
 use netns_tests::datagram::{DatagramService, ask_raw};
-use netns_tests::deadline::poll;
+use netns_tests::deadline::{SetOnDrop, poll};
 use netns_tests::lab::Host;
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, PRODUCT, SHORT, wait};
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 const SIP: u16 = 5060;
 
@@ -153,6 +155,30 @@ fn streams_continue(name: &str, changes: &[(usize, Change)]) {
 #[test]
 fn each_phone_keeps_its_stream_and_its_port_when_the_servers_gateway_is_reloaded_or_restarted() {
     streams_continue("alias-exit", &[(0, Change::Reload), (0, Change::Restart)]);
+}
+
+/// If a flow reached conntrack after the old process had saved its entries, the new one would not trust the phone's alias.
+#[test]
+fn a_phone_keeps_its_port_although_it_opens_further_flows_while_the_servers_gateway_is_replaced() {
+    require!(PRODUCT);
+    let mut company = Company::new("alias-busy").unwrap();
+    let [mut office, branch] = two_sites(&mut company);
+    office.gateway.sysctl("net/netfilter/nf_conntrack_udp_timeout", "600").unwrap();
+    let calls = Calls::new(&office.host, "10.71.1.2", &branch, SIP);
+    let seen = calls.register(0, "start");
+    for (number, change) in [Change::Reload, Change::Restart].repeat(3).into_iter().enumerate() {
+        let (scanner, is_done) = (bind(&branch.host, "10.71.2.2", 0), AtomicBool::new(false));
+        thread::scope(|scope| {
+            let _stop = SetOnDrop(&is_done);
+            scope.spawn(|| {
+                let ports = (SIP + 1..SIP + 20_000).cycle().take_while(|_| !is_done.load(Ordering::Relaxed));
+                ports.for_each(|port| _ = scanner.send_to(b"scan", ("10.71.1.2", port)).unwrap());
+            });
+            replace(&mut office, change);
+        });
+        let step = format!("{change:?} {number}");
+        assert_eq!(calls.register(0, &step), seen, "{step}");
+    }
 }
 
 #[test]

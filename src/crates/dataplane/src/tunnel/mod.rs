@@ -43,7 +43,7 @@ use std::{
     cell::RefCell,
     convert::Infallible,
     io, iter,
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, PoisonError, RwLock},
     time::Duration,
 };
 use tokio::{
@@ -94,7 +94,8 @@ pub(crate) struct ForProxy {
 
 pub(crate) struct Tunnel {
     protocols: Arc<Protocols>,
-    device: Mutex<Option<Arc<Device>>>,
+    /// A peer's task holds the read lock until it has written its batch.
+    device: RwLock<Option<Arc<Device>>>,
     packets: Mutex<Packets>,
     proxy: ForProxy,
     findings: Findings,
@@ -115,7 +116,7 @@ impl Tunnel {
         // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
         let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
-        let tunnel = Arc::new(Self { protocols, device: Mutex::default(), packets, proxy, findings, state });
+        let tunnel = Arc::new(Self { protocols, device: RwLock::default(), packets, proxy, findings, state });
         tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
         tunnel
     }
@@ -126,8 +127,8 @@ impl Tunnel {
 
     /// Writes the packets of a peer to the device, if the gate lets them pass.
     pub fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
-        let Some(device) = lock(&self.device).clone() else { return };
-        self.with_output(&device, |out| {
+        let Some(device) = &*self.device.read().unwrap_or_else(PoisonError::into_inner) else { return };
+        self.with_output(device, |out| {
             let mut packets = lock(&self.packets);
             batch.iter_mut().for_each(|(received, packet)| packets.take_from_peer(out, peer, packet, received));
             packets.count();
@@ -177,9 +178,11 @@ impl Tunnel {
         self.state.send_replace(TunnelState::Off);
     }
 
+    /// Ends all writes to the device, and waits for those that have begun. A later packet could add a conntrack entry that
+    /// [`Tracking::save`] has missed, and the next process would then give its client another alias.
     fn take_device(&self) -> Option<Arc<Device>> {
         self.proxy.firewall.detach();
-        lock(&self.device).take()
+        self.device.write().unwrap_or_else(PoisonError::into_inner).take()
     }
 
     /// Keeps the TUN device and its routes during a reload until the new process has a tunnel, so that no packet takes plain
@@ -192,7 +195,6 @@ impl Tunnel {
                 return tracing::warn!("cannot keep the TUN device, so plain routing applies during the reload: {e}");
             }
         };
-        let in_use = Arc::downgrade(&device);
         drop(device);
         let lifecycle = self.sessions().lifecycle.clone();
         self.sessions().lifecycle.spawn_flow(async move {
@@ -202,8 +204,7 @@ impl Tunnel {
                 sleep(PARKED_MAX).await;
             };
             let taken_over = async {
-                // Also wait until no peer's task is still writing to the device.
-                while in_use.strong_count() > 0 || !parked.has_successor() {
+                while !parked.has_successor() {
                     sleep(PARKED_POLL).await;
                 }
             };
@@ -246,7 +247,7 @@ impl Tunnel {
         // The sessions need the port even without a device. The timer below tries again and reports a failure.
         let _ = self.bind();
         let device = Arc::new(sessions.platform.create_device().map_err(TunnelError::Device)?);
-        *lock(&self.device) = Some(device.clone());
+        *self.device.write().unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
         let (mut forwarding, mut check_timer) = (sessions.forwarding.clone(), interval(CHECK_INTERVAL));
         lock(&self.packets).follow(forwarding.borrow_and_update().clone());
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
