@@ -1,5 +1,6 @@
 //! The reconciler loop: the events that wake it, and its reaction to each.
 
+mod firewall_changes;
 mod leaks;
 mod pass;
 
@@ -30,6 +31,7 @@ use arctic_host::{
     env::{Clock, TunnelState},
     kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask, TcpEntry},
 };
+use firewall_changes::FirewallChanges;
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -121,8 +123,7 @@ pub struct Reconcile<S> {
     asks_firewall: bool,
     query: SurroundingsQuery,
     surroundings: Surroundings,
-    /// The number of changes that other programs had made to their firewall rules when the last pass began.
-    firewall_changes: u64,
+    firewall_changes: FirewallChanges,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
@@ -205,7 +206,7 @@ impl<S: Source> Reconcile<S> {
             asks_firewall: false,
             query: SurroundingsQuery::default(),
             surroundings: Surroundings::default(),
-            firewall_changes: 0,
+            firewall_changes: FirewallChanges::default(),
             exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
             plain_flows: PlainFlows::default(),
@@ -305,7 +306,9 @@ impl<S: Source> Reconcile<S> {
                     let is_fed = self.feed_liveness().await.is_ok();
                     if self.recover_from_stall(due_liveness) || !is_fed || !self.fits().await {
                         next_pass = Instant::now();
-                    } else if self.query.has_default_routes && self.count_firewall_changes() != self.firewall_changes {
+                    } else if self.query.has_default_routes
+                        && self.firewall_changes.check(self.count_firewall_changes())
+                    {
                         // The firewall decides which networks a route for everything captures.
                         next_pass = next_pass.min(self.repairing_pass(&engines, Ok(None), Rewrite::IfChanged).await);
                     }
@@ -526,7 +529,7 @@ impl<S: Source> Reconcile<S> {
     /// Reads the host's routes, rules and addresses that `desired` depends on. After an error, the previous values stay in use.
     async fn look_around(&mut self, desired: &Desired) {
         self.query = SurroundingsQuery::of(desired);
-        self.firewall_changes = self.count_firewall_changes();
+        self.firewall_changes.judged = self.count_firewall_changes();
         match Surroundings::read(&*self.kernel, &self.query).await {
             Ok(found) => self.surroundings = found,
             Err(e) => self.reports.firewall.warn(&e.to_string()),
