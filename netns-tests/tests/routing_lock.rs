@@ -317,7 +317,7 @@ fn the_rule_for_offloaded_flows_outlasts_the_device() {
     assert!(!has_lost_rule);
 }
 
-/// The agent can find such a device while it replaces its own: that of a draining process, or its next one.
+/// The agent can find a device that is not ready while it replaces its own: that of a draining process, or its next one.
 #[test]
 fn datagrams_stay_captured_while_the_host_has_only_a_device_that_is_not_ready() {
     require!(PRODUCT);

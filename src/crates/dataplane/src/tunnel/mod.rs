@@ -71,7 +71,7 @@ const TCP_FLAGS_OFFSET: usize = 13;
 const TCP_SYN: u8 = 0x02;
 
 thread_local! {
-    /// The frames that this thread is about to write to the device. The write holds no lock, so peers do it in parallel.
+    /// The frames that this thread is about to write to the device. Peers write in parallel, under a read lock.
     static GRO_BATCH: RefCell<GroBatch> = RefCell::default();
 }
 
@@ -178,8 +178,8 @@ impl Tunnel {
         self.state.send_replace(TunnelState::Off);
     }
 
-    /// Ends all writes to the device, and waits for those that have begun. A later packet could add a conntrack entry that
-    /// [`Tracking::save`] has missed, and the next process would then give its client another alias.
+    /// Ends the peers' writes to the device, and waits for those that have begun. Call this after [`Self::run`] has ended. A later
+    /// packet could add a conntrack entry that [`Tracking::save`] has missed, and its client would then get another alias.
     fn take_device(&self) -> Option<Arc<Device>> {
         self.proxy.firewall.detach();
         self.device.write().unwrap_or_else(PoisonError::into_inner).take()

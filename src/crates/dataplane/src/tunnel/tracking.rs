@@ -101,6 +101,11 @@ impl Tracking {
         let flows = lock(packets).tables().recent_flows(self.sessions.now());
         let Some(file) = self.file.take().filter(|_| !aliases.is_empty() || !flows.is_empty()) else { return };
         let entries = if aliases.is_empty() { None } else { self.list().await };
+        if let Some(e) = self.failure.as_ref().filter(|_| !aliases.is_empty()) {
+            tracing::warn!(
+                "cannot read the connection tracking table, so the flows of other peers may get new ports: {e}"
+            );
+        }
         let saved = Saved::new(aliases, &flows, &entries.unwrap_or_default(), self.sessions.platform.unix());
         if let Err(e) = self.sessions.platform.blocking(move || saved.write(&file)).await {
             tracing::warn!("cannot save {FILE_NAME}, so open UDP flows will resume only when their clients send: {e}");
