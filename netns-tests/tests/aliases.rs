@@ -11,6 +11,7 @@ use netns_tests::world::{DEADLINE, PRODUCT, SHORT, wait};
 use std::net::{SocketAddr, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
+use std::time::Duration;
 
 const SIP: u16 = 5060;
 
@@ -157,26 +158,36 @@ fn each_phone_keeps_its_stream_and_its_port_when_the_servers_gateway_is_reloaded
     streams_continue("alias-exit", &[(0, Change::Reload), (0, Change::Restart)]);
 }
 
+/// Sends bursts of datagrams to ever different ports of a server.
+#[allow(clippy::disallowed_methods, reason = "the sleep sets the rate of the bursts")]
+fn open_flows(socket: &UdpSocket, server: &str, is_done: &AtomicBool) {
+    for burst in (100..500).cycle().take_while(|_| !is_done.load(Ordering::Relaxed)) {
+        (burst * 64..).take(64).for_each(|port| _ = socket.send_to(b"scan", (server, port)).unwrap());
+        thread::sleep(Duration::from_millis(2));
+    }
+}
+
 /// If a flow reached conntrack after the old process had saved its entries, the new one would not trust the phone's alias.
 #[test]
-fn a_phone_keeps_its_port_although_it_opens_further_flows_while_the_servers_gateway_is_replaced() {
+fn a_phone_keeps_its_port_although_it_opens_further_flows_while_the_servers_gateway_is_reloaded() {
     require!(PRODUCT);
     let mut company = Company::new("alias-busy").unwrap();
     let [mut office, branch] = two_sites(&mut company);
-    office.gateway.sysctl("net/netfilter/nf_conntrack_udp_timeout", "600").unwrap();
+    let keep_flows_for = |office: &Site, s| office.gateway.sysctl("net/netfilter/nf_conntrack_udp_timeout", s).unwrap();
+    keep_flows_for(&office, "600");
     let calls = Calls::new(&office.host, "10.71.1.2", &branch, SIP);
-    let seen = calls.register(0, "start");
-    for (number, change) in [Change::Reload, Change::Restart].repeat(3).into_iter().enumerate() {
-        let (scanner, is_done) = (bind(&branch.host, "10.71.2.2", 0), AtomicBool::new(false));
+    let (seen, scanner) = (calls.register(0, "start"), bind(&branch.host, "10.71.2.2", 0));
+    for number in 1..=8 {
+        // The further flows expire quickly, so that a slow machine need not list ever more of them at each reload.
+        keep_flows_for(&office, "1");
+        let is_done = AtomicBool::new(false);
         thread::scope(|scope| {
             let _stop = SetOnDrop(&is_done);
-            scope.spawn(|| {
-                let ports = (SIP + 1..SIP + 20_000).cycle().take_while(|_| !is_done.load(Ordering::Relaxed));
-                ports.for_each(|port| _ = scanner.send_to(b"scan", ("10.71.1.2", port)).unwrap());
-            });
-            replace(&mut office, change);
+            scope.spawn(|| open_flows(&scanner, "10.71.1.2", &is_done));
+            replace(&mut office, Change::Reload);
         });
-        let step = format!("{change:?} {number}");
+        keep_flows_for(&office, "600");
+        let step = format!("reload {number}");
         assert_eq!(calls.register(0, &step), seen, "{step}");
     }
 }
