@@ -68,7 +68,7 @@ fn tunnel_and_interfaces_work_with_read_only_sysctls_that_are_already_set() {
         let kernel = LinuxKernel::open().expect("netlink sockets open");
         contract::run_interfaces(&kernel, "lan0").await;
         Tun::create(1420).expect("the tunnel has its device");
-        assert_eq!(kernel.set_forwarding(true).await, Ok(false));
+        assert_eq!(kernel.set_forwarding(true, Default::default()).await, Ok(false));
         let held = kernel.hold_host_settings().await.expect("settings can be read");
         assert!(held.refused.contains(&HostSetting::ForwardingV6) && held.set.is_empty(), "{held:?}");
     });
@@ -76,7 +76,8 @@ fn tunnel_and_interfaces_work_with_read_only_sysctls_that_are_already_set() {
         sh("ip link add lan0 type veth peer name lan1 && ip link set lan0 up && sysctl -qw net.ipv4.ip_forward=0");
         make_sysctls_read_only();
         let kernel = LinuxKernel::open().expect("netlink sockets open");
-        let refused = kernel.set_forwarding(true).await.expect_err("the host does not forward").to_string();
+        let refused =
+            kernel.set_forwarding(true, Default::default()).await.expect_err("the host does not forward").to_string();
         assert!(refused.contains("--sysctl net.ipv4.ip_forward=1"), "{refused}");
     });
 }
@@ -160,7 +161,7 @@ fn a_setting_that_another_call_restores_is_reported_as_a_repair() {
         let repaired = async || kernel.hold_host_settings().await.expect("settings can be read").set;
         for expected in [&[][..], &["net/ipv4/ip_forward = 1"]] {
             sh("sysctl -qw net.ipv4.ip_forward=0");
-            kernel.set_forwarding(true).await.expect("forwarding can be turned on");
+            kernel.set_forwarding(true, Default::default()).await.expect("forwarding can be turned on");
             assert_eq!(repaired().await, expected);
         }
         assert!(repaired().await.is_empty());

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 
 use arctic::os::{LinuxKernel, tun::Tun};
 use arctic_host::kernel::{
-    Adaptation, Capture, Cause, Family, Kernel, PolicyRouting, RoutingLock, Ruleset, Selector, Tunnel, sample_rulesets,
+    Capture, Cause, Family, Kernel, PolicyRouting, RoutingLock, Ruleset, Selector, Tunnel, sample_rulesets,
 };
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
 use netns_tests::company::Company;
@@ -140,7 +140,7 @@ fn assert_outer_packets_pass(outer: Family, inner: Family, create: &'static str)
         ));
 
         let (kernel, tun) = (LinuxKernel::open().unwrap(), Tun::create(1420).unwrap());
-        let (control, sample) = (kernel.leak_control().unwrap(), sample_rulesets().swap_remove(5));
+        let sample = sample_rulesets().swap_remove(5);
         let route = |dest| Capture { source: None, dest: Some(dest), ..sample.captures[1].clone() };
         let routed = Ruleset {
             captures: Family::BOTH.map(|family| route(family.everything())).into(),
@@ -150,7 +150,7 @@ fn assert_outer_packets_pass(outer: Family, inner: Family, create: &'static str)
         let closed = Ruleset { guards: routed.captures.clone(), ..routed.clone() };
         let narrow = [route(far.parse::<std::net::IpAddr>().unwrap().into())];
         let through_arctic = Ruleset { captures: [&narrow, &routed.captures[..]].concat(), ..routed.clone() };
-        let outer_packets = control.lines().read_outer_packets().await.unwrap();
+        let outer_packets = kernel.read_outer_packets().await.unwrap();
         let (own, service) = (routed.mask.own(), routed.captures[0].service);
         let to_server = Selector::to(server.parse::<std::net::IpAddr>().unwrap().into());
         // The sender is a direct route's client, a program that is bound to the line, or the agent.
@@ -162,12 +162,12 @@ fn assert_outer_packets_pass(outer: Family, inner: Family, create: &'static str)
             (&through_arctic, true, 0, &outer_packets, false),
             (&routed, true, 0, &vec![], false),
         ] {
-            let mut adaptation = Adaptation { outer_packets: known.clone(), ..Adaptation::default() };
-            adaptation.exceptions.list.extend(is_direct.then(|| (to_server.clone(), Cause::DirectRoute(service, 9))));
+            let mut adapted = Ruleset { outer_packets: known.clone(), ..ruleset.clone() };
+            adapted.exceptions.list.extend(is_direct.then(|| (to_server.clone(), Cause::DirectRoute(service, 9))));
             kernel.set_policy(&PolicyRouting::needed_by(ruleset)).await.unwrap();
-            kernel.replace_tables_for(ruleset, &adaptation).await.unwrap();
+            kernel.replace_tables(&adapted).await.unwrap();
             let lock = RoutingLock::needed_by(ruleset, &[].into()).passing(ruleset, known);
-            control.set_routing_lock(&lock).await.unwrap();
+            kernel.set_routing_lock(&lock).await.unwrap();
             let wait = if passes { format!("-w {}", DEADLINE.as_secs()) } else { "-W 0.3".to_owned() };
             let said = sh(&format!("conntrack -F; ping -c 1 {wait} -m {mark} -I line {server} || echo lost"));
             let guards = ruleset.guards.len();

@@ -6,14 +6,14 @@
 use crate::support::{Namespace, in_namespace, sh};
 use arctic::os::LinuxKernel;
 use arctic_host::kernel::{
-    Adaptation, Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
-    testing::contract::{sample_adaptation, sample_rulesets},
+    Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
+    testing::contract::{on_sample_host, sample_rulesets},
 };
 use std::collections::BTreeSet;
 
 const DEFINITIONS: &str = include_str!("../../src/crates/host/src/kernel/program.rs");
 
-fn samples() -> Vec<(Ruleset, Adaptation)> {
+fn samples() -> Vec<Ruleset> {
     let rulesets = sample_rulesets();
     let mut with_ports = rulesets[5].clone();
     let ports = ["tcp/443,udp/5060-5061", "icmp", "tcp/1-65535,udp"];
@@ -25,24 +25,27 @@ fn samples() -> Vec<(Ruleset, Adaptation)> {
     let service = with_ports.captures[0].service;
 
     let delivery = Some(DeliverySupport { can_log: true, can_rewrite: true });
-    let mut proxied =
-        Adaptation { has_tftp_helper: true, has_labels: true, can_count: true, delivery, ..sample_adaptation() };
-    proxied.exceptions.defaults.insert((service, 3));
-    let by_port =
-        Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
-    let causes = [Cause::DirectRoute(service, u32::MAX), Cause::Firewall, Cause::TargetDown, Cause::NameServer];
-    proxied.exceptions.list.extend(causes.map(|cause| (by_port.clone(), cause)));
-    let as_packets = Adaptation {
+    let proxied = |ruleset| {
+        let mut proxied =
+            Ruleset { has_tftp_helper: true, has_labels: true, can_count: true, delivery, ..on_sample_host(ruleset) };
+        proxied.exceptions.defaults.insert((service, 3));
+        let by_port =
+            Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
+        let causes = [Cause::DirectRoute(service, u32::MAX), Cause::Firewall, Cause::TargetDown, Cause::NameServer];
+        proxied.exceptions.list.extend(causes.map(|cause| (by_port.clone(), cause)));
+        proxied
+    };
+    let as_packets = |ruleset| Ruleset {
         entry: TcpEntry::Input,
         tcp_as_packets: [service].into(),
         has_had_tcp_packets: true,
         has_flowtable: true,
-        ..proxied.clone()
+        ..proxied(ruleset)
     };
-    let only_tcp = Adaptation { entry: TcpEntry::ForwardOnlyTcp, ..proxied.clone() };
-    let mut samples = vec![(with_ports.clone(), only_tcp)];
+    let only_tcp = Ruleset { entry: TcpEntry::ForwardOnlyTcp, ..proxied(with_ports.clone()) };
+    let mut samples = vec![only_tcp];
     for ruleset in [1, 3, 10, 11].map(|n| rulesets[n].clone()).into_iter().chain([with_ports]) {
-        samples.extend([(ruleset.clone(), proxied.clone()), (ruleset, as_packets.clone())]);
+        samples.extend([proxied(ruleset.clone()), as_packets(ruleset)]);
     }
     samples
 }
@@ -85,7 +88,7 @@ fn save_and_load(check: impl Fn(&Namespace, &str, &str)) {
 
 #[test]
 fn the_samples_have_every_kind_of_condition_and_action() {
-    let tables = samples().into_iter().flat_map(|(ruleset, adaptation)| ruleset.adapted(&adaptation)).chain(traces());
+    let tables = samples().into_iter().flat_map(|ruleset| ruleset.program()).chain(traces());
     let rules = tables.flat_map(|table| table.chains).flat_map(|chain| chain.rules);
     let parts = rules.flat_map(|rule| {
         rule.matches
@@ -110,8 +113,8 @@ fn the_agents_tables_load_unchanged_after_they_were_saved() {
     in_namespace(|| async {
         let kernel = LinuxKernel::open().unwrap();
         let has_tftp_helper = kernel.has_tftp_helper().await;
-        for (ruleset, adaptation) in samples() {
-            kernel.replace_tables_for(&ruleset, &Adaptation { has_tftp_helper, ..adaptation }).await.unwrap();
+        for ruleset in samples() {
+            kernel.replace_tables(&Ruleset { has_tftp_helper, ..ruleset }).await.unwrap();
             save_and_load(|booted, saver, loader| {
                 let program = loader.to_owned();
                 let (mut before, mut after) = (listing(loader), booted.run(move || listing(&program)));
@@ -131,7 +134,7 @@ fn a_ruleset_that_was_saved_during_a_connection_test_loads() {
         let kernel = LinuxKernel::open().unwrap();
         let mut tracers = vec![];
         for table in traces() {
-            let observer = kernel.leak_control().unwrap().observer();
+            let observer = kernel.observer().unwrap();
             tracers.push(observer.start_trace(table, MarkMask::default()).await.unwrap());
         }
         // There is nothing to compare, because a table with the flag `owner` disappears when the nft that has loaded it exits.

@@ -120,9 +120,7 @@ impl World {
         if runs && compiled.skipped.values().any(|s| s.reason == "LICENSE_SUSPENDED") {
             self.violate("L4", format!("n{} stops services that its license permits", n + 1));
         }
-        if applied.as_ref() != Some(&compiled.ruleset)
-            || tables != Some(compiled.ruleset.adapted(&Default::default()).to_vec())
-        {
+        if applied.as_ref() != Some(&compiled.ruleset) || tables != Some(compiled.ruleset.program().to_vec()) {
             self.violate("K1", format!("n{} applied a different ruleset than it compiled", n + 1));
         }
     }

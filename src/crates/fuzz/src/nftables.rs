@@ -77,7 +77,7 @@ fn seeds() -> Vec<Vec<u8>> {
 
     // Add Arctic's own rules one at a time, because the evaluation of a chain stops at its first verdict.
     let ruleset = sample_rulesets().into_iter().find(|ruleset| ruleset.tunnel.is_some()).unwrap();
-    for own in ruleset.program(Default::default()) {
+    for own in ruleset.program() {
         for rule in own.chains.iter().flat_map(|chain| &chain.rules) {
             let encoded = String::from_utf8_lossy(&table(vec![], vec![rule.clone()])).into_owned();
             let used_sets = own.sets.iter().filter(|set| encoded.contains(&set.name)).cloned().collect();

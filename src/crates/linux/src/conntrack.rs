@@ -158,7 +158,7 @@ pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<V
     Ok(list(netlink, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
 
-/// Deletes the selected entries or gives them a new mark. This implements `kernel::LeakControl::reclaim_flows`.
+/// Deletes the selected entries or gives them a new mark. This implements `kernel::Kernel::reclaim_flows`.
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
     let selected = |message: &Message| {
         let OpenFlow { flow, is_reversed } = parse_from_client(message)?;

@@ -14,7 +14,6 @@ pub mod heap;
 mod host_sockets;
 mod ingress;
 mod interface;
-mod leak_control;
 mod legacy_iptables;
 mod lines;
 mod link;
@@ -56,10 +55,10 @@ use arctic_core::{
     routing::{KernelRoute, NextHop},
 };
 use arctic_host::kernel::{
-    Adaptation, Barrier, BoxFuture, DefaultRoute, DeliverySupport, Family, Fingerprint, FlowFilter, FramePort, Hints,
-    HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError, LeakControl,
-    Mac, Neighbours, Obstacle, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken,
-    TcpEntry, UplinkFacts,
+    Barrier, BoxFuture, DefaultRoute, DeliverySupport, Family, Fingerprint, FirewallObserver, FlowFilter, FramePort,
+    Hints, HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError,
+    LogicalInterface, Mac, MarkMask, Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned, PolicyChange,
+    PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
 };
 use monitor::Monitor;
 use netlink::Netlink;
@@ -72,8 +71,9 @@ use rustix::{
 };
 use std::{
     collections::BTreeSet,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::{
         Arc, Mutex,
@@ -184,15 +184,7 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        Box::pin(async { self.replace_tables_for(ruleset, &Adaptation::default()).await })
-    }
-
-    fn replace_tables_for<'a>(
-        &'a self,
-        ruleset: &'a Ruleset,
-        adaptation: &'a Adaptation,
-    ) -> BoxFuture<'a, Result<(), KernelError>> {
-        let tables = ruleset.adapted(adaptation);
+        let tables = ruleset.program();
         self.run("replacing the nftables tables", move |s| s.tables.replace(&s.netfilter, tables))
     }
 
@@ -212,8 +204,79 @@ impl Kernel for LinuxKernel {
         })
     }
 
-    fn leak_control(&self) -> Option<&dyn LeakControl> {
+    fn set_routing_lock<'a>(&'a self, wanted: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
+        let (wanted, sysctls) = (wanted.clone(), self.sysctls.clone());
+        self.exempt_mark.store(wanted.exempt_mark, Ordering::Relaxed);
+        Box::pin(async move {
+            let attempted = "configuring the routing lock";
+            let read_routed = run_with(self.main_table.clone(), attempted, |reader| Ok(reader.read()?.1.networks()));
+            let routed = if wanted.destinations.is_empty() { Ok(vec![]) } else { read_routed.await };
+            let networks = routed.clone().unwrap_or_default();
+            let written = self.run(attempted, move |s| {
+                let outcome = routing::lock::set(&s.route, &wanted, &networks)?;
+                let loose = outcome.plain_links.into_iter().map(|link| HostSetting::LooseReversePath { link });
+                lock(&sysctls).set(NeededBy::RoutingLock, loose.collect())?;
+                Ok(outcome.has_changed)
+            });
+            routed.and(written.await)
+        })
+    }
+
+    fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>> {
+        let attempted = "reading the ports of the host's servers";
+        self.run(attempted, move |_| host_sockets::server_ports().map_err(|e| failed(attempted, &e)))
+    }
+
+    fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>> {
+        self.run("checking how the firewall can judge deliveries", |s| {
+            // Check again if logging was unsupported, because the missing module may have been installed since.
+            let known = s.delivery_support.filter(|known| known.can_log);
+            Ok(*s.delivery_support.insert(known.map_or_else(|| nft::delivery_support(&s.netfilter), Ok)?))
+        })
+    }
+
+    fn observer(&self) -> Option<&dyn FirewallObserver> {
         Some(self)
+    }
+
+    fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("checking whether connections can have labels", |s| {
+            let known = s.has_connection_labels.map_or_else(|| nft::has_connection_labels(&s.netfilter), Ok)?;
+            Ok(*s.has_connection_labels.insert(known))
+        })
+    }
+
+    fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
+    }
+
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
+        self.run("reading tracked connections", move |s| conntrack::read_open(&s.netfilter, &is_selected))
+    }
+
+    fn read_routed_sockets(&self, mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>> {
+        self.run("reading the host's TCP sockets", move |s| {
+            s.diagnostics.as_ref().map_or(Ok(BTreeSet::new()), |netlink| host_sockets::routed(netlink, mask))
+        })
+    }
+
+    fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("changing tracked connections", move |s| conntrack::reclaim(&s.netfilter, mask, &new_mark))
+    }
+
+    fn read_outer_packets(&self) -> BoxFuture<'_, Result<Vec<OuterPackets>, KernelError>> {
+        let main_table = self.main_table.clone();
+        run_with(self.line_programs.clone(), "reading the tunnels of the host's lines", move |programs| {
+            // The search for programs may be slow, so it must not keep others from reading the table.
+            let (mut found, served) = lines::outer_packets(lock(&main_table).read()?.1)?;
+            found.extend(programs.outer_packets(&served));
+            Ok(found.into_iter().collect())
+        })
+    }
+
+    fn read_logical_interfaces(&self) -> BoxFuture<'_, Result<Vec<LogicalInterface>, KernelError>> {
+        let attempted = "asking netifd for OpenWrt's interfaces";
+        run_with(Arc::default(), attempted, move |()| lines::logical_interfaces().map_err(|e| failed(attempted, &e)))
     }
 
     fn set_policy<'a>(&'a self, policy: &'a PolicyRouting) -> BoxFuture<'a, Result<PolicyChange, KernelError>> {
@@ -279,11 +342,7 @@ impl Kernel for LinuxKernel {
         Box::pin(async { reinject::is_permitted() })
     }
 
-    fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
-        self.set_forwarding_for(on, TcpEntry::Input)
-    }
-
-    fn set_forwarding_for(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
+    fn set_forwarding(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
         let sysctls = self.sysctls.clone();
         self.run("configuring IP forwarding", move |_| {
             let mut sysctls = lock(&sysctls);
@@ -362,6 +421,13 @@ impl Kernel for LinuxKernel {
         self.run("routing the IPv6 aliases", move |s| spare_routes::route_aliases(&s.route, on, mark))
     }
 
+    fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>> {
+        let commits = self.monitor.foreign_commits();
+        self.run("checking whether the host's firewall has changed", move |_| {
+            Ok(BuildHasherDefault::<DefaultHasher>::default().hash_one((commits, legacy_iptables::layouts())))
+        })
+    }
+
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         self.run("checking the host's firewall rules", |s| nft::has_ufw(&s.netfilter))
     }
@@ -394,11 +460,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
-        self.fingerprint_for(ruleset, &Adaptation::default())
-    }
-
-    fn fingerprint_for(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> Fingerprint {
-        nft::expected(&ruleset.adapted(adaptation))
+        nft::expected(&ruleset.program())
     }
 
     fn changes(&self) -> watch::Receiver<Hints> {

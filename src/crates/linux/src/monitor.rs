@@ -18,7 +18,10 @@ use rtnetlink::{
 };
 use std::{
     io,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicU64, Ordering},
+    },
     thread,
 };
 use tokio::{
@@ -33,6 +36,8 @@ pub struct Monitor {
     routes: watch::Sender<()>,
     /// The number of transactions in which other programs have changed their nftables rules.
     foreign_changes: watch::Sender<u64>,
+    /// Like `foreign_changes`, but it also counts the changes of sets.
+    foreign_commits: Arc<AtomicU64>,
     tasks: [JoinHandle<()>; 2],
 }
 
@@ -59,17 +64,19 @@ impl Monitor {
         let (netfilter, route) = unsafe { (AsyncFd::register(netfilter)?, AsyncFd::register(route)?) };
         let routes = watch::Sender::new(());
         let foreign_changes = watch::Sender::new(0);
+        let foreign_commits = Arc::new(AtomicU64::new(0));
         let tasks = [
             tokio::spawn(watch_tables(
                 netfilter,
                 netfilter_port,
                 hints.clone(),
                 foreign_changes.clone(),
+                foreign_commits.clone(),
                 sockets.clone(),
             )),
             tokio::spawn(watch_routing(route, route_port, hints.clone(), routes.clone())),
         ];
-        Ok(Self { hints, routes, foreign_changes, tasks })
+        Ok(Self { hints, routes, foreign_changes, foreign_commits, tasks })
     }
 
     pub fn route_changes(&self) -> watch::Receiver<()> {
@@ -78,6 +85,10 @@ impl Monitor {
 
     pub fn foreign_changes(&self) -> watch::Receiver<u64> {
         self.foreign_changes.subscribe()
+    }
+
+    pub fn foreign_commits(&self) -> u64 {
+        self.foreign_commits.load(Ordering::Relaxed)
     }
 
     pub fn hints(&self) -> watch::Receiver<Hints> {
@@ -96,11 +107,14 @@ async fn watch_tables(
     own_port: u32,
     hints: watch::Sender<Hints>,
     foreign_changes: watch::Sender<u64>,
+    foreign_commits: Arc<AtomicU64>,
     sockets: Arc<Mutex<Sockets>>,
 ) {
     // True while the tables have been restored but the queued notifications predate the restore.
     let mut is_late = false;
     loop {
+        // The loading of a block list can keep this socket readable for a long time.
+        tokio::task::coop::consume_budget().await;
         let Ok(mut ready) = netlink.readable().await else { return };
         match netlink.get_ref().receive() {
             Ok(Some(datagram)) => {
@@ -113,6 +127,9 @@ async fn watch_tables(
                 if messages.iter().any(nft::changes_foreign_rules) {
                     foreign_changes.send_modify(|count| *count += 1);
                 }
+                if messages.iter().any(|message| nft::changes_foreign_rules(message) || changes_elements(message)) {
+                    foreign_commits.fetch_add(1, Ordering::Relaxed);
+                }
                 let is_gone = !is_late && messages.iter().any(nft::is_deletion_of_our_table);
                 let put_back = is_gone && put_back(sockets.clone()).await;
                 is_late |= put_back;
@@ -124,6 +141,7 @@ async fn watch_tables(
             Ok(None) => ready.clear_ready(),
             Err(_) => {
                 is_late = false;
+                foreign_commits.fetch_add(1, Ordering::Relaxed);
                 foreign_changes.send_modify(|count| *count += 1);
                 hints.send_modify(note_loss);
             }
@@ -172,6 +190,10 @@ fn note_loss(hints: &mut Hints) {
     hints.tables += 1;
     hints.policy += 1;
     hints.links += 1;
+}
+
+fn changes_elements(message: &Message) -> bool {
+    [libc::NFT_MSG_NEWSETELEM, libc::NFT_MSG_DELSETELEM].contains(&i32::from(message.kind & 0xff))
 }
 
 /// Counts an nftables notification if it concerns Arctic's tables, and returns whether it does.

@@ -103,7 +103,7 @@ impl SynAckQueue {
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
-        nft::check(&netlink, &handing_over.program(Default::default())).map_err(io::Error::other)?;
+        nft::check(&netlink, &handing_over.program()).map_err(io::Error::other)?;
         nflog::bind(&netlink, ANSWERS_GROUP)?;
         Ok(Self {
             // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns

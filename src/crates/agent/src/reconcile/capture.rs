@@ -15,7 +15,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::TunnelState,
-    kernel::{Family, Kernel, KernelError, MarkMask, delivery_support},
+    kernel::{Family, Kernel, KernelError, MarkMask},
 };
 use std::{sync::Mutex, time::Duration};
 use tokio::time::timeout;
@@ -72,7 +72,7 @@ impl CaptureSetting {
 
     /// Returns why the delivery mode `forward` cannot work here.
     pub async fn why_not_judged(&self, kernel: &dyn Kernel) -> Option<String> {
-        let support = delivery_support(kernel).await;
+        let support = kernel.delivery_support().await;
         let needs_tunnel = !self.has_tunnel() && self.get().is_ok_and(|capture| capture == TcpCapture::Input);
         let unlicensed =
             needs_tunnel.then(|| format!("the capture mode input needs the license feature {IP_TUNNEL} for that"));

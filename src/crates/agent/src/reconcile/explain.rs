@@ -388,7 +388,7 @@ mod tests {
             bridged: Family::BOTH.into_iter().filter(|_| rng.below(3) == 0).collect(),
             lacks: Expression::ALL.into_iter().filter(|_| rng.below(12) == 0).collect(),
             engine_answers: listener(rng),
-            ..Ruleset::default()
+            ..Ruleset::default()..Ruleset::default()
         }
     }
 
@@ -423,7 +423,7 @@ mod tests {
     }
 
     /// Returns the verdict of the compiled nftables rules for `flow`.
-    fn by_the_rules(ruleset: &Ruleset, entry: TcpEntry, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
+    fn by_the_rules(ruleset: &Ruleset, shape: Shape, host: &HostView, flow: &FirstPacket) -> Verdict {
         let packet = Packet {
             arrival: match flow.interface.clone() {
                 Some(interface) => Arrival::Entered { interface },
@@ -439,7 +439,7 @@ mod tests {
             connection_mark: Some(0),
             transparent_socket: false,
         };
-        classify(&ruleset.program_in(entry, shape), &packet, host)
+        classify(&ruleset.program_shaped(shape), &packet, host)
     }
 
     proptest! {
@@ -465,9 +465,10 @@ mod tests {
             for _ in 0..20 {
                 let flow = flow(&mut rng);
                 let entry = [TcpEntry::Input, TcpEntry::Forward][rng.below(2) as usize];
-                let effect = crate::reconcile::tcp_entry::effect_of(&ruleset, entry);
+                let ruleset = Ruleset { entry, ..ruleset.clone() };
+                let effect = crate::reconcile::tcp_entry::effect_of(&ruleset);
                 let explained = judge(routes.clone(), &effect, &host, &flow, |_| String::new());
-                let done = by_the_rules(&ruleset, entry, shape, &host, &flow);
+                let done = by_the_rules(&ruleset, shape, &host, &flow);
                 match (&explained.outcome, &done) {
                     (CaptureVerdict::Captured { mark, .. }, Verdict::Captured { mark: set, comment }) => {
                         let winner = explained.winner().unwrap();
@@ -480,7 +481,7 @@ mod tests {
                     (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(explained.winner().is_none()),
                     // A forwarded SYN meets the capture rules for datagrams, so a rule must exempt a family without a listener.
                     (CaptureVerdict::NotCaptured(why), Verdict::Excluded(_))
-                        if ruleset.device_for_tcp(entry).is_some() && flow.protocol == TCP && plane(&ruleset, &flow).is_err() =>
+                        if ruleset.tcp_device().is_some() && flow.protocol == TCP && plane(&ruleset, &flow).is_err() =>
                     {
                         prop_assert!(explained.winner().is_none(), "{}", why);
                     }

@@ -2,7 +2,7 @@
 
 use super::neighbours;
 use arctic_host::kernel::{
-    Adaptation, Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
+    Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
 };
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -63,14 +63,11 @@ pub(crate) async fn install_guards(
     server_ports: BTreeSet<u16>,
 ) -> Result<(), KernelError> {
     // If the lines cannot be read, the guards must still be installed. They then stop the lines' outer packets too.
-    let outer_packets = match kernel.leak_control() {
-        Some(control) => control.lines().read_outer_packets().await.unwrap_or_default(),
-        None => vec![],
-    };
-    let adaptation = Adaptation { outer_packets, ..Adaptation::default() };
-    let tables = kernel.replace_tables_for(ruleset, &adaptation).await;
+    let outer_packets = kernel.read_outer_packets().await.unwrap_or_default();
+    let ruleset = &Ruleset { outer_packets, ..ruleset.clone() };
+    let tables = kernel.replace_tables(ruleset).await;
     let place = kernel.read_neighbours().await.map_or(ruleset.place, |found| neighbours::place_for(ruleset, &found));
-    let mut firewall = Firewall { server_ports, adaptation, ..Firewall::default() };
+    let mut firewall = Firewall { server_ports, ..Firewall::default() };
     tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
 
@@ -102,7 +99,6 @@ impl Applied {
 #[derive(Debug, Default)]
 pub struct Firewall {
     applied: Option<Ruleset>,
-    adaptation: Adaptation,
     /// The hash of the applied firewall ruleset, which is used to detect drift. It is computed on first use.
     fingerprint: Option<Fingerprint>,
     /// The routing lock, if the last attempt to write it succeeded.
@@ -120,22 +116,17 @@ impl Firewall {
         self.applied.as_ref()
     }
 
-    pub fn adaptation(&self) -> &Adaptation {
-        &self.adaptation
-    }
-
     /// Writes the routing lock that `ruleset` needs, and returns whether that repaired another program's change.
     pub async fn lock_routing(&mut self, kernel: &dyn Kernel, ruleset: &Ruleset) -> Result<bool, KernelError> {
-        let Some(control) = kernel.leak_control() else { return Ok(false) };
         let before = self.lock.take();
-        let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { control.read_server_ports().await };
+        let ports = if ruleset.guards.is_empty() { Ok(BTreeSet::new()) } else { kernel.read_server_ports().await };
         // If the tunnel's device has disappeared, its rules stay in the lock. Otherwise a reply that arrives through the
         // recreated device could make the kernel offload its flow with the plain route.
-        let tunnel = ruleset.tunnel.clone().or_else(|| self.adaptation.lost_device.clone());
+        let tunnel = ruleset.tunnel.clone().or_else(|| ruleset.lost_device.clone());
         let ruleset = &Ruleset { tunnel, ..ruleset.clone() };
         let lock = RoutingLock::needed_by(ruleset, &(&ports.clone().unwrap_or_default() | &self.server_ports))
-            .passing(ruleset, &self.adaptation.outer_packets);
-        let has_changed = control.set_routing_lock(&lock).await?;
+            .passing(ruleset, &ruleset.outer_packets);
+        let has_changed = kernel.set_routing_lock(&lock).await?;
         // Without locked destinations, the lock has only the route to the tunnel's device. The kernel deletes that route with the
         // device, whose loss is reported separately, so restoring it does not count as a repair.
         let is_repair = has_changed && before.as_ref() == Some(&lock) && !lock.destinations.is_empty();
@@ -148,12 +139,12 @@ impl Firewall {
         &mut self,
         kernel: &dyn Kernel,
         step: FirewallStep,
-        (new, adaptation): (&Ruleset, &Adaptation),
+        new: &Ruleset,
         done: &mut Applied,
     ) -> Result<(), KernelError> {
-        let (adaptation, held_back) = match (&step, &self.applied) {
-            (FirewallStep::Shrink(kept), Some(old)) => (self.adaptation.clone(), replaced_routes(old, kept, new)),
-            _ => (adaptation.clone(), vec![]),
+        let held_back = match (&step, &self.applied) {
+            (FirewallStep::Shrink(kept), Some(old)) => replaced_routes(old, kept, new),
+            _ => vec![],
         };
         match step {
             FirewallStep::Policy(policy) => {
@@ -163,11 +154,10 @@ impl Firewall {
             }
             FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
                 let guards = [ruleset.guards.clone(), held_back].concat();
-                kernel.replace_tables_for(&Ruleset { guards, ..ruleset.clone() }, &adaptation).await?;
+                kernel.replace_tables(&Ruleset { guards, ..ruleset.clone() }).await?;
                 done.transactions += 1;
-                if (self.applied.as_ref(), &self.adaptation) != (Some(&ruleset), &adaptation) {
+                if self.applied.as_ref() != Some(&ruleset) {
                     self.applied = Some(ruleset);
-                    self.adaptation = adaptation;
                     self.fingerprint = None;
                 }
             }
@@ -179,7 +169,7 @@ impl Firewall {
     pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<&'static str>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
-        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint_for(applied, &self.adaptation));
+        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint(applied));
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 

@@ -84,7 +84,7 @@ impl IpTunnel {
         };
         let forward = wanted.is_some() || self.lost.is_some();
         let changed =
-            kernel.set_forwarding_for(forward, entry).await.map_err(|e| e.to_string())? || before.as_ref() != wanted;
+            kernel.set_forwarding(forward, entry).await.map_err(|e| e.to_string())? || before.as_ref() != wanted;
         Ok(match (wanted, &self.lost) {
             (Some(_), Some(_)) => {
                 self.lost = None;

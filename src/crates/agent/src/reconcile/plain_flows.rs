@@ -10,8 +10,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::kernel::{
-    Adaptation, Family, Kernel, KernelError, LeakControl, OpenFlow, PeerSocket, Ruleset, TcpEntry, TrackedFlow,
-    alias_network,
+    Family, Kernel, KernelError, OpenFlow, PeerSocket, Ruleset, TcpEntry, TrackedFlow, alias_network,
 };
 use ipnet::IpNet;
 use std::{
@@ -30,7 +29,6 @@ fn id(flow: &TrackedFlow) -> FlowId {
 /// The rules that are in the kernel, with an index of their routes.
 pub(super) struct Coverage {
     pub ruleset: Ruleset,
-    pub adaptation: Adaptation,
     /// The routes of the active services.
     pub carried: Arc<Forwarding>,
     /// The routes of the fail-closed services, active or not.
@@ -42,10 +40,10 @@ impl Coverage {
     fn capturing(&self, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
         let is_captured = match to.protocol {
             TCP => self.ruleset.tcp_lacks().is_none() && self.ruleset.intercept.of(Family::of(source)).is_some(),
-            _ => self.ruleset.tunnel.is_some() && self.adaptation.entry != TcpEntry::ForwardOnlyTcp,
+            _ => self.ruleset.tunnel.is_some() && self.ruleset.entry != TcpEntry::ForwardOnlyTcp,
         };
         let route = self.carried.route_for(source, to, None).filter(|_| is_captured)?;
-        (!self.adaptation.exceptions.may_exempt(&self.ruleset.captures, source, to)).then_some(route)
+        (!self.ruleset.exceptions.may_exempt(&self.ruleset.captures, source, to)).then_some(route)
     }
 
     fn is_guarded(&self, flow: &TrackedFlow) -> bool {
@@ -84,15 +82,9 @@ pub(super) struct PlainFlows {
 }
 
 impl PlainFlows {
-    /// Returns whether the last call of [`Self::follow`] was for rules that capture and drop the same flows.
-    pub fn follows(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> bool {
-        self.coverage.as_ref().is_some_and(|known| {
-            let Coverage { ruleset: old, adaptation: before, .. } = &**known;
-            (&old.captures, &old.guards, &old.own_networks)
-                == (&ruleset.captures, &ruleset.guards, &ruleset.own_networks)
-                && (&old.peers, old.intercept, &old.tunnel) == (&ruleset.peers, ruleset.intercept, &ruleset.tunnel)
-                && before == adaptation
-        })
+    /// Returns whether the last call of [`Self::follow`] was for these rules.
+    pub fn follows(&self, ruleset: &Ruleset) -> bool {
+        self.coverage.as_ref().is_some_and(|known| known.ruleset == *ruleset)
     }
 
     /// Records that new rules are installed. Of the open flows that bypass them, it takes datagram flows and fail-closed
@@ -127,19 +119,20 @@ impl PlainFlows {
 /// Returns the open flows that this host sends or forwards by plain routing although one of Arctic's routes covers them.
 async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<TrackedFlow>, KernelError> {
     let ruleset = &coverage.ruleset;
-    let has_routes = !ruleset.captures.is_empty() || !ruleset.guards.is_empty();
-    let Some(control) = kernel.leak_control().filter(|_| has_routes) else { return Ok(vec![]) };
+    if ruleset.captures.is_empty() && ruleset.guards.is_empty() {
+        return Ok(vec![]);
+    }
     let shared = coverage.clone();
-    let mut flows = control.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
+    let mut flows = kernel.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
     // A datagram flow can bypass the rules only if it is offloaded or looks like a reply, so all others are skipped.
-    flows.retain(|open| open.flow.protocol == TCP || open.is_reversed || coverage.adaptation.has_flowtable);
+    flows.retain(|open| open.flow.protocol == TCP || open.is_reversed || coverage.ruleset.has_flowtable);
     if flows.is_empty() {
         return Ok(vec![]);
     }
     let host = kernel.read_host().await?;
     let own: BTreeSet<IpAddr> = host.addresses().collect();
     let has_own = flows.iter().any(|open| own.contains(&open.flow.source));
-    let sockets = if has_own { control.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
+    let sockets = if has_own { kernel.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
     // With br_netfilter, conntrack also lists flows that only cross a bridge, which are no leaks. The rules mark them, except in
     // the capture mode `input`, which captures no TCP from a bridge. In that mode they are recognised here by their source.
     let has_bridges = host.links.values().any(|link| link.is_bridge() && link.name != arctic_host::kernel::DEAD_END);
@@ -147,7 +140,7 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
     let routed: Vec<IpNet> = routed.collect();
     let may_be_bridged = |flow: &TrackedFlow| {
         let is_behind_router = routed.iter().any(|network| overlap(*network, flow.source.into()));
-        coverage.adaptation.entry == TcpEntry::Input
+        coverage.ruleset.entry == TcpEntry::Input
             && has_bridges
             && ruleset.bridged.contains(&Family::of(flow.source))
             && !flow.is_masqueraded
@@ -164,10 +157,11 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
 }
 
 async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]) -> Result<(), KernelError> {
-    let control: Option<&dyn LeakControl> = kernel.leak_control().filter(|_| !flows.is_empty());
-    let Some(control) = control else { return Ok(()) };
+    if flows.is_empty() {
+        return Ok(());
+    }
     let marks: BTreeMap<FlowId, u32> = flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect();
-    control.reclaim_flows(coverage.ruleset.mask, Box::new(move |flow| marks.get(&id(flow)).copied())).await
+    kernel.reclaim_flows(coverage.ruleset.mask, Box::new(move |flow| marks.get(&id(flow)).copied())).await
 }
 
 /// Says in a log line or an event that `count` connections were ended.

@@ -39,13 +39,13 @@ pub(super) fn rules_for(
     capture: TcpCapture,
     tunnel: &TunnelState,
     device: Option<Tunnel>,
-) -> (Ruleset, TcpEntry) {
-    let ruleset = compiled.ruleset.clone();
+) -> Ruleset {
+    let ruleset = Ruleset { entry: TcpEntry::Forward, ..compiled.ruleset.clone() };
     // The probes with which a target peer tests its firewall need the device too. In the capture mode `input` it is added only if
     // no route captures, because the rules would then also capture datagrams, which the tunnel does not carry.
     let has_probes = is_judging_target(compiled) && (capture == TcpCapture::Forward || ruleset.captures.is_empty());
     if has_probes && ruleset.tunnel.is_none() && device.is_some() {
-        return (Ruleset { tunnel: device, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+        return Ruleset { tunnel: device, entry: TcpEntry::ForwardOnlyTcp, ..ruleset };
     }
     if let (true, None, TunnelState::Failed(reason)) = (is_judging_target(compiled), &ruleset.tunnel, tunnel) {
         let message = format!(
@@ -57,11 +57,11 @@ pub(super) fn rules_for(
             compiled.skipped.entry((*id, Reconciler::Firewall)).or_insert_with(failed);
         }
     }
-    if capture == TcpCapture::Input || !ruleset.must_forward_tcp(TcpEntry::Forward) {
-        return (ruleset, TcpEntry::Input);
+    if capture == TcpCapture::Input || !ruleset.must_forward_tcp() {
+        return Ruleset { entry: TcpEntry::Input, ..ruleset };
     }
     if ruleset.tunnel.is_none() && device.is_some() {
-        return (Ruleset { tunnel: device, ..ruleset }, TcpEntry::ForwardOnlyTcp);
+        return Ruleset { tunnel: device, entry: TcpEntry::ForwardOnlyTcp, ..ruleset };
     }
     if let TunnelState::Failed(reason) = tunnel {
         let message = format!(
@@ -73,16 +73,16 @@ pub(super) fn rules_for(
             compiled.skipped.entry((capture.service, Reconciler::Firewall)).or_insert_with(failed);
         }
     }
-    (ruleset, TcpEntry::Forward)
+    ruleset
 }
 
 /// Returns what the installed rules capture, for readers such as `routes explain` that do not know how TCP enters.
-pub(super) fn effect_of(installed: &Ruleset, entry: TcpEntry) -> Ruleset {
+pub(super) fn effect_of(installed: &Ruleset) -> Ruleset {
     let mut effect = installed.clone();
-    if installed.device_for_tcp(entry).is_some() {
+    if installed.tcp_device().is_some() {
         effect.bridged.clear();
     }
-    effect.tunnel.take_if(|_| entry == TcpEntry::ForwardOnlyTcp);
+    effect.tunnel.take_if(|_| installed.entry == TcpEntry::ForwardOnlyTcp);
     effect
 }
 

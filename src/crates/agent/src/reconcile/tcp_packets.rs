@@ -17,10 +17,7 @@ pub(super) async fn complete(
     if desired.tcp_as_packets.is_empty() || compiled.forwarding.services.is_empty() {
         return Ok(());
     }
-    let has_labels = match kernel.leak_control() {
-        Some(control) => control.has_connection_labels().await?,
-        None => true,
-    };
+    let has_labels = kernel.has_connection_labels().await?;
     let is_licensed = desired.features.allows(IP_TUNNEL);
     if has_labels && is_licensed {
         compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);

@@ -22,3 +22,14 @@ pub struct TrackedFlow {
 /// A predicate that selects the conntrack entries to delete. It runs on another thread, once for each entry of the
 /// table.
 pub type FlowFilter = Box<dyn Fn(&TrackedFlow) -> bool + Send>;
+
+/// Returns the connection mark that a tracked flow should get, or `None` to leave the flow alone.
+pub type NewMark = Box<dyn Fn(&TrackedFlow) -> Option<u32> + Send>;
+
+/// A tracked flow, in the direction from its client to its server.
+pub struct OpenFlow {
+    pub flow: TrackedFlow,
+    /// Whether conntrack has missed the flow's beginning and takes the server for the client. The rules then exempt the client's
+    /// packets as replies.
+    pub is_reversed: bool,
+}

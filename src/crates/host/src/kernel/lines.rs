@@ -1,15 +1,7 @@
 //! The host's lines to the Internet, which are its interfaces with a default route in the main routing table.
 
-use super::{BoxFuture, Family, KernelError, UplinkFacts};
+use super::{Family, UplinkFacts};
 use ipnet::IpNet;
-
-/// Reads what the list of interfaces does not tell about the host's lines.
-pub trait Lines: Send + Sync {
-    fn read_outer_packets(&self) -> BoxFuture<'_, Result<Vec<OuterPackets>, KernelError>>;
-
-    /// Returns the interfaces of OpenWrt's network daemon, netifd. Other hosts have none.
-    fn read_logical_interfaces(&self) -> BoxFuture<'_, Result<Vec<LogicalInterface>, KernelError>>;
-}
 
 /// The packets in which a line that is a tunnel or a translator carries its traffic.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]

@@ -12,7 +12,6 @@ mod exceptions;
 mod flows;
 mod host_routing;
 mod interface;
-mod leak_control;
 mod lines;
 mod mark;
 mod midstream;
@@ -34,23 +33,21 @@ mod uplinks;
 
 pub use exceptions::{Arriving, Cause, Exceptions, Selector};
 pub use host_routing::{HostRoute, HostRouting, HostRule};
-pub use leak_control::{LeakControl, NewMark, OpenFlow, delivery_support};
-pub use lines::{Lines, LogicalInterface, OuterPackets, device_of};
+pub use lines::{LogicalInterface, OuterPackets, device_of};
 pub use observation::{Counts, FirewallObserver, ForeignChain, GaugeReading, Leg, ProbePacket, Tracer};
 pub use routing_lock::{
     DEAD_END, LOCK_TABLES, LockAction, LockRule, LockSelector, RoutingLock, TABLE_EMPTY, TABLE_INTO_TUNNEL,
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, Adaptation, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
-    LOCAL_CLIENT_LABEL, PACKETS_LABEL, PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP,
-    probe_alias, sets,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR, LOCAL_CLIENT_LABEL,
+    PACKETS_LABEL, PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
 pub use arctic_core::model::{Family, alias_network, onward_network};
 pub use captures::Shape;
-pub use flows::{FlowFilter, TrackedFlow};
+pub use flows::{FlowFilter, NewMark, OpenFlow, TrackedFlow};
 pub use interface::{DefaultRoute, Interface, InterfaceChange, Link, MACVLAN, Mac};
 pub use mark::MarkMask;
 pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, SamplePacket, Taken};
@@ -82,7 +79,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
     future::Future,
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     pin::Pin,
     time::Duration,
 };
@@ -99,44 +96,13 @@ pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 /// Access to the kernel state that Arctic owns on one host. Every method is idempotent and leaves the objects of other
 /// programs alone. A failed call leaves the nftables tables unchanged, but may have applied some policy rules and
 /// kernel routes; see `set_policy`.
-pub trait Kernel: Send + Sync + 'static {
+pub trait Kernel: Send + Sync {
     /// Replaces both of Arctic's nftables tables in one transaction, so that every packet sees either the old or the
     /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
 
-    /// Like `replace_tables`, with the rules that adapt the tables to this host.
-    #[doc(hidden)]
-    fn replace_tables_for<'a>(
-        &'a self,
-        ruleset: &'a Ruleset,
-        _adaptation: &'a Adaptation,
-    ) -> BoxFuture<'a, Result<(), KernelError>> {
-        self.replace_tables(ruleset)
-    }
-
-    /// Like `fingerprint`, for the tables of `replace_tables_for`.
-    #[doc(hidden)]
-    fn fingerprint_for(&self, ruleset: &Ruleset, _adaptation: &Adaptation) -> Fingerprint {
-        self.fingerprint(ruleset)
-    }
-
-    /// Returns the routing lock and the operations that go with it, if this kernel routes real packets.
-    #[doc(hidden)]
-    fn leak_control(&self) -> Option<&dyn LeakControl> {
-        None
-    }
-
-    /// Like `set_forwarding`, and also applies or restores the settings that `entry` needs.
-    #[doc(hidden)]
-    fn set_forwarding_for(&self, on: bool, _entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
-        self.set_forwarding(on)
-    }
-
     /// Returns whether the agent has the permissions that `TcpEntry::Forward` needs.
-    #[doc(hidden)]
-    fn can_forward_tcp(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { true })
-    }
+    fn can_forward_tcp(&self) -> BoxFuture<'_, bool>;
 
     /// Resets the timeout of the nftables liveness element, which tells the rules that the agent is running, to
     /// `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies `KernelError::is_missing`.
@@ -152,8 +118,8 @@ pub trait Kernel: Send + Sync + 'static {
 
     /// If `on` is set, enables IP forwarding for IPv4 and IPv6 and keeps it enabled. Otherwise Arctic stops enforcing
     /// the setting but does not disable it, because other programs may rely on it by now (dataplane.md §3). Returns
-    /// whether any sysctl was changed.
-    fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>>;
+    /// whether any sysctl was changed. It also applies or restores the settings that `entry` needs.
+    fn set_forwarding(&self, on: bool, entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>>;
 
     /// Creates or updates a service's link so that it matches `interface` exactly. A new link or address is announced
     /// to the neighbours. Fails with `EEXIST` if another program's link has the same name. After an error some changes
@@ -192,87 +158,91 @@ pub trait Kernel: Send + Sync + 'static {
     /// Reads the policy rules of other programs and the kernel limitations that affect Arctic's rules.
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>>;
 
-    /// Reads whether the host forwards IP packets. The default implementation, for simulated kernels, reports that
-    /// nothing needs to be enabled.
-    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
-        Box::pin(async { Ok(IpForwarding::default()) })
-    }
+    /// Reads whether the host forwards IP packets.
+    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>>;
 
     /// Evaluates the host's firewall for sample packets that represent Arctic's traffic, and returns the chains that
-    /// are certain to drop them. The default implementation, for simulated kernels, returns none.
-    fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
-    }
+    /// are certain to drop them.
+    fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>>;
 
-    /// Returns the nftables chains of other programs that would drop any of the sample packets. A simulated kernel has none.
-    #[doc(hidden)]
-    fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
-    }
+    /// Returns the nftables chains of other programs that would drop any of the sample packets.
+    fn read_obstacles<'a>(&'a self, samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>>;
 
     /// Fails if the host has firewall rules that `read_obstacles` cannot see.
-    #[doc(hidden)]
-    fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        Box::pin(async { Ok(()) })
-    }
+    fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
-    #[doc(hidden)]
-    fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
-        Box::pin(async { Ok(HostRouting::default()) })
-    }
+    fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>>;
 
     /// Returns whether conntrack can follow a TFTP transfer to its new port.
-    #[doc(hidden)]
-    fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { false })
-    }
+    fn has_tftp_helper(&self) -> BoxFuture<'_, bool>;
 
     /// Makes plain IPv4 routing use the default route of the given interface. `None` restores the host's own choice of route.
-    #[doc(hidden)]
-    fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
-        Box::pin(async { Ok(()) })
-    }
+    fn set_direct_line(&self, link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// If `on` is set, adds a default route for the tunnel's IPv6 alias addresses on a host whose own default routes apply only
     /// to certain source prefixes. Otherwise removes that route.
-    #[doc(hidden)]
-    fn route_aliases(&self, _on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
-        Box::pin(async { Ok(()) })
-    }
+    fn route_aliases(&self, on: bool) -> BoxFuture<'_, Result<(), KernelError>>;
+
+    /// Returns a number that changes when another program changes its firewall, even if only the elements of a set.
+    fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>>;
 
     /// Returns whether the firewall ufw is enabled.
-    fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
-        Box::pin(async { Ok(false) })
-    }
+    fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
 
-    /// Deletes the selected entries of the connection tracking table, and returns how many it deleted. A simulated
-    /// kernel has no entries.
-    fn delete_flows(&self, _is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
-        Box::pin(async { Ok(0) })
-    }
+    /// Deletes the selected entries of the connection tracking table, and returns how many it deleted.
+    fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>>;
+
+    /// Makes the kernel's routing lock match `lock`. Traffic that both the old and the new lock stop never gets through. Returns
+    /// whether anything changed, apart from the source addresses and MTUs that the lock copies from plain routing.
+    fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>>;
+
+    /// Returns the ports on which TCP servers of this host listen for other hosts. An ephemeral port counts only if its
+    /// server belongs to root, because a client may get that port as soon as a short-lived server has gone.
+    fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
+
+    /// Returns the means to count packets around other programs' chains. A simulated kernel has none.
+    fn observer(&self) -> Option<&dyn FirewallObserver>;
+
+    /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.
+    fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
+    /// Returns whether rules can give labels to tracked connections.
+    fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
+    /// Returns which optional kernel features are available for letting the host's firewall filter the traffic from the tunnel.
+    fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>>;
+
+    /// Returns the selected entries of the connection tracking table, except those of closed TCP connections.
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>>;
+
+    /// Returns the local ends of the host's TCP connections whose sockets are neither the agent's nor bound to an interface.
+    /// The set is empty if the kernel lacks `inet_diag`.
+    fn read_routed_sockets(&self, mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>>;
+
+    /// Takes flows away from plain routing, even if they are offloaded. An entry with NAT is deleted. Any other gets a new
+    /// connection mark, because after its deletion the server's next packet would make the client's packets count as replies.
+    fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>>;
+
+    /// Returns the packets in which the host's lines carry their traffic, if they are tunnels or translators.
+    fn read_outer_packets(&self) -> BoxFuture<'_, Result<Vec<OuterPackets>, KernelError>>;
+
+    /// Returns the interfaces of OpenWrt's network daemon, netifd. Other hosts have none.
+    fn read_logical_interfaces(&self) -> BoxFuture<'_, Result<Vec<LogicalInterface>, KernelError>>;
 
     /// Reads the host's links and their addresses.
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>>;
 
-    /// Reads the routes and counters of every interface. A simulated kernel has none.
-    fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
-    }
+    /// Reads the routes and counters of every interface.
+    fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<UplinkFacts>, KernelError>>;
 
     /// Reads the default routes, and the routes for private networks, that other programs have given the host.
-    fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
-    }
+    fn read_routes(&self) -> BoxFuture<'_, Result<Vec<KernelRoute>, KernelError>>;
 
     /// Returns a watch channel that signals when the result of `read_routes` may have changed.
-    fn route_changes(&self) -> watch::Receiver<()> {
-        watch::Sender::new(()).subscribe()
-    }
+    fn route_changes(&self) -> watch::Receiver<()>;
 
     /// Returns the next hop of plain routing towards another host, if there is a route to it.
-    fn next_hop(&self, _ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>> {
-        Box::pin(async { Ok(None) })
-    }
+    fn next_hop(&self, ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>>;
 
     /// Returns the fingerprint (hash) that Arctic's nftables tables have while exactly `ruleset` is applied.
     /// `read_owned` reports it as `tables`.
@@ -281,6 +251,21 @@ pub trait Kernel: Send + Sync + 'static {
     /// Returns a watch channel that signals when another program has changed the kernel state. Arctic's own writes are
     /// not signalled, and a lost kernel notification is treated as a change to everything.
     fn changes(&self) -> watch::Receiver<Hints>;
+}
+
+/// The former way to reach [`Kernel::observer`].
+pub struct LeakControl<'a>(&'a dyn FirewallObserver);
+
+impl<'a> LeakControl<'a> {
+    pub fn observer(&self) -> &'a dyn FirewallObserver {
+        self.0
+    }
+}
+
+impl dyn Kernel + '_ {
+    pub fn leak_control(&self) -> Option<LeakControl<'_>> {
+        self.observer().map(LeakControl)
+    }
 }
 
 /// A raw Ethernet socket on one link, for the DHCP client of a service interface. It can send any frame, and receives

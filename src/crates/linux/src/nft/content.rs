@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn the_fingerprint_detects_every_change_except_reordered_sets_and_chains() {
-        let tables = sample_rulesets().swap_remove(6).program(Default::default());
+        let tables = sample_rulesets().swap_remove(6).program();
         let changed = |change: fn(&mut Table)| {
             let mut tables = tables.clone();
             tables.iter_mut().for_each(change);

@@ -90,10 +90,8 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         interface: flow.interface.as_deref().or(lan.map(|link| link.name.as_str())),
         is_own: host.addresses().any(|own| own == flow.source),
     };
-    if let Some(control) = r.node().env().kernel.leak_control() {
-        let lines = control.lines().read_outer_packets().await.map_err(Refused::internal)?;
-        explanation.exempt_outer_packet(&lines, flow, packet.is_own);
-    }
+    let lines = r.node().env().kernel.read_outer_packets().await.map_err(Refused::internal)?;
+    explanation.exempt_outer_packet(&lines, flow, packet.is_own);
     let mut exception = None;
     if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
         && let Some(cause) = r.node().exceptions().cause_for(&status.ruleset.captures, &packet)

@@ -82,10 +82,7 @@ pub(super) async fn keep_exclusions(kernel: &dyn Kernel, file: &GuardFile, mut s
         // The status has no guards before the first pass, and a host without guards needs no exclusions.
         if !ruleset.guards.is_empty() {
             // An error is ignored here, because the reconciler reads the same ports and reports the error.
-            let server_ports = match kernel.leak_control() {
-                Some(control) => control.read_server_ports().await.unwrap_or_default(),
-                None => Default::default(),
-            };
+            let server_ports = kernel.read_server_ports().await.unwrap_or_default();
             let exclusions = Exclusions::of(&ruleset, server_ports);
             if saved.as_ref() != Some(&exclusions) && file.save_exclusions(&exclusions) {
                 saved = Some(exclusions);

@@ -21,10 +21,7 @@ pub struct Interfaces {
 impl Interfaces {
     /// Reads the devices and OpenWrt's names for them. While netifd does not respond, the names of `before` stay in use.
     pub(super) async fn read(env: &Env, before: Vec<LogicalInterface>) -> Result<Self, KernelError> {
-        let logical = match env.kernel.leak_control() {
-            Some(control) => control.lines().read_logical_interfaces().await,
-            None => Ok(vec![]),
-        };
+        let logical = env.kernel.read_logical_interfaces().await;
         let logical = logical.inspect_err(|e| tracing::debug!("{e}")).unwrap_or(before);
         let mut devices = env.kernel.read_uplinks().await?;
         lend_addresses(&mut devices, |index| env.net.source_addresses(index));

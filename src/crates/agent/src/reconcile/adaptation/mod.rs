@@ -12,8 +12,8 @@ use arctic_core::{
     routing::is_default_route,
 };
 use arctic_host::kernel::{
-    Adaptation, Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, OuterPackets, Ruleset, Selector,
-    TcpEntry, device_of,
+    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, OuterPackets, Ruleset, Selector, TcpEntry,
+    device_of,
 };
 use ipnet::IpNet;
 use std::{
@@ -67,12 +67,14 @@ impl SurroundingsQuery {
 
 impl Surroundings {
     pub async fn read(kernel: &dyn Kernel, query: &SurroundingsQuery) -> Result<Self, KernelError> {
-        let mut found = Self::default();
-        if let Some(control) = kernel.leak_control() {
-            found.has_flowtable = control.has_flowtable().await?;
-            found.has_labels = control.has_connection_labels().await?;
-            found.can_count = control.observer().can_count().await?;
-            found.outer_packets = control.lines().read_outer_packets().await?;
+        let mut found = Self {
+            has_flowtable: kernel.has_flowtable().await?,
+            has_labels: kernel.has_connection_labels().await?,
+            outer_packets: kernel.read_outer_packets().await?,
+            ..Self::default()
+        };
+        if let Some(observer) = kernel.observer() {
+            found.can_count = observer.can_count().await?;
         }
         if query.has_default_routes {
             found.routing = kernel.read_host_routing().await?;
@@ -101,8 +103,7 @@ impl Surroundings {
 
 /// Replaces OpenWrt's logical names with those of their devices. While netifd does not respond, the names stay as they are.
 async fn devices_of(kernel: &dyn Kernel, uplinks: &[String]) -> Result<Vec<String>, KernelError> {
-    let Some(control) = kernel.leak_control() else { return Ok(uplinks.to_vec()) };
-    let logical = control.lines().read_logical_interfaces().await.unwrap_or_default();
+    let logical = kernel.read_logical_interfaces().await.unwrap_or_default();
     if logical.is_empty() {
         return Ok(uplinks.to_vec());
     }
@@ -115,12 +116,11 @@ pub(super) struct Adapter<'a> {
     pub desired: &'a Desired,
     pub surroundings: &'a Surroundings,
     pub ruleset: &'a Ruleset,
-    pub entry: TcpEntry,
 }
 
 impl Adapter<'_> {
-    /// Returns the adaptation, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
-    pub async fn adapt(&self) -> (Adaptation, Vec<Finding>) {
+    /// Returns the adapted ruleset, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
+    pub async fn adapt(&self) -> (Ruleset, Vec<Finding>) {
         let Surroundings { routing, outer_packets, balancer_mask, uplinks, public_addresses, .. } =
             self.surroundings.clone();
         let mut findings = vec![];
@@ -162,8 +162,7 @@ impl Adapter<'_> {
         }
         let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;
         let balancer_mask = balancer_mask & !self.ruleset.mask.bits();
-        let adaptation = Adaptation {
-            entry: self.entry,
+        let ruleset = Ruleset {
             exceptions,
             outer_packets,
             balancer_mask,
@@ -173,9 +172,9 @@ impl Adapter<'_> {
             has_flowtable: self.surroundings.has_flowtable,
             has_labels: self.surroundings.has_labels,
             can_count: self.surroundings.can_count,
-            ..Adaptation::default()
+            ..self.ruleset.clone()
         };
-        (adaptation, findings)
+        (ruleset, findings)
     }
 
     /// Returns a finding if the host has Internet access in an address family for which it has no route for everything.
@@ -212,7 +211,7 @@ impl Adapter<'_> {
     /// Returns the networks that the firewall lets out by an uplink but not into the tunnel, with their interfaces.
     async fn closed_networks(&self) -> Result<Vec<(String, IpNet)>, KernelError> {
         let gateway = Gateway::read(self.kernel, self.ruleset.mask).await?;
-        let mode = if self.entry == TcpEntry::Input { TcpCapture::Input } else { TcpCapture::Forward };
+        let mode = if self.ruleset.entry == TcpEntry::Input { TcpCapture::Input } else { TcpCapture::Forward };
         let (mut networks, mut flows) = (vec![], vec![]);
         for attachment in gateway.with_role(Role::Lan).chain(gateway.with_role(Role::Virtual)) {
             for network in attachment.networks.iter().copied().take(NETWORKS_MAX) {

@@ -31,7 +31,7 @@ impl<S: Source> Reconcile<S> {
         // Conntrack stops while the ruleset is empty, so it does not know the connections that opened meanwhile. If a server's
         // packet arrives next, conntrack takes the client's packets for replies, which no rule captures. A second search finds
         // the entries of the packets that were still under way.
-        if drift != POLICY_CHANGED && self.kernel.leak_control().is_some() {
+        if drift != POLICY_CHANGED && self.kernel.observer().is_some() {
             sleep(LATE_PACKETS_WITHIN).await;
             ended += self.end_escaped().await;
         }
@@ -56,7 +56,7 @@ impl<S: Source> Reconcile<S> {
     /// Refreshes the liveness element in the rules that the previous process left. On a slow host, the element could otherwise
     /// expire during a reload, and traffic would take plain routing until the first pass.
     pub(super) async fn renew_inherited_liveness(&mut self) {
-        let has_inherited_rules = self.kernel.leak_control().is_some() && !self.awaits_tunnel_rules;
+        let has_inherited_rules = self.kernel.observer().is_some() && !self.awaits_tunnel_rules;
         if has_inherited_rules && let Err(e) = self.kernel.feed_liveness().await {
             self.reports.firewall.debug(&e.to_string());
         }
@@ -76,15 +76,14 @@ impl<S: Source> Reconcile<S> {
     /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.
     pub(super) async fn follow_plain_flows(&mut self, desired: &Desired) {
         let Some(ruleset) = self.firewall.applied() else { return };
-        let adaptation = self.firewall.adaptation();
-        if self.kernel.leak_control().is_none() || self.plain_flows.follows(ruleset, adaptation) {
+        if self.plain_flows.follows(ruleset) {
             return;
         }
         let fail_closed = desired.services.iter().filter(|s| s.body.fail_closed && desired.is_source_of(s));
         let mut guarded = Forwarding::with_routes(fail_closed.flat_map(CompiledRoute::of).collect());
         guarded.own_networks.clone_from(&ruleset.own_networks);
         let carried = self.settings.forwarding.borrow().clone();
-        let coverage = Coverage { ruleset: ruleset.clone(), adaptation: adaptation.clone(), carried, guarded };
+        let coverage = Coverage { ruleset: ruleset.clone(), carried, guarded };
         if let Err(e) = self.plain_flows.follow(&*self.kernel, coverage).await {
             self.reports.firewall.warn(&format!(
                 "flows that were already open may stay unencrypted ({e}); check that the kernel module \

@@ -537,7 +537,7 @@ impl<S: Source> Reconcile<S> {
     }
 
     fn count_firewall_changes(&self) -> u64 {
-        self.kernel.leak_control().map_or(0, |control| *control.observer().firewall_changes().borrow())
+        self.kernel.observer().map_or(0, |observer| *observer.firewall_changes().borrow())
     }
 
     /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.
@@ -564,7 +564,7 @@ impl<S: Source> Reconcile<S> {
         self.exceptions.send_replace(Exceptions::default());
         if self.settings.hands_over.is_cancelled() {
             // The new process gets the whole lifetime of the liveness element for its start. A failure has been logged.
-            if self.kernel.leak_control().is_some() {
+            if self.kernel.observer().is_some() {
                 _ = self.feed_liveness().await;
             }
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");

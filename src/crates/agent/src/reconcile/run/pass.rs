@@ -18,7 +18,7 @@ use crate::reconcile::{
 use arctic_core::model::{Mono, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{KernelError, Ruleset, TcpEntry, delivery_support},
+    kernel::{KernelError, Ruleset, TcpEntry},
 };
 use std::{collections::BTreeMap, sync::Arc};
 use tokio::{sync::watch, time::Instant};
@@ -111,7 +111,8 @@ impl<S: Source> Reconcile<S> {
         self.asks_firewall = self.must_ask_firewall();
         compiled.forwarding.asks_firewall = self.asks_firewall;
         let capture = self.tcp_capture.unwrap_or(TcpCapture::Forward);
-        let (ruleset, entry) = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state, device);
+        let ruleset = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state, device);
+        let entry = ruleset.entry;
         let bridges = neighbours::check_bridges(&mut compiled, &*self.kernel, entry).await;
         let is_hindered = entry != TcpEntry::Input && !self.kernel.can_forward_tcp().await;
         let mut inspected = findings.and_then(|mut findings| {
@@ -119,30 +120,25 @@ impl<S: Source> Reconcile<S> {
             self.settings.findings.set("firewall", findings);
             Ok(())
         });
-        let adapter = Adapter {
-            kernel: &*self.kernel,
-            desired: &desired,
-            surroundings: &self.surroundings,
-            ruleset: &ruleset,
-            entry,
-        };
-        let (mut adaptation, bypasses) = adapter.adapt().await;
+        let adapter =
+            Adapter { kernel: &*self.kernel, desired: &desired, surroundings: &self.surroundings, ruleset: &ruleset };
+        let last = self.firewall.applied().cloned().unwrap_or_default();
+        let (mut ruleset, bypasses) = adapter.adapt().await;
         self.settings.findings.set("exceptions", bypasses);
-        adaptation.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
-        adaptation.has_had_tcp_packets =
-            self.firewall.adaptation().has_had_tcp_packets || !adaptation.tcp_as_packets.is_empty();
+        ruleset.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
+        ruleset.has_had_tcp_packets = last.has_had_tcp_packets || !ruleset.tcp_as_packets.is_empty();
         inspected = inspected.and(labels);
         if tcp_entry::is_judging_target(&compiled) {
-            let support = delivery_support(&*self.kernel).await;
-            adaptation.delivery = support.clone().ok().or(self.firewall.adaptation().delivery);
+            let support = self.kernel.delivery_support().await;
+            ruleset.delivery = support.clone().ok().or(last.delivery);
             inspected = inspected.and(support.map(drop));
         }
 
         let tunnel_started = self.clock.mono();
         let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
         let marks = ruleset.captures.iter().map(|capture| capture.mark);
-        adaptation.highest_mark = marks.fold(self.firewall.adaptation().highest_mark, u32::max);
-        adaptation.lost_device = self.tunnel.lost().filter(|_| compiled.forwarding.ip_tunnel).cloned();
+        ruleset.highest_mark = marks.fold(last.highest_mark, u32::max);
+        ruleset.lost_device = self.tunnel.lost().filter(|_| compiled.forwarding.ip_tunnel).cloned();
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
@@ -158,7 +154,7 @@ impl<S: Source> Reconcile<S> {
         let mut done = Applied::default();
         let mut published = None;
         let mut outcome = Ok(());
-        let is_same = (before.as_ref(), self.firewall.adaptation()) == (Some(&ruleset), &adaptation);
+        let is_same = before.as_ref() == Some(&ruleset);
         let there = rewrite == Rewrite::IfChanged && intact && is_same;
         // The routing lock must know a new tunnel device before the nftables rules do, or a reply through that device could get
         // its flow offloaded with the plain route. An error is ignored, because the lock is written again below.
@@ -176,7 +172,7 @@ impl<S: Source> Reconcile<S> {
             if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
                 published = Some(update_engines(self));
             }
-            outcome = self.firewall.apply(&*self.kernel, step, (&ruleset, &adaptation), &mut done).await;
+            outcome = self.firewall.apply(&*self.kernel, step, &ruleset, &mut done).await;
             if outcome.is_err() {
                 break;
             }
@@ -202,10 +198,10 @@ impl<S: Source> Reconcile<S> {
         if done.transactions > 0 {
             self.overwrote_at = trusted.map(|_| Instant::now());
         }
-        let applied = &self.firewall.adaptation().exceptions;
+        let applied = &self.firewall.applied().unwrap_or(&last).exceptions;
         self.has_stale_bindings |=
             self.exceptions.send_if_modified(|known| std::mem::replace(known, applied.clone()) != *known);
-        if adaptation.exceptions.failed.is_empty() || desired.uplinks.is_empty() {
+        if ruleset.exceptions.failed.is_empty() || desired.uplinks.is_empty() {
             outcome = outcome.and(self.kernel.set_direct_line(None).await);
         }
         outcome = outcome.and(self.kernel.route_aliases(ruleset.tunnel.is_some()).await);
@@ -338,8 +334,7 @@ impl<S: Source> Reconcile<S> {
         }
         let [network, firewall, ..] = outcomes;
         let (mask, marks) = (self.settings.mask, &self.marks);
-        let applied =
-            self.firewall.applied().map(|applied| tcp_entry::effect_of(applied, self.firewall.adaptation().entry));
+        let applied = self.firewall.applied().map(tcp_entry::effect_of);
         self.publish(|status| {
             if let Some(applied) = applied.filter(|applied| *applied != *status.ruleset) {
                 status.ruleset = Arc::new(applied);

@@ -2,7 +2,7 @@
 
 use super::*;
 use arctic_core::model::Destination;
-use arctic_host::kernel::{Adaptation, Arriving, Cause, Exceptions, Selector, TcpEntry};
+use arctic_host::kernel::{Arriving, Cause, Exceptions, Selector, TcpEntry};
 use proptest::{collection::vec, option, sample::select};
 
 fn network() -> impl Strategy<Value = IpNet> {
@@ -38,7 +38,7 @@ fn check(routes: &[(Option<IpNet>, IpNet, u8)], list: &[(Option<IpNet>, IpNet, b
     }
     let tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 9 });
     let ruleset = Ruleset { tunnel, ..compiled(&desired(services)).ruleset };
-    let tables = ruleset.adapted(&Adaptation { exceptions: exceptions.clone(), ..entry.into() });
+    let tables = Ruleset { exceptions: exceptions.clone(), entry, ..ruleset.clone() }.program();
     for n in 0..256u16 {
         let [source, dest] = [n % 8, n / 8 % 8].map(|n| IpAddr::from([10, n as u8 / 4, n as u8, 9]));
         let (protocol, is_own) = (if n & 64 == 0 { TCP } else { UDP }, n & 128 == 0);

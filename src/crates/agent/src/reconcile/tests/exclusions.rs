@@ -13,7 +13,7 @@ fn exclusions_win_over_every_route() {
     let mut desired = desired(vec![service]);
     desired.peers.get_mut(&peer_id(THERE)).unwrap().endpoints.push(Endpoint::new("tokyo", 9090).unwrap());
     desired.addresses = BTreeMap::from([("tokyo".into(), BTreeSet::from(["2001:db8::7".parse().unwrap()]))]);
-    let tables = compiled(&desired).ruleset.program(Default::default());
+    let tables = compiled(&desired).ruleset.program();
     let mut host = view();
     host.not_forwarded.insert("10.0.0.1".parse().unwrap());
     let verdict = |p: &Packet| classify(&tables, p, &host);
@@ -89,7 +89,7 @@ fn an_exclusion_has_a_rule_only_if_a_route_covers_it() {
         (net("2001:db8::/32"), None, &[loopback, link_local, multicast, discovery]),
     ] {
         let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
-        let [_, tunnel] = compiled(&desired(vec![service])).ruleset.program(Default::default());
+        let [_, tunnel] = compiled(&desired(vec![service])).ruleset.program();
         let comments = tunnel.chains[0].rules.iter().map(|rule| rule.comment.as_str());
         let found: Vec<_> = comments.filter(|what| of_v4.contains(what) || *what == discovery).collect();
         assert_eq!(found, expected, "{source:?} to {dest:?}");
@@ -122,7 +122,7 @@ fn a_catch_all_route_skips_local_networks_unless_a_route_names_them() {
             let mut ruleset = compiled.ruleset.clone();
             ruleset.tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
             let packet = Packet { protocol, arrival, ..packet(source, dest) };
-            let actual = match classify(&ruleset.program(Default::default()), &packet, &view()) {
+            let actual = match classify(&ruleset.program(), &packet, &view()) {
                 Verdict::Captured { comment, .. } => Some(comment),
                 Verdict::Excluded(_) => None,
                 other => panic!("{other:?}"),
@@ -137,14 +137,13 @@ fn a_catch_all_route_skips_local_networks_unless_a_route_names_them() {
         connection_mark,
         ..packet("10.8.0.1", "10.1.2.7")
     };
-    let no_listener =
-        classify(&compiled.ruleset.program(Default::default()), &later, &HostView { listener_v4: false, ..view() });
+    let no_listener = classify(&compiled.ruleset.program(), &later, &HostView { listener_v4: false, ..view() });
     assert_eq!(no_listener, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }
 
 #[test]
 fn without_a_listener_a_new_forwarded_connection_is_routed_normally() {
-    let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).ruleset.program(Default::default());
+    let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).ruleset.program();
     let packet = Packet { arrival: Arrival::Entered { interface: "lan0".into() }, ..packet("192.168.0.1", "10.0.0.1") };
     let verdict = classify(&tables, &packet, &HostView { listener_v4: false, ..view() });
     assert_eq!(verdict, Verdict::Plain);
@@ -170,7 +169,7 @@ fn an_endpoint_exempts_nothing_if_its_peer_is_restricted_or_a_fail_closed_route_
         let mut desired = desired(vec![service]);
         desired.peers.insert(claimant, path("10.2.0.10"));
         let request = Packet { dest_port: 8080, ..packet("10.1.0.2", "10.2.0.10") };
-        let verdict = classify(&compiled(&desired).ruleset.program(Default::default()), &request, &view());
+        let verdict = classify(&compiled(&desired).ruleset.program(), &request, &view());
         assert_eq!(matches!(verdict, Verdict::Excluded(_)), is_exempt, "{claimant}: {:?}", desired.services);
     }
 }
@@ -187,13 +186,8 @@ fn an_inactive_fail_closed_route_yields_only_to_more_preferred_routes() {
     for step in plan(Some(&active), &inactive) {
         let (FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset)) = step else { continue };
         for protocol in [TCP, UDP] {
-            let verdict = |dest| {
-                classify(
-                    &ruleset.program(Default::default()),
-                    &Packet { protocol, ..packet("192.168.0.2", dest) },
-                    &view(),
-                )
-            };
+            let verdict =
+                |dest| classify(&ruleset.program(), &Packet { protocol, ..packet("192.168.0.2", dest) }, &view());
             assert_eq!(verdict("10.2.0.1"), Verdict::Dropped);
             assert!(["10.2.5.1", "10.3.0.1"].iter().all(|dest| matches!(verdict(dest), Verdict::Captured { .. })));
         }
@@ -204,8 +198,8 @@ fn an_inactive_fail_closed_route_yields_only_to_more_preferred_routes() {
 fn a_kernel_without_a_safe_socket_expression_gets_no_rule_that_uses_it() {
     use arctic_host::kernel::{Expression, Match, sample_rulesets};
     for sample in sample_rulesets() {
-        let tables = Ruleset { lacks: [Expression::Socket].into(), guards: sample.captures.clone(), ..sample }
-            .program(Default::default());
+        let tables =
+            Ruleset { lacks: [Expression::Socket].into(), guards: sample.captures.clone(), ..sample }.program();
         for rule in tables.iter().flat_map(|table| &table.chains).flat_map(|chain| &chain.rules) {
             assert!(
                 !rule.matches.iter().any(|m| matches!(m, Match::TransparentSocket | Match::SocketMark { .. })),

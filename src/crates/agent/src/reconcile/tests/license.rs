@@ -87,7 +87,7 @@ async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_th
         })
         .await;
     let base = Ruleset { captures: vec![], ..compiled(&suspended).ruleset };
-    assert_eq!(running.kernel.tables(), Some(base.adapted(&Default::default()).to_vec()));
+    assert_eq!(running.kernel.tables(), Some(Ruleset { has_labels: true, ..base }.program().to_vec()));
     assert_ne!(running.kernel.tables(), full);
     assert!(running.forwarding.borrow().services.is_empty());
     let (status, reason, _) = running.reason(10, Reconciler::Tproxy).unwrap();
@@ -112,7 +112,7 @@ fn a_fail_closed_service_drops_its_traffic_while_it_is_inactive_and_explain_says
             [6, 17].into_iter().flat_map(|p| [(p, ("10.1.0.1", true)), (p, ("10.2.0.1", false))])
         {
             let packet = Packet { protocol, ..packet("192.0.2.9", dest) };
-            let verdict = arctic_host::kernel::classify(&ruleset.program(Default::default()), &packet, &view());
+            let verdict = arctic_host::kernel::classify(&ruleset.program(), &packet, &view());
             assert_eq!(verdict == Verdict::Dropped, is_dropped, "{packet:?}");
             let flow =
                 FirstPacket { source: packet.source, dest: packet.dest, protocol, dest_port: None, interface: None };

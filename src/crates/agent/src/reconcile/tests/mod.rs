@@ -188,7 +188,7 @@ proptest! {
                 None => Verdict::Plain,
             };
             let left_alone = Verdict::Excluded("do not capture traffic to a local network unless a route names that network".to_owned());
-            let done = classify(&compiled.ruleset.program(Default::default()), &packet, &view());
+            let done = classify(&compiled.ruleset.program(), &packet, &view());
             prop_assert_eq!(if done == left_alone { Verdict::Plain } else { done }, expected);
         }
     }
@@ -262,7 +262,7 @@ fn a_service_that_cannot_be_carried_has_a_reason_and_no_rules() {
     assert_eq!(reason(&suspended, 10), Some("LICENSE_SUSPENDED"));
     assert!(suspended.ruleset.captures.is_empty() && suspended.forwarding.services.is_empty());
     let base = Ruleset { captures: vec![], ..suspended.ruleset.clone() };
-    assert_eq!(suspended.ruleset.program(Default::default()), base.program(Default::default()));
+    assert_eq!(suspended.ruleset.program(), base.program());
 }
 
 #[test]
@@ -647,7 +647,7 @@ async fn any_sequence_of_faults_ends_in_sync() {
         let first = at_revision(1, vec![]);
         let mut running = Running::start(first.clone(), Duration::from_millis(100), true);
         // The rules keep the marks of removed services, whose connections may outlast them.
-        let mut adaptation = arctic_host::kernel::Adaptation::default();
+        let mut highest_mark = 0;
         for revision in 2..6 {
             for _ in 0..rng.below(4) {
                 running.kernel.push_fault(all[rng.below(all.len() as u64) as usize]);
@@ -656,14 +656,14 @@ async fn any_sequence_of_faults_ends_in_sync() {
                 (0..rng.below(4)).map(|n| outgoing(10 + n as u8, &format!("10.{revision}.0.0/16"))).collect();
             let next = at_revision(revision, services);
             let marks = compiled(&next).ruleset.captures.into_iter().map(|capture| capture.mark);
-            adaptation.highest_mark = marks.fold(adaptation.highest_mark, u32::max);
+            highest_mark = marks.fold(highest_mark, u32::max);
             running.set(&next);
             running.wait("applied", |s| s.applied_revision == revision).await;
         }
         let last = running.input.borrow().clone().unwrap();
         timeout(Duration::from_secs(5), async {
             let ruleset = compiled(&last).ruleset;
-            let expected = running.kernel.fingerprint_for(&ruleset, &adaptation);
+            let expected = running.kernel.fingerprint(&Ruleset { highest_mark, has_labels: true, ..ruleset.clone() });
             let policy = PolicyRouting::needed_by(&ruleset).items;
             loop {
                 let owned = running.kernel.read_owned().await.unwrap();

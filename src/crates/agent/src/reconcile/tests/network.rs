@@ -351,7 +351,7 @@ proptest! {
                 ..packet("10.0.0.1", "10.0.0.1")
             };
             let chosen = compiled.forwarding.select(source, dest, Some(&interface));
-            let actual = match classify(&compiled.ruleset.program(Default::default()), &packet, &view()) {
+            let actual = match classify(&compiled.ruleset.program(), &packet, &view()) {
                 Verdict::Captured { comment, .. } => Some(comment),
                 _ => None,
             };

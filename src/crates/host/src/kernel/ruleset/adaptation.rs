@@ -1,73 +1,31 @@
 //! The rules that depend on the host's own routing and addresses.
 
-use super::{DeliverySupport, LOOPBACK, Ruleset, TcpEntry, Tunnel};
+use super::{LOOPBACK, Ruleset};
 use crate::kernel::{
-    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, OuterPackets, Rule, Shape, Table,
+    Action, Chain, ChainKind, Exceptions, Expression, Family, Hook, Match, Rule, Shape, Table,
     captures::{Take, compile},
 };
-use arctic_core::{
-    model::ServiceId,
-    wire::ip::{TCP, UDP},
-};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use arctic_core::wire::ip::{TCP, UDP};
+use std::{collections::BTreeMap, net::IpAddr};
 
 /// Precedes the chains in which other programs mark packets.
 const PRIORITY_BEFORE_MANGLE: i32 = -160;
 const PRIORITY_BEFORE_DSTNAT: i32 = -100 - super::UNNAMED_DISTANCE;
 
-/// The further inputs of the nftables tables. They are separate because [`Ruleset`] is a released type that cannot gain fields.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Adaptation {
-    pub entry: TcpEntry,
-    pub exceptions: Exceptions,
-    pub outer_packets: Vec<OuterPackets>,
-    /// The fwmark bits of mwan3, OpenWrt's multi-WAN balancer, if it runs on a host with named uplinks. Otherwise this is 0.
-    pub balancer_mask: u32,
-    /// The addresses of each named uplink, if another program routes by fwmarks.
-    pub uplinks: BTreeMap<String, Vec<IpAddr>>,
-    /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
-    pub public_addresses: BTreeMap<IpAddr, IpAddr>,
-    /// The services of the whole cluster that carry TCP as packets.
-    pub tcp_as_packets: BTreeSet<ServiceId>,
-    pub has_tftp_helper: bool,
-    pub has_flowtable: bool,
-    /// Whether rules can give labels to tracked connections.
-    pub has_labels: bool,
-    /// Whether this process has ever carried TCP as packets. Such connections may outlast their service.
-    pub has_had_tcp_packets: bool,
-    /// Whether the kernel supports named counters.
-    pub can_count: bool,
-    /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
-    pub delivery: Option<DeliverySupport>,
-    /// The highest mark number that a service has had in this process. Its connections may outlast the service.
-    pub highest_mark: u32,
-    /// The tunnel's device, if it has disappeared and is not recreated yet. Its rules stay, so its traffic is dropped.
-    pub lost_device: Option<Tunnel>,
-}
-
-impl From<TcpEntry> for Adaptation {
-    fn from(entry: TcpEntry) -> Self {
-        Self { entry, ..Self::default() }
-    }
-}
-
 impl Ruleset {
     /// Adds the chains for bound sockets, uplinks and public addresses to the table `arctic`.
-    pub(super) fn adapt(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
-        self.release_bound_sockets(table, &adaptation.exceptions, shape);
-        let (dialled, delivered) = self.translate(&adaptation.public_addresses);
+    pub(super) fn adapt(&self, table: &mut Table, shape: Shape) {
+        self.release_bound_sockets(table, &self.exceptions, shape);
+        let (dialled, delivered) = self.translate(&self.public_addresses);
         let chains = [
             Chain::base(
                 "balancer",
                 ChainKind::Filter,
                 Hook::Output,
                 PRIORITY_BEFORE_MANGLE,
-                self.evade(adaptation.balancer_mask),
+                self.evade(self.balancer_mask),
             ),
-            Chain::base("uplinks", ChainKind::Filter, Hook::Postrouting, 0, self.drop_diverted(&adaptation.uplinks)),
+            Chain::base("uplinks", ChainKind::Filter, Hook::Postrouting, 0, self.drop_diverted(&self.uplinks)),
             Chain::base("public_tcp", ChainKind::Nat, Hook::Output, PRIORITY_BEFORE_DSTNAT, dialled),
             Chain::base("public", ChainKind::Nat, Hook::Prerouting, PRIORITY_BEFORE_DSTNAT, delivered),
         ];

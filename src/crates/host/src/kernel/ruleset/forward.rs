@@ -39,15 +39,17 @@ pub enum TcpEntry {
 
 impl Ruleset {
     /// Returns the device to which the SYNs of clients are forwarded.
-    #[doc(hidden)]
-    pub fn device_for_tcp(&self, entry: TcpEntry) -> Option<&Tunnel> {
-        self.tunnel.as_ref().filter(|_| self.must_forward_tcp(entry))
+    pub fn tcp_device(&self) -> Option<&Tunnel> {
+        self.tunnel.as_ref().filter(|_| self.must_forward_tcp())
+    }
+
+    pub(super) fn device_for_tcp(&self, _: TcpEntry) -> Option<&Tunnel> {
+        self.tcp_device()
     }
 
     /// Returns whether there is TCP to capture, and the forward chains must see it.
-    #[doc(hidden)]
-    pub fn must_forward_tcp(&self, entry: TcpEntry) -> bool {
-        entry != TcpEntry::Input && !self.captures.is_empty() && self.tcp_lacks().is_none()
+    pub fn must_forward_tcp(&self) -> bool {
+        self.entry != TcpEntry::Input && !self.captures.is_empty() && self.tcp_lacks().is_none()
     }
 
     pub(super) fn drop_unjudged(&self) -> Rule {

@@ -4,7 +4,7 @@
 //! routing. The rules here look at the interface that routing has chosen, so they need not know what went wrong.
 
 use super::{
-    Adaptation, LOOPBACK, Ruleset,
+    LOOPBACK, Ruleset,
     saved_marks::{PRIORITY_AFTER_CONNTRACK, WAS_CAPTURED},
 };
 use crate::kernel::{
@@ -28,7 +28,7 @@ const MISROUTED_OWN: &str = "misrouted_own";
 
 impl Ruleset {
     /// Adds the chains that follow the routing decision to the table `arctic_iptun`.
-    pub(super) fn drop_misrouted(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
+    pub(super) fn drop_misrouted(&self, table: &mut Table, shape: Shape) {
         let skip =
             |link: &str| Rule::new([Match::LeavesBy(link.to_owned())], Action::Accept, "skip a packet for the agent");
         let mut postrouting = vec![self.skip_own()];
@@ -53,8 +53,7 @@ impl Ruleset {
             postrouting.push(clear);
         }
         if !self.captures.is_empty() {
-            let forward =
-                Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded(adaptation));
+            let forward = Chain::base("routed", ChainKind::Filter, Hook::Forward, PRIORITY_FIRST, self.forwarded());
             table.chains.extend([forward, Chain::regular(MISROUTED, self.misrouted())]);
             postrouting.push(self.add_overwritten(table));
             // Drop the host's own datagrams that routing leads to loopback, as it does while the tunnel's device is unusable.
@@ -65,7 +64,7 @@ impl Ruleset {
                 ])
             }));
             postrouting.extend(self.if_misrouted(MISROUTED_OWN));
-            self.add_misrouted_own(table, adaptation, shape);
+            self.add_misrouted_own(table, shape);
         }
         table.chains.push(Chain::base("leaving", ChainKind::Filter, Hook::Postrouting, PRIORITY_FIRST, postrouting));
     }
@@ -163,7 +162,7 @@ impl Ruleset {
         passing.chain(jumps).collect()
     }
 
-    fn forwarded(&self, adaptation: &Adaptation) -> Vec<Rule> {
+    fn forwarded(&self) -> Vec<Rule> {
         let mut rules = vec![];
         if let Some(tunnel) = &self.tunnel {
             let leaves = || Match::LeavesBy(tunnel.device.clone());
@@ -174,7 +173,7 @@ impl Ruleset {
                 self.clear_mark(),
                 "remove the fwmark before the flow can be offloaded",
             ));
-            if adaptation.has_flowtable {
+            if self.has_flowtable {
                 // A reply of a tunnelled flow is dropped if it arrives outside the tunnel. The kernel would otherwise offload the
                 // flow with the plain route, and the client's packets would then skip all rules.
                 let carried = Match::ConnectionMark { value: self.mask.carried(), mask: self.mask.bits() };
@@ -214,8 +213,8 @@ impl Ruleset {
     /// Adds the chain that drops this host's own misrouted packets. A socket that is bound to an interface leaves by it despite
     /// the fwmark, which a route for everything allows. No rule can tell the first packet of such a socket from a misrouted one,
     /// so a first packet is dropped only if a narrower route matches it.
-    fn add_misrouted_own(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
-        if adaptation.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
+    fn add_misrouted_own(&self, table: &mut Table, shape: Shape) {
+        if self.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
             return table.chains.push(Chain::regular(MISROUTED_OWN, vec![discard([])]));
         }
         let narrow = self.captures.iter().filter(|capture| capture.interface.is_none() && !capture.is_for_everything());

@@ -13,7 +13,6 @@ mod saved_marks;
 mod tcp_packets;
 mod tunnel;
 
-pub use adaptation::Adaptation;
 pub use delivery::{
     ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP, probe_alias,
 };
@@ -25,7 +24,7 @@ pub use saved_marks::LOCAL_CLIENT_LABEL;
 pub use tcp_packets::PACKETS_LABEL;
 
 use super::{
-    Expression, Family, MarkMask, POLICY_PLACES,
+    Exceptions, Expression, Family, MarkMask, OuterPackets, POLICY_PLACES,
     captures::{Shape, Take},
     exceptions::Routes,
     midstream,
@@ -38,7 +37,7 @@ use arctic_core::{
 };
 use ipnet::IpNet;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fmt,
     net::{IpAddr, SocketAddr, SocketAddrV4, SocketAddrV6},
     ops::Range,
@@ -237,6 +236,31 @@ pub struct Ruleset {
     /// Whether the SYN-ACK of a captured connection is held back until Arctic's TCP proxy releases it to the client
     /// (dataplane.md §1).
     pub engine_answers: bool,
+    pub entry: TcpEntry,
+    pub exceptions: Exceptions,
+    pub outer_packets: Vec<OuterPackets>,
+    /// The fwmark bits of mwan3, OpenWrt's multi-WAN balancer, if it runs on a host with named uplinks. Otherwise this is 0.
+    pub balancer_mask: u32,
+    /// The addresses of each named uplink, if another program routes by fwmarks.
+    pub uplinks: BTreeMap<String, Vec<IpAddr>>,
+    /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
+    pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+    /// The services of the whole cluster that carry TCP as packets.
+    pub tcp_as_packets: BTreeSet<ServiceId>,
+    pub has_tftp_helper: bool,
+    pub has_flowtable: bool,
+    /// Whether rules can give labels to tracked connections.
+    pub has_labels: bool,
+    /// Whether this process has ever carried TCP as packets. Such connections may outlast their service.
+    pub has_had_tcp_packets: bool,
+    /// Whether the kernel supports named counters.
+    pub can_count: bool,
+    /// The kernel's optional features. It is set only on a target peer whose forward and input chains filter what it delivers.
+    pub delivery: Option<DeliverySupport>,
+    /// The highest mark number that a service has had in this process. Its connections may outlast the service.
+    pub highest_mark: u32,
+    /// The tunnel's device, if it has disappeared and is not recreated yet. Its rules stay, so its traffic is dropped.
+    pub lost_device: Option<Tunnel>,
 }
 
 impl Default for Ruleset {
@@ -255,76 +279,91 @@ impl Default for Ruleset {
             lacks: BTreeSet::new(),
             is_v6_off: false,
             engine_answers: false,
+            entry: TcpEntry::default(),
+            exceptions: Exceptions::default(),
+            outer_packets: vec![],
+            balancer_mask: 0,
+            uplinks: BTreeMap::new(),
+            public_addresses: BTreeMap::new(),
+            tcp_as_packets: BTreeSet::new(),
+            has_tftp_helper: false,
+            has_flowtable: false,
+            has_labels: false,
+            has_had_tcp_packets: false,
+            can_count: false,
+            delivery: None,
+            highest_mark: 0,
+            lost_device: None,
         }
     }
 }
 
 impl Ruleset {
-    /// Compiles the ruleset into both nftables tables.
-    #[doc(hidden)]
-    pub fn program(&self, entry: TcpEntry) -> [Table; 2] {
-        self.program_in(entry, Shape::default())
+    /// Compiles the ruleset into the two nftables tables that are installed.
+    pub fn program(&self) -> [Table; 2] {
+        self.program_shaped(Shape::default())
     }
 
-    /// Compiles the ruleset into both nftables tables. `shape` sets the number of routes above which maps are used
-    /// instead of one rule per route. Both forms treat packets identically.
-    #[doc(hidden)]
-    pub fn program_in(&self, entry: TcpEntry, shape: Shape) -> [Table; 2] {
-        self.compile(&entry.into(), shape)
+    /// Compiles only the rules that the types in `compat` can express.
+    pub(super) fn program_in(&self, entry: TcpEntry, shape: Shape) -> [Table; 2] {
+        Self { entry, ..self.clone() }.compile(shape)
     }
 
-    /// Compiles the tables that are installed in the kernel. Unlike [`Self::program`], they include the rules against leaks,
-    /// which the public types in `compat` cannot express.
-    #[doc(hidden)]
-    pub fn adapted(&self, adaptation: &Adaptation) -> [Table; 2] {
-        if let (None, Some(lost)) = (&self.tunnel, &adaptation.lost_device) {
-            return Self { tunnel: Some(lost.clone()), ..self.clone() }.adapted(adaptation);
+    /// Like [`Self::program`]. `shape` sets the number of routes above which maps are used instead of one rule per route.
+    /// Both forms treat packets identically.
+    pub fn program_shaped(&self, shape: Shape) -> [Table; 2] {
+        if let (None, Some(lost)) = (&self.tunnel, &self.lost_device) {
+            return Self { tunnel: Some(lost.clone()), ..self.clone() }.program_shaped(shape);
         }
-        let shape = Shape::default();
-        let [mut tcp, mut tunnel] = self.compile(adaptation, shape);
-        if !self.captures.is_empty() && adaptation.highest_mark > self.last_mark() {
-            let marks = Elements::Marks((1..=adaptation.highest_mark).map(|mark| self.mask.service(mark)).collect());
+        let [mut tcp, mut tunnel] = self.compile(shape);
+        if !self.captures.is_empty() && self.highest_mark > self.last_mark() {
+            let marks = Elements::Marks((1..=self.highest_mark).map(|mark| self.mask.service(mark)).collect());
             let of_marks = tcp.sets.iter_mut().chain(&mut tunnel.sets).filter(|set| set.name == sets::MARKS);
             of_marks.for_each(|set| set.elements = marks.clone());
         }
-        self.rejudge_connections(&mut tunnel, adaptation);
+        self.rejudge_connections(&mut tunnel);
         self.keep_connection_marks(&mut tcp);
-        if adaptation.has_labels {
+        if self.has_labels {
             self.label_local_clients([&mut tcp, &mut tunnel]);
         }
         self.route_vouching_answers(&mut tunnel);
         self.capture_related_errors(&mut tunnel, shape);
-        self.drop_misrouted(&mut tunnel, adaptation, shape);
+        self.drop_misrouted(&mut tunnel, shape);
         self.mark_exempt_from_lock(&mut tunnel, shape);
         tcp.prepend("prerouting", self.pass_bridged_replies());
-        if let Some(support) = adaptation.delivery {
-            self.judge_deliveries([&mut tcp, &mut tunnel], support, !adaptation.tcp_as_packets.is_empty());
+        if let Some(support) = self.delivery {
+            self.judge_deliveries([&mut tcp, &mut tunnel], support, !self.tcp_as_packets.is_empty());
         }
-        self.carry_tcp_as_packets([&mut tcp, &mut tunnel], adaptation, shape);
-        self.exempt_outer_packets([&mut tcp, &mut tunnel], &adaptation.outer_packets, shape);
+        self.carry_tcp_as_packets([&mut tcp, &mut tunnel], shape);
+        self.exempt_outer_packets([&mut tcp, &mut tunnel], &self.outer_packets, shape);
         // The gauges come last, because Linux then runs them before Arctic's other chains of the same priority.
-        if adaptation.can_count {
-            self.add_gauges(&mut tcp, adaptation.entry);
+        if self.can_count {
+            self.add_gauges(&mut tcp, self.entry);
         }
         tcp.group_rare_rules();
         tunnel.group_rare_rules();
         [tcp, tunnel]
     }
 
-    fn compile(&self, adaptation: &Adaptation, shape: Shape) -> [Table; 2] {
-        let mut tcp = self.tcp_table(adaptation, shape);
-        self.adapt(&mut tcp, adaptation, shape);
-        [tcp, self.tunnel_table(adaptation, shape)]
+    fn compile(&self, shape: Shape) -> [Table; 2] {
+        let mut tcp = self.tcp_table(shape);
+        self.adapt(&mut tcp, shape);
+        [tcp, self.tunnel_table(shape)]
     }
 
     /// Returns the fail-closed rules that must stay in the kernel after the agent has stopped, if there are any.
     pub fn guards_alone(&self) -> Option<Self> {
         (!self.guards.is_empty()).then(|| Self {
-            intercept: Intercept::default(),
-            captures: vec![],
-            tunnel: None,
-            engine_answers: false,
-            ..self.clone()
+            mask: self.mask,
+            peers: self.peers.clone(),
+            guards: self.guards.clone(),
+            own_networks: self.own_networks.clone(),
+            place: self.place,
+            foreign_marks: self.foreign_marks.clone(),
+            bridged: self.bridged.clone(),
+            lacks: self.lacks.clone(),
+            is_v6_off: self.is_v6_off,
+            ..Self::default()
         })
     }
 
@@ -352,7 +391,8 @@ impl Ruleset {
         [Expression::Socket, Expression::Tproxy].into_iter().find(|needed| self.lacks.contains(needed))
     }
 
-    fn tcp_table(&self, &Adaptation { entry, ref exceptions, .. }: &Adaptation, shape: Shape) -> Table {
+    fn tcp_table(&self, shape: Shape) -> Table {
+        let exceptions = &self.exceptions;
         let other = Rule::new(
             [Match::ProtocolIsNot(TCP)],
             Action::Accept,
@@ -364,7 +404,7 @@ impl Ruleset {
             prerouting.extend([self.drop_outside_replies(), self.divert_captured()]);
             output.push(midstream::adopt_outgoing(self.mask));
         }
-        let is_forwarded = self.device_for_tcp(entry).is_some();
+        let is_forwarded = self.tcp_device().is_some();
         if is_forwarded {
             prerouting.extend([forward::take_reinjected(), self.restore_erased_mark(), self.divert_restored()]);
             prerouting.push(self.undo_restored_own_mark());
@@ -414,7 +454,7 @@ impl Ruleset {
         }
         let mut input = self.direct_dials();
         input.extend((!captures.is_empty()).then(|| midstream::drop_invalid(self.mask)));
-        input.extend((self.must_forward_tcp(entry) && !is_forwarded).then(|| self.drop_unjudged()));
+        input.extend((self.must_forward_tcp() && !is_forwarded).then(|| self.drop_unjudged()));
         let mut chains = vec![
             Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TCP, prerouting),
             Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TCP, output),
@@ -625,6 +665,6 @@ mod tests {
     #[test]
     fn the_rules_of_a_few_routes() {
         let few = &sample_rulesets()[5];
-        insta::assert_snapshot!(few.program(TcpEntry::Input).iter().map(written).collect::<String>());
+        insta::assert_snapshot!(few.program().iter().map(written).collect::<String>());
     }
 }

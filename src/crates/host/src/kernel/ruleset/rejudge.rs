@@ -5,7 +5,7 @@
 //! segments therefore go that way and are dropped too.
 
 use super::{
-    Adaptation, LOOPBACK, Ruleset,
+    LOOPBACK, Ruleset,
     forward::{NEW_TCP, skip_diverted},
     saved_marks::{HAS_LISTENER, SAVED_MARKS},
 };
@@ -24,11 +24,11 @@ const REJUDGE: &str = "rejudge";
 
 impl Ruleset {
     /// Adds the rules to the table `arctic_iptun`.
-    pub(super) fn rejudge_connections(&self, table: &mut Table, adaptation: &Adaptation) {
+    pub(super) fn rejudge_connections(&self, table: &mut Table) {
         // Open connections must outlast the loss of the device. A flowtable would offload a connection whose segment it saw, and
         // send all the others through the device too. With plain routing, its flows skip new rules as well.
-        let is_possible = adaptation.lost_device.is_none() && !adaptation.has_flowtable;
-        let Some(tunnel) = self.device_for_tcp(adaptation.entry).filter(|_| is_possible) else { return };
+        let is_possible = self.lost_device.is_none() && !self.has_flowtable;
+        let Some(tunnel) = self.tcp_device().filter(|_| is_possible) else { return };
         let skipping = skip_diverted(self.mask, Match::Established);
         let with = |action, comment: &str| Rule { action, comment: comment.to_owned(), ..skipping.clone() };
         let uncaptured =

@@ -7,7 +7,7 @@
 //! Rules that do not know the label take the connection for one of the proxy's, and reset it. That ends a connection
 //! whose route is gone, also in the rules of an earlier release. A host without any route has no such rules, and drops it instead.
 
-use super::{Adaptation, LOOPBACK, PRIORITY_TCP, REINJECTED_PRIORITY, Ruleset, Tunnel, not_alive, probe_alias};
+use super::{LOOPBACK, PRIORITY_TCP, REINJECTED_PRIORITY, Ruleset, Tunnel, not_alive, probe_alias};
 use crate::kernel::{
     Action, Capture, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network,
     captures::Take, exceptions::Routes, midstream, onward_network,
@@ -24,14 +24,14 @@ const UNLABELLED: &str = "packets_unlabelled";
 
 impl Ruleset {
     /// Adds the chains that send TCP into the tunnel, and exempts that TCP from the rules for the proxy and its probes.
-    pub(super) fn carry_tcp_as_packets(&self, [tcp, table]: [&mut Table; 2], adaptation: &Adaptation, shape: Shape) {
-        if adaptation.has_had_tcp_packets && self.captures.is_empty() {
+    pub(super) fn carry_tcp_as_packets(&self, [tcp, table]: [&mut Table; 2], shape: Shape) {
+        if self.has_had_tcp_packets && self.captures.is_empty() {
             tcp.chains.push(self.drop_without_routes());
         }
-        if adaptation.tcp_as_packets.is_empty() {
+        if self.tcp_as_packets.is_empty() {
             return;
         }
-        self.select_segments(tcp, adaptation, shape);
+        self.select_segments(tcp, shape);
         let top = self.mask.tunnel_bit();
         let into_tunnel = [Match::Mark { value: top, mask: top }];
         let to_alias = Family::BOTH.map(|family| skip([Match::Dest(alias_network(family))]));
@@ -42,7 +42,7 @@ impl Ruleset {
             table.prepend(chain, [skip([Match::Protocol(TCP)])]);
         }
         let Some(tunnel) = &self.tunnel else { return };
-        if self.device_for_tcp(adaptation.entry).is_none() && !self.captures.is_empty() && self.tcp_lacks().is_none() {
+        if self.tcp_device().is_none() && !self.captures.is_empty() && self.tcp_lacks().is_none() {
             // A segment whose route now leads to the proxy is reinjected in any capture mode, so that the listener resets it.
             let [untrack, reinjected, _] = self.reinjection_chains();
             tcp.chains.extend([untrack, reinjected]);
@@ -91,7 +91,7 @@ impl Ruleset {
 
     /// Adds the chains that give a segment the tunnel's fwmark, if its connection has the label or its route carries packets.
     /// They run before the proxy's chains, to which they leave every other segment.
-    fn select_segments(&self, table: &mut Table, adaptation: &Adaptation, shape: Shape) {
+    fn select_segments(&self, table: &mut Table, shape: Shape) {
         let other = leave([Match::ProtocolIsNot(TCP)]);
         let (mut prerouting, mut output) = (vec![other.clone()], vec![other]);
         // A segment whose route now leads to the proxy comes back from the agent, and must not go to the device again.
@@ -118,7 +118,7 @@ impl Ruleset {
             let take = |capture: &Capture, _| {
                 Some(Take { matches: vec![], action: capture.unless_blocked(Action::Jump(chain_of(capture.mark))) })
             };
-            let routes = Routes { ruleset: self, exceptions: &adaptation.exceptions, last: vec![] };
+            let routes = Routes { ruleset: self, exceptions: &self.exceptions, last: vec![] };
             let routes = routes.compile("packets_", &self.captures, &take, shape);
             let to_alias = Family::BOTH.map(|family| leave([Match::Dest(alias_network(family))]));
             let exempt: Vec<_> = to_alias.into_iter().chain(self.exclusions()).chain([not_alive()]).collect();
@@ -129,7 +129,7 @@ impl Ruleset {
                 Chain::base("packets_output", ChainKind::Route, Hook::Output, PRIORITY_BEFORE_PROXY, output),
                 Chain::regular(UNLABELLED, self.skip_others()),
             ]);
-            table.chains.extend(routes.chains.into_iter().chain(self.service_chains(adaptation)));
+            table.chains.extend(routes.chains.into_iter().chain(self.service_chains()));
         }
         table.chains.push(Chain::base(
             "packets",
@@ -158,7 +158,7 @@ impl Ruleset {
 
     /// Returns a chain for each service. One that uses the proxy still carries the connections that have the label, which are
     /// those that a hub passes on, and the replies to clients that have kept their addresses.
-    fn service_chains(&self, adaptation: &Adaptation) -> impl Iterator<Item = Chain> {
+    fn service_chains(&self) -> impl Iterator<Item = Chain> {
         let active = self.captures.iter().filter(|capture| !capture.blocks());
         let services: BTreeMap<_, _> = active.map(|capture| (capture.mark, capture.service)).collect();
         services.into_iter().map(|(mark, service)| {
@@ -166,7 +166,7 @@ impl Ruleset {
             // Without a device, no policy rule matches that mark.
             let action = if self.tunnel.is_some() { into_tunnel } else { Action::Drop };
             let comment = service.to_string();
-            let rules = if adaptation.tcp_as_packets.contains(&service) {
+            let rules = if self.tcp_as_packets.contains(&service) {
                 [label(), Rule::new([], action, &comment)]
             } else {
                 [Rule::new([Match::Labelled], action, &comment), leave([])]

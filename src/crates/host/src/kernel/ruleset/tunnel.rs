@@ -1,8 +1,7 @@
 //! The table `arctic_iptun`, which routes packets into the IP tunnel and translates those that come out of it.
 
 use super::{
-    Adaptation, PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, UNNAMED_DISTANCE, forward,
-    not_alive,
+    PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, UNNAMED_DISTANCE, forward, not_alive,
 };
 use crate::kernel::{
     Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network, captures::Captured,
@@ -11,11 +10,8 @@ use crate::kernel::{
 use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, TFTP_PORT, UDP};
 
 impl Ruleset {
-    pub(super) fn tunnel_table(
-        &self,
-        &Adaptation { entry, ref exceptions, has_tftp_helper, .. }: &Adaptation,
-        shape: Shape,
-    ) -> Table {
+    pub(super) fn tunnel_table(&self, shape: Shape) -> Table {
+        let &Self { entry, ref exceptions, has_tftp_helper, .. } = self;
         let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
         let from_tunnel = exempt.len();
         exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
@@ -30,7 +26,7 @@ impl Ruleset {
         }
         exempt.push(self.plain_reply());
         let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
-        let for_tcp = self.device_for_tcp(entry);
+        let for_tcp = self.tcp_device();
         if for_tcp.is_some() {
             marking[from_tunnel] = self.restore_erased_mark();
             // An ICMP error about a forwarded SYN must reach the client, even if the firewall gives it the connection's mark.

@@ -3,9 +3,8 @@
 //! violation.
 
 use crate::kernel::{
-    Adaptation, Capture, Cause, Exceptions, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel,
-    Link, Mac, MarkMask, OuterPackets, Owned, PeerSocket, PolicyChange, PolicyRouting, Ruleset, Selector, TcpEntry,
-    Tunnel,
+    Capture, Cause, Exceptions, Expression, Family, Hints, Intercept, Interface, InterfaceChange, Kernel, Link, Mac,
+    MarkMask, OuterPackets, Owned, PeerSocket, PolicyChange, PolicyRouting, Ruleset, Selector, TcpEntry, Tunnel,
 };
 use arctic_core::model::{Rng, ServiceId, UnixTime};
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
@@ -197,11 +196,12 @@ async fn an_applied_ruleset_reads_back_unchanged(kernel: &dyn Kernel) {
         let expected = kernel.fingerprint(&ruleset);
         assert_eq!(owned.tables, Some(expected), "a ruleset with {} captures", ruleset.captures.len());
         assert!(seen.insert(expected.0), "different rulesets have different fingerprints");
-        let adapted = Adaptation { has_tftp_helper: kernel.has_tftp_helper().await, ..sample_adaptation() };
-        for adaptation in [TcpEntry::Forward.into(), TcpEntry::ForwardOnlyTcp.into(), adapted] {
-            kernel.replace_tables_for(&ruleset, &adaptation).await.expect("the ruleset is accepted");
+        let adapted = Ruleset { has_tftp_helper: kernel.has_tftp_helper().await, ..on_sample_host(ruleset.clone()) };
+        let entering = |entry| Ruleset { entry, ..ruleset.clone() };
+        for variant in [entering(TcpEntry::Forward), entering(TcpEntry::ForwardOnlyTcp), adapted] {
+            kernel.replace_tables(&variant).await.expect("the ruleset is accepted");
             let owned = kernel.read_owned().await.expect("own state can be read");
-            assert_eq!(owned.tables, Some(kernel.fingerprint_for(&ruleset, &adaptation)), "{adaptation:?}");
+            assert_eq!(owned.tables, Some(kernel.fingerprint(&variant)), "{variant:?}");
         }
     }
     clear(kernel).await;
@@ -275,15 +275,15 @@ async fn the_host_has_a_loopback(kernel: &dyn Kernel) {
     assert!(host.links.values().any(|link| link.name == "lo"), "{host:?}");
 }
 
-/// Returns an adaptation that needs no optional feature of the kernel.
-pub fn sample_adaptation() -> Adaptation {
+/// Adds exceptions, lines and addresses that need no optional feature of the kernel.
+pub fn on_sample_host(ruleset: Ruleset) -> Ruleset {
     let address = |n| std::net::IpAddr::from([192, 0, 2, n]);
     let mut list = Vec::from_iter((1..9).map(|n| (Selector::to(address(n).into()), Cause::HostRoute)));
     list.push((
         Selector { mark: Some((2, 3)), is_only_forwarded: true, ..Selector::to(address(9).into()) },
         Cause::HostRule(1),
     ));
-    Adaptation {
+    Ruleset {
         exceptions: Exceptions { list, ..Exceptions::default() },
         outer_packets: vec![
             OuterPackets::Translated { device: "464-wan".into(), source: "fd05::1/128".parse().ok() },
@@ -294,6 +294,7 @@ pub fn sample_adaptation() -> Adaptation {
         balancer_mask: 0x3f00,
         uplinks: [1, 2].map(|n| (format!("wan{n}"), vec![address(n)])).into(),
         public_addresses: [(address(3), address(4))].into(),
-        ..TcpEntry::Forward.into()
+        entry: TcpEntry::Forward,
+        ..ruleset
     }
 }

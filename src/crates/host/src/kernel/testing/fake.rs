@@ -2,16 +2,18 @@
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
-    Action, Adaptation, BoxFuture, DefaultRoute, Expression, Family, Fingerprint, ForeignRule, FramePort, Hints,
-    HostFacts, HostSetting, HostView, Interface, InterfaceChange, Kernel, KernelError, Link, MACVLAN, Mac, Match,
-    Neighbours, Owned, PolicyChange, PolicyItem, PolicyRouting, Rule, Ruleset, SettingsChange, Table,
+    Action, Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver,
+    FlowFilter, ForeignRule, FramePort, Hints, HostFacts, HostRouting, HostSetting, HostView, Interface,
+    InterfaceChange, IpForwarding, Kernel, KernelError, Link, LogicalInterface, MACVLAN, Mac, MarkMask, Match,
+    Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned, PolicyChange, PolicyItem, PolicyRouting, RoutingLock,
+    Rule, Ruleset, Sample, SettingsChange, Table, Taken, TcpEntry, TrackedFlow,
 };
 use arctic_core::model::lock;
-use arctic_core::routing::KernelRoute;
+use arctic_core::routing::{KernelRoute, NextHop};
 use sha2::{Digest, Sha256};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
-    net::IpAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Mutex, MutexGuard},
 };
 use tokio::sync::watch;
@@ -71,6 +73,8 @@ struct State {
     tables: Option<Vec<Table>>,
     alive: bool,
     policy: BTreeSet<PolicyItem>,
+    routing_lock: RoutingLock,
+    flows: Vec<TrackedFlow>,
     forwards: bool,
     uplinks: Vec<crate::kernel::UplinkFacts>,
     faults: VecDeque<Fault>,
@@ -382,18 +386,10 @@ impl Kernel for FakeKernel {
     }
 
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        Box::pin(async { self.replace_tables_for(ruleset, &Adaptation::default()).await })
-    }
-
-    fn replace_tables_for<'a>(
-        &'a self,
-        ruleset: &'a Ruleset,
-        adaptation: &'a Adaptation,
-    ) -> BoxFuture<'a, Result<(), KernelError>> {
         Box::pin(async move {
             self.fault("replacing tables")?;
             let mut state = self.state();
-            let tables = ruleset.adapted(adaptation);
+            let tables = ruleset.program();
             let needed = |expression: &Expression| tables.iter().any(|table| needs(table).contains(expression));
             if let Some(lacking) = state.neighbours.lacks.iter().find(|expression| needed(expression)) {
                 let attempted = format!("replacing tables, at a rule with {}", lacking.text());
@@ -425,6 +421,7 @@ impl Kernel for FakeKernel {
             self.fault("removing tables")?;
             let mut state = self.state();
             state.alive = false;
+            state.routing_lock = RoutingLock::default();
             if state.tables.take().is_some() {
                 state.operations.push(Operation::RemoveTables);
             }
@@ -526,7 +523,7 @@ impl Kernel for FakeKernel {
         Box::pin(async move { answer })
     }
 
-    fn set_forwarding(&self, on: bool) -> BoxFuture<'_, Result<bool, KernelError>> {
+    fn set_forwarding(&self, on: bool, _entry: TcpEntry) -> BoxFuture<'_, Result<bool, KernelError>> {
         let mut state = self.state();
         let changed = std::mem::replace(&mut state.forwards, on) != on;
         if changed {
@@ -557,11 +554,115 @@ impl Kernel for FakeKernel {
     }
 
     fn fingerprint(&self, ruleset: &Ruleset) -> Fingerprint {
-        self.fingerprint_for(ruleset, &Adaptation::default())
+        digest(&ruleset.program())
     }
 
-    fn fingerprint_for(&self, ruleset: &Ruleset, adaptation: &Adaptation) -> Fingerprint {
-        digest(&ruleset.adapted(adaptation))
+    fn can_forward_tcp(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
+    fn read_ip_forwarding(&self) -> BoxFuture<'_, Result<IpForwarding, KernelError>> {
+        Box::pin(async { Ok(IpForwarding::default()) })
+    }
+
+    fn read_barriers<'a>(&'a self, _taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
+        Box::pin(async { Ok(HostRouting::default()) })
+    }
+
+    fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { false })
+    }
+
+    fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn route_aliases(&self, _on: bool) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
+    fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>> {
+        Box::pin(async { Ok(0) })
+    }
+
+    fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        Box::pin(async { Ok(false) })
+    }
+
+    fn route_changes(&self) -> watch::Receiver<()> {
+        watch::Sender::new(()).subscribe()
+    }
+
+    fn next_hop(&self, _ip: IpAddr) -> BoxFuture<'_, Result<Option<NextHop>, KernelError>> {
+        Box::pin(async { Ok(None) })
+    }
+
+    fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
+
+    fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        Box::pin(async { Ok(false) })
+    }
+
+    fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
+        Box::pin(async { Ok(true) })
+    }
+
+    fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>> {
+        Box::pin(async { Ok(DeliverySupport { can_log: true, can_rewrite: true }) })
+    }
+
+    fn read_routed_sockets(&self, _mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>> {
+        Box::pin(async { Ok(BTreeSet::new()) })
+    }
+
+    fn read_outer_packets(&self) -> BoxFuture<'_, Result<Vec<OuterPackets>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    fn read_logical_interfaces(&self) -> BoxFuture<'_, Result<Vec<LogicalInterface>, KernelError>> {
+        Box::pin(async { Ok(vec![]) })
+    }
+
+    fn observer(&self) -> Option<&dyn FirewallObserver> {
+        None
+    }
+
+    fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
+        Box::pin(async { Ok(std::mem::replace(&mut self.state().routing_lock, lock.clone()) != *lock) })
+    }
+
+    fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
+        let selected = self.state().flows.clone().into_iter().filter(is_selected);
+        let open = selected.map(|flow| OpenFlow { flow, is_reversed: false }).collect();
+        Box::pin(async { Ok(open) })
+    }
+
+    fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {
+        let deleted = self.state().flows.extract_if(.., |flow| is_selected(flow)).count();
+        Box::pin(async move { Ok(deleted) })
+    }
+
+    fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.state().flows.retain_mut(|flow| {
+            let Some(mark) = new_mark(flow) else { return true };
+            flow.mark = flow.mark & !mask.bits() | mark;
+            !flow.is_masqueraded
+        });
+        Box::pin(async { Ok(()) })
     }
 
     fn changes(&self) -> watch::Receiver<Hints> {
