@@ -19,13 +19,20 @@ pub struct Cluster {
 
 impl Cluster {
     pub fn form(sites: &TwoSites, grant: &Grant) -> Result<Cluster> {
+        Cluster::form_with(sites, grant, None)
+    }
+
+    /// The agents run `program`, if one is given.
+    pub fn form_with(sites: &TwoSites, grant: &Grant, program: Option<&Path>) -> Result<Cluster> {
         let scratch = sites.lab.scratch();
+        let settings =
+            |name| AgentSettings { program: program.map(Path::to_owned), ..AgentSettings::new(scratch, name) };
         let license = scratch.join("license.json");
         Vendor::find()?.issue(grant, &license)?;
         let home = scratch.join("operator");
         let cluster = Cluster {
-            london: Agent::start(&sites.london, AgentSettings::new(scratch, "london"))?,
-            tokyo: Agent::start(&sites.tokyo, AgentSettings::new(scratch, "tokyo"))?,
+            london: Agent::start(&sites.london, settings("london"))?,
+            tokyo: Agent::start(&sites.tokyo, settings("tokyo"))?,
             operator: Cli::new(&sites.london, &home)?,
         };
         bootstrap_and_join(&cluster.operator, &Cli::new(&sites.tokyo, &home)?, &license)?;

@@ -5,6 +5,7 @@
 use std::fs;
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpStream};
+use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -43,12 +44,18 @@ pub struct Laboratory {
 
 impl Laboratory {
     pub fn build(link: &Link, method: Method) -> Result<Laboratory> {
+        Laboratory::build_with(link, method, None)
+    }
+
+    /// The agents run `program`, if one is given.
+    pub fn build_with(link: &Link, method: Method, program: Option<&Path>) -> Result<Laboratory> {
         let sites = sites(link)?;
         let any = |port| SocketAddr::from((Ipv6Addr::UNSPECIFIED, port));
         let servers =
             [bulk::server(&sites.server, any(BULK_PORT))?, TcpService::start(&sites.server, any(ECHO_PORT), echo)?];
-        let cluster =
-            matches!(method, Method::Arctic(_)).then(|| Cluster::form(&sites, &Grant::default())).transpose()?;
+        let cluster = matches!(method, Method::Arctic(_))
+            .then(|| Cluster::form_with(&sites, &Grant::default(), program))
+            .transpose()?;
         // The cluster forms before the link loses packets, which saves time. The transports start only with the service.
         if let Some(wan) = &sites.wan {
             wan.set_link(&link.emulated);

@@ -104,12 +104,15 @@ pub struct Plan {
     /// Score a voice call beside each program's download instead. With a VPN, the call runs inside it.
     #[arg(long, requires = "programs")]
     pub call: bool,
-    /// Measure the processor time, the wake-ups and the memory that a transfer costs instead, beside haproxy and wireguard-go;
-    /// all cases by default
+    /// Measure instead what the gateways spend on a transfer, a packet that no route matches (`bystander`) and a new
+    /// connection; all cases by default
     #[arg(long, value_name = "CASE", num_args = 0.., value_parser = crate::cost::names())]
     #[arg(conflicts_with_all = ["profiles", "trace", "generated", "with", "transports", "only"])]
     #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks", "soak"])]
     pub cost: Option<Vec<String>>,
+    /// The `arctic` program of an earlier release, with which `--cost connection` also compares this build
+    #[arg(long, value_name = "PROGRAM", requires = "cost")]
+    pub earlier: Option<PathBuf>,
     /// Count how often `arctic flows` names a planted bottleneck instead, on this many random links; 20 by default
     #[arg(long, value_name = "N", group = "random", num_args = 0..=1, default_missing_value = "20")]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]

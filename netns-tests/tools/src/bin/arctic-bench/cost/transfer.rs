@@ -1,4 +1,4 @@
-//! `scripts/bench --cost` measures what a byte costs the gateways, beside HAProxy with TLS and a current wireguard-go.
+//! What a byte costs the gateways, beside HAProxy with TLS and a current wireguard-go.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -47,8 +47,8 @@ enum Goal {
     RateAtLeast(f64),
 }
 
-struct Case {
-    profile: Profile,
+pub struct Case {
+    pub profile: Profile,
     has_offloads: bool,
     /// Whether the traffic is UDP in batches, as from a QUIC server, instead of one TCP download.
     is_udp: bool,
@@ -59,7 +59,7 @@ struct Case {
     goal: Goal,
 }
 
-fn cases() -> [Case; 7] {
+pub fn cases() -> [Case; 7] {
     use {Carrier::*, Goal::*};
     let veth = |name| Profile { name, ..Profile::CLEAN };
     let line = |name, mbps, ms| Profile { rate_mbps: Some(mbps), rtt: Duration::from_millis(ms), ..veth(name) };
@@ -82,26 +82,7 @@ fn cases() -> [Case; 7] {
     ]
 }
 
-pub fn names() -> [&'static str; 7] {
-    cases().map(|case| case.profile.name)
-}
-
-/// Measures the `chosen` cases, or all if there is none. Returns the number of measurements that failed.
-pub fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
-    plan.print_preamble("Each figure covers the programs of both gateways. A ratio compares Arctic with the rival.")?;
-    let mut failures = 0;
-    for case in
-        cases().into_iter().filter(|case| chosen.is_empty() || chosen.iter().any(|name| name == case.profile.name))
-    {
-        let mut verdicts = Verdicts::default();
-        verdicts.attempt(case.profile.name, |verdicts| compare(&case, plan, verdicts));
-        verdicts.print();
-        failures += verdicts.failures;
-    }
-    Ok(failures)
-}
-
-fn compare(case: &Case, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+pub fn compare(case: &Case, plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     let mut link = Link { has_offloads: case.has_offloads, ..Link::new(case.profile, Subject::Flows) };
     link.description += if case.has_offloads { ", with offloads" } else { ", without offloads" };
     link.description += if case.is_udp { ", UDP in batches" } else { ", one TCP download" };
