@@ -3,11 +3,14 @@
 use std::net::IpAddr;
 use std::time::Duration;
 
+use crate::support::{in_namespace, sh};
+use arctic::os::LinuxKernel;
+use arctic_host::kernel::{BarrierHook, Kernel, Sample, SamplePacket};
 use netns_tests::agent::Cli;
 use netns_tests::company::Company;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::Host;
-use netns_tests::service::{seen_from, seen_from_within};
+use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, CLIENT_V6, Profile, SERVER, SERVER_V6, at};
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, World, wait};
 use serde_json::{Value, json};
@@ -211,6 +214,61 @@ fn a_deliberate_rule_is_no_finding_while_other_traffic_of_its_kind_passes() {
     assert_eq!(drop_findings(operator, peer), Vec::<Value>::new());
 }
 
+/// Loads a chain that drops these packets, with a condition that no reading of rules can decide.
+fn drop_in(host: &Host, hook: &str, packets: &str) {
+    let chain = format!("type filter hook {hook} priority 0; {packets} meta length != 1 drop");
+    nft(host, &format!("table inet fw {{ chain guilty {{ {chain}; }}; }}"));
+}
+
+#[test]
+fn doctor_names_the_chain_that_has_dropped_one_connection_of_a_real_client() {
+    require!(PRODUCT);
+    let world = carrying("noticed");
+    let operator = &world.cluster.operator;
+    let (london, tokyo) = (&world.sites.london, &world.sites.tokyo);
+    let cases = [
+        (london, "forward", "iifname to-client", "warn"),
+        (london, "postrouting", "oifname \"arctic-tun0\"", "warn"),
+        (london, "input", "iif lo", "fail"),
+        (london, "input", "iifname to-client", "fail"),
+        (london, "output", "oifname to-client", "fail"),
+        (tokyo, "output", "oifname to-server", "fail"),
+        (tokyo, "input", "iifname to-server", "fail"),
+        (tokyo, "prerouting", "iifname \"arctic-tun0\"", "warn"),
+        (tokyo, "forward", "iifname \"arctic-tun0\"", "warn"),
+    ];
+    for ((host, hook, packets, status), server) in cases.into_iter().zip([SERVER, SERVER_V6].into_iter().cycle()) {
+        let server = at(server, MIRROR_PORT);
+        drop_in(host, hook, &format!("{packets} tcp sport != 8080 tcp dport != 8080"));
+        // This makes the agent notice the new rules before the client tries them.
+        drop_findings(operator, host.name());
+        assert!(seen_from_within(&world.sites.client, server, DROPPED).is_err());
+
+        let found = wait_for_finding(operator, host.name());
+        let place = format!("in the hook {hook}, in chain guilty of table inet fw");
+        assert!(found["cause"].as_str().unwrap().ends_with(&place) && found["status"] == status, "{packets}: {found}");
+
+        nft(host, "delete table inet fw");
+        wait("the client passes again", DEADLINE, || seen_from(&world.sites.client, server).map(drop));
+        assert_eq!(drop_findings(operator, host.name()), Vec::<Value>::new());
+    }
+}
+
+#[test]
+fn a_closed_port_is_no_finding_and_its_probe_opens_no_connection() {
+    require!(PRODUCT);
+    let world = carrying("closed");
+    let closed = at(SERVER, 7999);
+    drop_in(&world.sites.tokyo, "output", "tcp dport 25");
+    assert!(seen_from(&world.sites.client, closed).is_err());
+
+    let _mirror = TcpService::mirror(&world.sites.server, closed).unwrap();
+    let chain = "type filter hook input priority 0; tcp dport 7999 tcp flags ack counter";
+    nft(&world.sites.server, &format!("table inet seen {{ chain in {{ {chain}; }}; }}"));
+    assert_eq!(drop_findings(&world.cluster.operator, "tokyo"), Vec::<Value>::new());
+    assert!(nft(&world.sites.server, "list table inet seen").contains("packets 0 "));
+}
+
 #[test]
 fn no_command_is_advised_against_the_output_rules_that_filter_in_the_delivery_mode_output() {
     require!(PRODUCT);
@@ -245,4 +303,44 @@ fn test_goes_on_behind_a_hub() {
     assert_eq!(tests().map(|result| result["result"].clone()), ["open"; 2]);
     nft(&far.gateway, "table inet fw { chain f { type filter hook forward priority 0; policy drop; }; }");
     assert_eq!(tests().map(|result| result["firewall_host"].clone()), ["site3"; 2]);
+}
+
+#[test]
+fn a_check_that_reads_no_sets_knows_only_the_short_lists_inside_rules() {
+    in_namespace(|| async {
+        let long_list = Vec::from_iter((1000..2000).map(|port| port.to_string())).join(",");
+        sh(&format!(
+            "nft 'table inet fw {{
+                set ports {{ type inet_service; elements = {{ 1000 }}; }}
+                chain long_list {{ type filter hook forward priority 0; tcp dport {{ {long_list} }} drop; }}
+                chain named_set {{ type filter hook forward priority 0; tcp dport @ports drop; }}
+                chain short_list {{ type filter hook forward priority 0; tcp dport {{ 80, 1000 }} drop; }}
+            }}'"
+        ));
+        let kernel = LinuxKernel::open().unwrap();
+        let dropping = async |sample: &Sample| {
+            let found = kernel.read_obstacles(std::slice::from_ref(sample)).await.unwrap();
+            Vec::from_iter(found.into_iter().map(|obstacle| obstacle.barrier.chain))
+        };
+        let mut sample = Sample::from(SamplePacket {
+            hook: BarrierHook::Forward,
+            protocol: 6,
+            source: CLIENT.into(),
+            dest: SERVER.into(),
+            source_port: 40_000,
+            dest_port: 1000,
+            is_reply: false,
+            mark: 0,
+            enters_by: vec![],
+            leaves_by: vec![],
+        });
+        assert_eq!(dropping(&sample).await, ["long_list", "named_set", "short_list"]);
+
+        sample.reads_sets = false;
+        assert_eq!(dropping(&sample).await, ["short_list"]);
+
+        sample.packet.dest_port = 443;
+        sample.unread_set_drops = true;
+        assert_eq!(dropping(&sample).await, ["long_list", "named_set"]);
+    });
 }

@@ -12,10 +12,10 @@ use super::{
 use arctic_core::wire::ip::{TCP, UDP};
 use arctic_host::kernel::{
     BoxFuture, Counts, FirewallObserver, ForeignChain, GaugeReading, KernelError, MarkMask, ProbePacket, TABLE_TCP,
-    Table, Tracer,
+    TABLE_TUNNEL, Table, Tracer,
 };
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use socket2::{Domain, Socket, Type};
+use socket2::{Domain, SockFilter, Socket, Type};
 use std::{
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io,
@@ -42,11 +42,19 @@ impl FirewallObserver for LinuxKernel {
 
     fn read_gauges(&self) -> BoxFuture<'_, Result<GaugeReading, KernelError>> {
         let changes = *self.firewall_changes().borrow();
-        self.run("reading the counters of the table arctic", move |s| {
+        self.run("reading Arctic's nftables counters", move |s| {
             let firewall_version =
                 BuildHasherDefault::<DefaultHasher>::default().hash_one((changes, legacy_iptables::layouts()));
-            let table = nft::read_handle(&s.netfilter, TABLE_TCP)?;
-            Ok(GaugeReading { counts: nft::read_counters(&s.netfilter, TABLE_TCP)?, table, firewall_version })
+            let mut counts = Counts::new();
+            for table in [TABLE_TCP, TABLE_TUNNEL] {
+                if nft::read_handle(&s.netfilter, table)? == 0 {
+                    continue;
+                }
+                for (name, packets) in nft::read_counters(&s.netfilter, table)? {
+                    *counts.entry(name).or_default() += packets;
+                }
+            }
+            Ok(GaugeReading { counts, firewall_version })
         })
     }
 
@@ -55,8 +63,11 @@ impl FirewallObserver for LinuxKernel {
     }
 
     fn read_chains(&self) -> BoxFuture<'_, Result<Vec<ForeignChain>, KernelError>> {
-        self.run("listing the chains of the host's firewall", |s| {
-            Ok([nft::foreign_chains(&s.netfilter)?, legacy_iptables::chains()].concat())
+        let attempted = "listing the chains of the host's firewall";
+        // The socket is a new one, so that this neither delays a repair of the tables nor waits for the dump of a large set.
+        run_with(Arc::new(Mutex::new(())), attempted, move |()| {
+            let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(attempted, &e))?;
+            Ok([nft::foreign_chains(&netlink)?, legacy_iptables::chains()].concat())
         })
     }
 
@@ -126,22 +137,38 @@ impl Probe {
         if kind == ProbePacket::Syn {
             self.connection = Some([client, dest]);
         }
-        let built = build(kind, client, dest).map_err(|e| failed(SENDING, &e))?;
-        let sent = if kind == ProbePacket::SynAck {
+        let built = || build(kind, client, dest).map_err(|e| failed(SENDING, &e));
+        let sent = if kind == ProbePacket::Dial {
+            self.dial(dest)
+        } else if kind == ProbePacket::SynAck {
             // In the capture mode input, the SYN has been dropped before conntrack could record its connection.
             let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(SENDING, &e))?;
             conntrack::create_marked(&netlink, client, dest, self.mask.carried())?;
-            Sender::open(self.mask.own(), 0).and_then(|sender| sender.send_packet(&built, client.ip()))
+            let synack = built()?;
+            Sender::open(self.mask.own(), 0).and_then(|sender| sender.send_packet(&synack, client.ip()))
         } else if is_delivered_locally(client.ip())? {
             self.send_from_here(kind, client, dest)
         } else {
             let ingress = self.ingress.take().map_or_else(|| Ingress::open(client.ip(), self.exempt_mark), Ok)?;
-            self.ingress.insert(ingress).send(&built)
+            self.ingress.insert(ingress).send(&built()?)
         };
         match sent {
             // These mean that a rule has dropped the packet, or that the probe has ended. The counters show which.
             Err(e) if matches!(e.raw_os_error(), Some(libc::EPERM | libc::EINPROGRESS | libc::ECONNREFUSED)) => Ok(()),
             sent => sent.map_err(|e| failed(SENDING, &e)),
+        }
+    }
+
+    fn dial(&mut self, dest: SocketAddr) -> io::Result<()> {
+        let socket = self.socket.insert(Socket::new(Domain::for_address(dest), Type::STREAM.nonblocking(), None)?);
+        socket.set_mark(self.mask.own())?;
+        // The socket discards the SYN-ACK after the firewall has seen it.
+        socket.attach_filter(&[SockFilter::new(libc::BPF_RET as u16, 0, 0, 0)])?;
+
+        match socket.connect(&dest.into()) {
+            // A missing route is no failure of the probe, which then shows that no chain has dropped anything.
+            Err(e) if matches!(e.raw_os_error(), Some(libc::ENETUNREACH | libc::EHOSTUNREACH)) => Ok(()),
+            connected => connected,
         }
     }
 
@@ -173,7 +200,7 @@ fn build(kind: ProbePacket, client: SocketAddr, dest: SocketAddr) -> io::Result<
     let (from, to) = if kind == ProbePacket::SynAck { (dest, client) } else { (client, dest) };
     let ports = [from.port().to_be_bytes(), to.port().to_be_bytes()].concat();
     let (number, acknowledged, flags, options) = match kind {
-        ProbePacket::Syn => (CLIENT_SEQUENCE, 0, TCP_SYN, &MSS_OPTION[..]),
+        ProbePacket::Syn | ProbePacket::Dial => (CLIENT_SEQUENCE, 0, TCP_SYN, &MSS_OPTION[..]),
         ProbePacket::SynAck => (SERVER_SEQUENCE, CLIENT_SEQUENCE + 1, TCP_SYN | TCP_ACK, &MSS_OPTION[..]),
         ProbePacket::Ack => (CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1, TCP_ACK, &[][..]),
         ProbePacket::Request => (CLIENT_SEQUENCE + 1, SERVER_SEQUENCE + 1, TCP_PSH | TCP_ACK, &[][..]),

@@ -466,6 +466,7 @@ impl Node {
 /// The diagnostics behind `arctic doctor`, `arctic perf` and `arctic ping`.
 impl Node {
     pub async fn examine(&self, seen: Vec<Finding>) -> Result<Vec<Check>, Refused> {
+        self.probes().probe_stalls(super::diagnostics::doctor::Occasion::Command).await;
         let mut checks = self.inner.diagnostics.doctor.examine(seen).await?;
         checks.extend(self.inner.cluster.sites.checks().await?);
         Ok(arctic_core::model::examined(checks))

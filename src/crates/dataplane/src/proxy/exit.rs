@@ -34,7 +34,7 @@ use arctic_core::{
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
-use arctic_host::env::{Detours, FlowEnds};
+use arctic_host::env::{Detours, FlowEnds, Handshake};
 use arctic_linux::{
     listener::UplinkListener,
     net::EngineStream,
@@ -472,12 +472,18 @@ impl Exit {
         };
         let is_kept = transparent || forwarding.keeps_address(peer, client.ip(), named.ip()) && !is_local(client.ip());
         let header = &StreamHeader { dest, ..*header };
+        let handshake = Handshake { client: client.ip(), dest };
+        // A probe must not repeat an onward connection, because it would take plain routing.
+        if !is_onward {
+            self.counters.handshakes.with_servers.begin(handshake, Instant::now());
+        }
         let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, EdgeOptions { mark, mss }));
         let (server, dialled) = tokio::select! {
             biased;
             connected = dialling => connected.map_err(|_| StreamRefusal::ConnectionTimedOut)??,
             refusal = self.return_routes.examine(peer, header, mark), if is_kept => return Err(refusal),
         };
+        self.counters.handshakes.with_servers.complete(handshake, Instant::now());
         if is_kept {
             self.return_routes.confirm(peer, header.dest.ip());
         }

@@ -11,7 +11,7 @@ use arctic_core::{
     model::{POLICY_RULES_MAX, PeerId, ServiceId, WaitTimes, lock},
     routing::{Forwarding, Withheld},
 };
-use arctic_host::env::{FlowEnds, ObservedFlow, Traffic, WaitObserver};
+use arctic_host::env::{FlowEnds, Handshakes, ObservedFlow, Traffic, WaitObserver};
 use std::{
     collections::BTreeMap,
     fmt,
@@ -24,6 +24,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 pub struct Counters {
     services: Mutex<BTreeMap<ServiceId, Arc<ServiceCounters>>>,
     pub(crate) flows: Arc<FlowTable>,
+    pub(crate) handshakes: Arc<Handshakes>,
     /// The counts of refused connections and packets that belong to no known service.
     other: Refusals,
     /// The flows that this host's policy has refused, by the text of the rule.

@@ -28,7 +28,10 @@ use arctic_core::{
     model::{Family, Findings, LocalPort, PeerId, alias_network, lock, with_causes},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::{env::TunnelState, kernel::probe_alias};
+use arctic_host::{
+    env::{Handshake, TunnelState},
+    kernel::probe_alias,
+};
 use arctic_transport::{
     datagrams::Received,
     iptun::{
@@ -49,7 +52,7 @@ use std::{
 use tokio::{
     sync::{mpsc, watch},
     task::yield_now,
-    time::{MissedTickBehavior, interval, sleep},
+    time::{Instant, MissedTickBehavior, interval, sleep},
 };
 use tracking::Tracking;
 
@@ -221,6 +224,10 @@ impl Tunnel {
         let is_later = packet.get(transport + TCP_FLAGS_OFFSET).is_some_and(|flags| flags & TCP_SYN == 0);
         if is_later && self.proxy.syns.reinject_at_once(source, dest, &packet[..len]) {
             return;
+        }
+        if !is_later && let Some(&[_, _, high, low, ..]) = packet.get(transport..) {
+            let handshake = Handshake { client: source, dest: (dest, u16::from_be_bytes([high, low])).into() };
+            self.sessions().counters.handshakes.with_clients.begin(handshake, Instant::now());
         }
         if !self.proxy.syns.push(source, dest, &packet[..len]) {
             self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));

@@ -4,6 +4,7 @@
 
 mod clock;
 mod engines;
+mod handshakes;
 mod net;
 mod usage;
 mod waits;
@@ -14,6 +15,7 @@ pub use engines::{
     FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
     ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
+pub use handshakes::{Handshake, HandshakeLog, Handshakes};
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
 pub use usage::{UsageMeter, UsageSource};
 pub use waits::{ObservedFlow, WaitObserver, offer_wait_observer, wait_observer};

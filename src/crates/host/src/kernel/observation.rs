@@ -1,7 +1,7 @@
 //! The kernel operations with which the agent observes what the host's firewall does to its traffic (operations.md §4).
 //!
 //! A rule of another program can only be guessed at, but its effect can be counted: a packet that enters a hook and does not
-//! leave it was dropped there. `ruleset/gauges.rs` counts the traffic of real clients in that way, and `trace.rs` counts a probe.
+//! leave it was dropped there. `ruleset/gauges.rs` counts the new flows of real clients in that way, and `trace.rs` counts a probe.
 
 use super::{BoxFuture, Family, Hook, KernelError, MarkMask, Table};
 use std::{collections::BTreeMap, fmt, net::SocketAddr};
@@ -30,6 +30,10 @@ pub enum Leg {
 }
 
 impl Leg {
+    pub const fn is_at_target(self) -> bool {
+        matches!(self, Self::OutOfTunnel | Self::ReplyIntoTunnel | Self::ToServer | Self::ReplyFromServer)
+    }
+
     /// Returns whether only the proxy has this leg. The firewall has accepted the connection before, so a drop here is not what
     /// its rules would do to a plain tunnel.
     pub const fn is_detour(self) -> bool {
@@ -83,12 +87,10 @@ impl fmt::Display for ForeignChain {
 /// The number of packets of each named counter of a table.
 pub type Counts = BTreeMap<String, u64>;
 
-/// The counters of the table `arctic` at one moment.
+/// The counters of Arctic's two tables at one moment.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct GaugeReading {
     pub counts: Counts,
-    /// The table's handle. It grows when the table is replaced, which resets the counters.
-    pub table: u64,
     /// A number that changes whenever another program changes its rules.
     pub firewall_version: u64,
 }
@@ -103,6 +105,8 @@ pub enum ProbePacket {
     /// A segment that stands for the first request.
     Request,
     Datagram,
+    /// A target peer's own SYN to a server. Its handshake never completes, so the server's program does not notice it.
+    Dial,
 }
 
 /// The part of a kernel that counts packets around the chains of other programs. A simulated kernel has none.

@@ -11,11 +11,23 @@ pub struct Sample {
     pub any_port: bool,
     /// Whether an input or forward chain is reported even if it drops only some of the sample's addresses or ports.
     pub any_drop: bool,
+    /// Whether the firewall's sets are read. Otherwise only the short lists inside its rules are, and any other lookup has an
+    /// unknown result.
+    pub reads_sets: bool,
+    /// Whether a chain is reported if it looks the sample up in a set that is left unread.
+    pub unread_set_drops: bool,
 }
 
 impl From<SamplePacket> for Sample {
     fn from(packet: SamplePacket) -> Self {
-        Self { packet, stage: SampleStage::First, any_port: false, any_drop: false }
+        Self {
+            packet,
+            stage: SampleStage::First,
+            any_port: false,
+            any_drop: false,
+            reads_sets: true,
+            unread_set_drops: false,
+        }
     }
 }
 

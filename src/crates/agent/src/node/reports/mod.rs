@@ -16,8 +16,9 @@ use super::{
     cluster::{Cluster, sites::Sites, view::HealthView},
     diagnostics::{
         Diagnostics,
-        doctor::{Doctor, background::PathVerdicts},
+        doctor::{Doctor, Occasion, background::PathVerdicts},
         figures::Figures,
+        probe::ProbeRunner,
     },
     events::{Events, log::NewEvent},
     reachability::Reachability,
@@ -106,6 +107,7 @@ pub struct Reports {
     health: Arc<HealthView>,
     sites: Arc<Sites>,
     doctor: Arc<Doctor>,
+    probes: Arc<ProbeRunner>,
     figures: Arc<Figures>,
     uplinks: Arc<Uplinks>,
     started_at: Mono,
@@ -135,6 +137,7 @@ impl Reports {
             health: cluster.health.clone(),
             sites: cluster.sites.clone(),
             doctor: diagnostics.doctor.clone(),
+            probes: diagnostics.probes.clone(),
             figures: diagnostics.figures.clone(),
             uplinks: uplinks.clone(),
             started_at: shared.env.clock.mono(),
@@ -286,7 +289,9 @@ impl Reports {
             .configuration_at
             .is_none_or(|(of, at)| (of != revision && now - at >= pause) || now - at >= CONFIGURATION_INTERVAL)
         {
-            rounds.configuration = [self.doctor.configuration_checks().await?, self.sites.checks().await?].concat();
+            self.probes.probe_stalls(Occasion::Background).await;
+            rounds.configuration =
+                [self.doctor.configuration_checks(Occasion::Background).await?, self.sites.checks().await?].concat();
             rounds.configuration_at = Some((revision, now));
         }
         let of_links = self.doctor.link_checks(others, &self.figures, &mut rounds.paths).await;

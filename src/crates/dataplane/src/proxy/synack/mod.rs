@@ -30,7 +30,10 @@ use crate::{
     syn_queue::SynQueue,
 };
 use arctic_core::model::{Finding, Findings, lock};
-use arctic_host::kernel::{ANSWERS_GROUP, MarkMask};
+use arctic_host::{
+    env::{Handshake, HandshakeLog},
+    kernel::{ANSWERS_GROUP, MarkMask},
+};
 use arctic_linux::{
     reinject::Reinjector,
     synack::{Received, SynAck, SynAckQueue, other_listener},
@@ -179,7 +182,19 @@ impl SynAckGate {
     pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
         self.syns.prove(from.ip());
         lock(&self.unfinished).on_established(from.ip());
+        self.handshakes().complete(Handshake { client: from.ip(), dest }, Instant::now());
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
+    }
+
+    fn handshakes(&self) -> &HandshakeLog {
+        &self.source.counters.handshakes.with_clients
+    }
+
+    /// Sends a SYN-ACK to its client, and notes that the client's ACK is due.
+    fn release(&self, queue: &SynAckQueue, answer: &SynAck, now: Instant) {
+        lock(&self.unfinished).on_synack(answer.client, answer.dest, now);
+        self.handshakes().begin(Handshake { client: answer.client.ip(), dest: answer.dest }, now);
+        log_failure(queue.pass_on(answer), answer);
     }
 
     /// Reinjects SYNs, and decides when each SYN-ACK that nftables has held back is released, until a reload or shutdown.
@@ -275,6 +290,9 @@ impl SynAckGate {
     fn decide(self: &Arc<Self>, queue: &Arc<SynAckQueue>, mark: u32, answer: SynAck, made_at: Instant) {
         let (destinations, now) = (&self.source.destinations, Instant::now());
         let client = answer.client.ip();
+        // While the SYN-ACK is held back, the handshake does not wait for the host's firewall.
+        let handshake = Handshake { client, dest: answer.dest };
+        self.handshakes().forget(handshake);
         let is_in_doubt = self.source.reachability.is_in_doubt(mark);
         let may_release = match self.waiting.update_synack(&answer, made_at) {
             Some(false) => return,
@@ -291,10 +309,10 @@ impl SynAckGate {
             };
             self.lifecycle.spawn_flow(self.clone().connect_first(queue.clone(), answer, mark, made_at, share));
         } else if !is_in_doubt && self.waiting.may_use_fast_path(destinations, mark, answer.dest, now) {
+            self.handshakes().begin(handshake, now);
             log_failure(queue.vouch(&answer), &answer);
         } else {
-            lock(&self.unfinished).on_synack(answer.client, answer.dest, now);
-            log_failure(queue.pass_on(&answer), &answer);
+            self.release(queue, &answer, now);
         }
     }
 
@@ -314,8 +332,7 @@ impl SynAckGate {
             Ahead::Opened(opened) => {
                 let good = self.waiting.put(ends, opened, Instant::now());
                 if let Some(answer) = &good {
-                    lock(&self.unfinished).on_synack(answer.client, answer.dest, Instant::now());
-                    log_failure(queue.pass_on(answer), answer);
+                    self.release(&queue, answer, Instant::now());
                 }
                 if timeout(if good.is_some() { CLIENT_WITHIN } else { SYN_RETRANSMIT_WAIT }, free).await.is_err()
                     && let Some(opened) = self.waiting.take(answer.client, answer.dest)

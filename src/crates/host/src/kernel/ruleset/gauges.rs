@@ -1,143 +1,161 @@
-//! The counters that show in which hook the host's firewall drops the traffic of clients (operations.md §4).
+//! The counters that show whether the host's firewall lets the new flows of clients pass (operations.md §4).
 //!
-//! A *gauge* counts one kind of packet before and after the chains of other programs. Those chains may change marks and
-//! addresses, so a gauge matches only what they leave alone.
+//! A *gauge* counts one kind of packet at two places, between which other programs have their chains. Both places are in chains
+//! that Arctic needs anyway, and only its own traffic reaches them.
 
-use super::{LOOPBACK, Ruleset, TcpEntry, leaks::WAS_MARKED};
-use crate::kernel::{Action, Chain, ChainKind, Counts, Expression, Family, Hook, Leg, Match, Rule, Table};
+use super::{Ruleset, TcpEntry};
+use crate::kernel::{Action, Chain, ChainKind, Counts, Hook, Leg, Match, Rule, Table};
 use arctic_core::wire::ip::{TCP, UDP};
 
-/// Follows the chains in which Arctic drops packets before the host's firewall sees them.
-const PRIORITY_FIRST: i32 = -349;
 /// The last priority before Arctic reports its probes and source NAT changes the packet.
 pub(in crate::kernel) const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - super::UNNAMED_DISTANCE - 4;
-/// In the hook input, no gauge counts a connection's packets once it has had more than these in its original direction.
-const EARLY_PACKETS: u64 = 3;
+
+/// A place in Arctic's chains at which packets are counted. The chain selects the packets that are described here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Place {
+    /// A route has captured a client's SYN or datagram, at the end of prerouting.
+    Captured,
+    /// A packet has passed the firewall, and leaves by the tunnel's device.
+    IntoTunnel,
+    /// The proxy's SYN-ACK has reached the end of output.
+    Answered,
+    /// A packet from the tunnel's device has not met the firewall yet.
+    Arriving,
+    /// A packet from the tunnel's device has reached the end of prerouting.
+    FromTunnel,
+    /// A packet from the tunnel's device has passed the firewall, in postrouting or input.
+    Delivered,
+}
+
+/// The part of a packet's way that a gauge covers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Span {
+    leg: Leg,
+    hooks: &'static [Hook],
+    /// The names of the counters before and after the hooks, without the protocol.
+    before: &'static str,
+    after: &'static str,
+}
+
+const FORWARDING: &[Hook] = &[Hook::Forward, Hook::Postrouting];
+const TO_TUNNEL: Span = Span { leg: Leg::IntoTunnel, hooks: FORWARDING, before: "captured", after: "accepted" };
+const TO_PROXY: Span =
+    Span { leg: Leg::ToProxy, hooks: &[Hook::Input, Hook::Output], before: "intercepted", ..TO_TUNNEL };
+const TO_ROUTING: Span =
+    Span { leg: Leg::OutOfTunnel, hooks: &[Hook::Prerouting], before: "arrived", after: "prerouted" };
+const TO_SERVER: Span = Span { leg: Leg::OutOfTunnel, hooks: FORWARDING, before: "for_servers", after: "delivered" };
+/// It shares its second counter, because a gateway that forwards for other sites may well close its own ports to them.
+const TO_HOST: Span = Span { hooks: &[Hook::Input], before: "for_host", ..TO_SERVER };
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Gauge {
-    pub leg: Leg,
-    pub hook: Hook,
+    span: Span,
     pub protocol: u8,
 }
 
 impl Gauge {
-    /// Returns every gauge. Those with the same interface are adjacent, so that a packet fails that condition only once.
     pub fn all() -> impl Iterator<Item = Self> {
-        use Hook::{Forward, Input, Output, Postrouting, Prerouting};
-        let all: [(Leg, &[Hook], &[u8]); 11] = [
-            (Leg::ReplyFromTunnel, &[Forward], &[UDP]),
-            (Leg::OutOfTunnel, &[Prerouting, Forward, Input, Postrouting], &[TCP, UDP]),
-            (Leg::IntoTunnel, &[Forward, Postrouting], &[TCP, UDP]),
-            (Leg::Rejudged, &[Forward], &[TCP]),
-            (Leg::ReplyIntoTunnel, &[Forward], &[UDP]),
-            (Leg::Loopback, &[Output, Postrouting, Prerouting, Input], &[TCP]),
-            (Leg::ToProxy, &[Input], &[TCP]),
-            (Leg::Established, &[Input], &[TCP]),
-            (Leg::ReplyToClient, &[Output, Postrouting], &[TCP]),
-            (Leg::ReplyFromServer, &[Input], &[TCP]),
-            (Leg::ToServer, &[Output], &[TCP]),
-        ];
-        all.into_iter().flat_map(|(leg, hooks, protocols)| {
-            hooks.iter().flat_map(move |&hook| protocols.iter().map(move |&protocol| Self { leg, hook, protocol }))
-        })
+        let spans = [TO_TUNNEL, TO_PROXY, TO_ROUTING, TO_SERVER, TO_HOST];
+        spans.into_iter().flat_map(|span| [TCP, UDP].map(|protocol| Self { span, protocol }))
     }
 
-    /// Returns how many packets have entered the hook and how many have left it, or `None` if the table lacks this gauge.
-    pub fn read(self, counts: &Counts) -> Option<[u64; 2]> {
-        let [entered, left] = self.counters().map(|name| counts.get(&name).copied());
-        Some([entered?, left?])
+    /// Returns the last gauge that a new flow passes on the peer that has this leg.
+    pub const fn last_for(leg: Leg, protocol: u8) -> Self {
+        Self { span: if leg.is_at_target() { TO_SERVER } else { TO_TUNNEL }, protocol }
     }
 
-    /// Returns the names of the counters before and after the chains.
+    pub const fn leg(self) -> Leg {
+        self.span.leg
+    }
+
+    /// Returns the hooks between the two counters, in the order in which a packet meets them.
+    pub const fn hooks(self) -> &'static [Hook] {
+        self.span.hooks
+    }
+
+    /// Returns the names of the counters before and after the hooks.
     pub fn counters(self) -> [String; 2] {
-        let protocol = if self.protocol == TCP { "tcp" } else { "udp" };
-        ["entered", "left"].map(|side| format!("{:?}_{protocol}_{side}_{}", self.leg, self.hook))
+        [self.span.before, self.span.after].map(|name| counter(name, self.protocol))
     }
+
+    /// Returns for each of the two counters whether it has counted a packet between two readings. A counter starts again at
+    /// zero if another program deletes its table.
+    pub fn has_counted(self, earlier: &Counts, later: &Counts) -> [bool; 2] {
+        self.counters().map(|name| later.get(&name).is_some_and(|now| *now > 0 && earlier.get(&name) != Some(now)))
+    }
+}
+
+/// Returns the rules that count at a place. None of them ends its chain.
+pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
+    use Match::{DestForwarded, DestNotForwarded, SourceNotLocal, Unconfirmed};
+    if !ruleset.can_count {
+        return vec![];
+    }
+
+    let of_tcp = if ruleset.entry == TcpEntry::Input { TO_PROXY } else { TO_TUNNEL };
+    let count_both = |name, conditions: &[Match]| vec![count(name, TCP, conditions), count(name, UDP, conditions)];
+    match place {
+        Place::Captured => {
+            vec![count(of_tcp.before, TCP, &[Unconfirmed]), count(TO_TUNNEL.before, UDP, &[Unconfirmed])]
+        }
+        // The host's own flows say nothing about the forward chains.
+        Place::IntoTunnel => count_both(TO_TUNNEL.after, &[Unconfirmed, SourceNotLocal]),
+        Place::Answered if of_tcp == TO_PROXY => vec![count(TO_PROXY.after, TCP, &[DestForwarded])],
+        Place::Answered => vec![],
+        // Conntrack has not seen the packet yet, so this gauge cannot select new flows.
+        Place::Arriving => count_both(TO_ROUTING.before, &[]),
+        Place::FromTunnel => [
+            count_both(TO_ROUTING.after, &[]),
+            count_both(TO_SERVER.before, &[Unconfirmed, DestForwarded]),
+            count_both(TO_HOST.before, &[Unconfirmed, DestNotForwarded]),
+        ]
+        .concat(),
+        Place::Delivered => count_both(TO_SERVER.after, &[Unconfirmed]),
+    }
+}
+
+fn count(name: &str, protocol: u8, conditions: &[Match]) -> Rule {
+    Rule {
+        matches: [&[Match::Protocol(protocol)], conditions].concat(),
+        action: Action::Count(counter(name, protocol)),
+        comment: "count what passes the firewall".to_owned(),
+    }
+}
+
+fn counter(name: &str, protocol: u8) -> String {
+    format!("{name}_{}", if protocol == TCP { "tcp" } else { "udp" })
 }
 
 impl Ruleset {
-    /// Adds two chains for each hook to the table `arctic`.
+    /// Adds a base chain for each place to the table `arctic`.
     pub(super) fn add_gauges(&self, table: &mut Table, entry: TcpEntry) {
-        for hook in Hook::ALL {
-            let last = match hook {
-                Hook::Input | Hook::Postrouting => PRIORITY_BEFORE_SRCNAT,
-                Hook::Prerouting | Hook::Forward | Hook::Output => super::PRIORITY_TCP - 1,
-            };
-            for (side, (name, priority)) in [("before", PRIORITY_FIRST), ("after", last)].into_iter().enumerate() {
-                let mut rules = vec![];
-                for gauge in Gauge::all().filter(|gauge| gauge.hook == hook) {
-                    let Some(matches) = self.packets_of(gauge, entry) else { continue };
-                    if gauge.leg == Leg::ToServer {
-                        rules.extend(all_but_syns_to_servers());
-                    }
-                    let action = Action::Count(gauge.counters()[side].clone());
-                    rules.push(Rule { matches, action, comment: "count what the host's firewall drops".to_owned() });
-                }
-                if let Some(matches) = self.bulk_in(hook).filter(|_| !rules.is_empty()) {
-                    let comment = "skip a packet of an open connection".to_owned();
-                    rules.insert(0, Rule { matches, action: Action::Accept, comment });
-                }
-                let name = format!("{name}_{hook}");
-                table
-                    .chains
-                    .extend((!rules.is_empty()).then(|| Chain::base(&name, ChainKind::Filter, hook, priority, rules)));
+        let mut places = vec![];
+        let tunnelled = Match::Mark { value: self.mask.tunnel_bit(), mask: self.mask.tunnel_bit() };
+        if !self.captures.is_empty() {
+            for marked in [tunnelled, Match::MarkOfService { mask: self.mask.bits() }] {
+                places.push((Place::Captured, Hook::Prerouting, i32::MAX, vec![marked, Match::EnteredFromOutside]));
+            }
+            let answer = vec![Match::Answering, Match::SourceNotLocal];
+            if self.device_for_tcp(entry).is_none() {
+                places.push((Place::Answered, Hook::Output, super::PRIORITY_TCP - 1, answer));
             }
         }
-    }
+        if let Some(tunnel) = &self.tunnel {
+            let entered = || vec![Match::EnteredBy(tunnel.device.clone())];
+            let leaves = vec![Match::LeavesBy(tunnel.device.clone())];
+            places.extend([
+                (Place::IntoTunnel, Hook::Postrouting, PRIORITY_BEFORE_SRCNAT, leaves),
+                (Place::Arriving, Hook::Prerouting, -349, entered()),
+                (Place::FromTunnel, Hook::Prerouting, i32::MAX, entered()),
+                (Place::Delivered, Hook::Postrouting, PRIORITY_BEFORE_SRCNAT, entered()),
+                (Place::Delivered, Hook::Input, PRIORITY_BEFORE_SRCNAT, entered()),
+            ]);
+        }
 
-    /// Returns conditions that most packets of a transfer meet in `hook`, and none that a gauge counts. Such a packet then costs
-    /// one rule instead of four. A host without routes has too few gauges for that to pay.
-    fn bulk_in(&self, hook: Hook) -> Option<Vec<Match>> {
-        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
-        match hook {
-            _ if self.captures.is_empty() => None,
-            Hook::Input => Some(vec![Match::OriginalPackets(EARLY_PACKETS + 1..=u64::MAX)]),
-            Hook::Output | Hook::Postrouting => Some(vec![own, Match::Protocol(TCP), Match::NoSyn]),
-            Hook::Prerouting | Hook::Forward => None,
+        for (number, (place, hook, priority, conditions)) in places.into_iter().enumerate() {
+            let mut rules = rules_at(self, place);
+            rules.iter_mut().for_each(|rule| rule.matches.extend_from_slice(&conditions));
+            table.chains.push(Chain::base(&format!("count{number}"), ChainKind::Filter, hook, priority, rules));
         }
     }
-
-    /// Returns the conditions for the packets that a gauge counts, or `None` if this host has no such packets.
-    fn packets_of(&self, Gauge { leg, hook, protocol }: Gauge, entry: TcpEntry) -> Option<Vec<Match>> {
-        let (protocol, device) = (Match::Protocol(protocol), self.tunnel.as_ref().map(|tunnel| tunnel.device.clone()));
-        let captures = (!self.captures.is_empty()).then_some(());
-        let reads_sockets = device.is_some() && !self.lacks.contains(&Expression::Socket);
-        let of_agent = reads_sockets.then(|| Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() });
-        let captured = Match::Priority(WAS_MARKED);
-        Some(match leg {
-            // Conntrack has not seen the packet yet when it enters prerouting.
-            Leg::OutOfTunnel if hook == Hook::Prerouting => vec![Match::EnteredBy(device?), protocol],
-            Leg::OutOfTunnel => vec![Match::EnteredBy(device?), protocol, Match::Unconfirmed],
-            Leg::IntoTunnel => vec![Match::LeavesBy(captures.and(device)?), protocol, Match::Unconfirmed],
-            Leg::Rejudged => {
-                let leaves = Match::LeavesBy(self.device_for_tcp(entry)?.device.clone());
-                vec![leaves, protocol, Match::Original, Match::Established]
-            }
-            Leg::ReplyFromTunnel => vec![Match::EnteredBy(captures.and(device)?), protocol, Match::Reply],
-            Leg::ReplyIntoTunnel => vec![Match::LeavesBy(device?), protocol, Match::Reply],
-            Leg::Loopback => {
-                self.device_for_tcp(entry)?;
-                let by =
-                    if matches!(hook, Hook::Prerouting | Hook::Input) { Match::EnteredBy } else { Match::LeavesBy };
-                vec![by(LOOPBACK.to_owned()), Match::Untracked, protocol, Match::DestForwarded]
-            }
-            Leg::ToProxy => {
-                captures.filter(|()| entry == TcpEntry::Input).map(|()| vec![captured, protocol, Match::Unconfirmed])?
-            }
-            // Only the first segments count, so that a ban of an open connection does not look like a missing rule.
-            Leg::Established => captures.map(|()| {
-                vec![captured, Match::OriginalPackets(2..=EARLY_PACKETS), protocol, Match::Original, Match::Established]
-            })?,
-            Leg::ReplyToClient => captures.map(|()| vec![protocol, Match::Answering, Match::SourceNotLocal])?,
-            Leg::ReplyFromServer => vec![protocol, Match::Answering, Match::Established, of_agent?],
-            Leg::ToServer => vec![of_agent?],
-        })
-    }
-}
-
-/// Returns the rules that end a chain for any packet that cannot be the agent's SYN to a server.
-fn all_but_syns_to_servers() -> impl Iterator<Item = Rule> {
-    let others = [Match::ProtocolIsNot(TCP), Match::NotOpening].into_iter().chain(Family::BOTH.map(Match::PeerSocket));
-    others.map(|other| Rule::new([other], Action::Accept, "skip a packet that opens no connection to a server"))
 }

@@ -99,6 +99,7 @@ pub(super) struct Evaluation<'a> {
     /// rule may have changed it.
     mark: Option<u32>,
     state: Option<u32>,
+    has_skipped_set: bool,
     /// The cached outcome of each evaluated chain, because many rules may jump to the same chain.
     walked: BTreeMap<(String, Option<u32>), Ends>,
 }
@@ -131,6 +132,7 @@ impl<'a> Evaluation<'a> {
             leaves_by,
             mark,
             state,
+            has_skipped_set: false,
             walked: BTreeMap::new(),
         }
     }
@@ -140,7 +142,8 @@ impl<'a> Evaluation<'a> {
         let ends = self.walk(self.chain.name.clone(), 0);
         let may_pass = ends.accepts || ends.returns && self.policy != DROP;
         let may_drop = ends.drops || ends.returns && self.policy == DROP;
-        (!may_pass || self.any_drop && may_drop).then(|| ends.last.unwrap_or(DropPoint::Policy))
+        let is_presumed = self.has_skipped_set && self.sample.unread_set_drops;
+        (!may_pass || is_presumed || self.any_drop && may_drop).then(|| ends.last.unwrap_or(DropPoint::Policy))
     }
 
     fn walk(&mut self, name: String, depth: usize) -> Ends {
@@ -251,7 +254,7 @@ impl<'a> Evaluation<'a> {
 
     /// Evaluates a set lookup. Returns whether the key is in the set and, for a verdict map, the verdicts that it may
     /// map to.
-    fn look_up(&self, data: &[u8], registers: &mut Registers) -> (Holds, Vec<Verdict>) {
+    fn look_up(&mut self, data: &[u8], registers: &mut Registers) -> (Holds, Vec<Verdict>) {
         let number = |kind| attribute(data, kind).map(be32);
         let id = self.chain.sibling(attribute(data, 1).map(text).unwrap_or_default());
         let gives_verdict = number(3) == Some(0);
@@ -262,6 +265,10 @@ impl<'a> Evaluation<'a> {
             *registers = Registers::new();
         }
         if !gives_verdict && key.iter().all(|byte| byte.known == 0) {
+            return unsure();
+        }
+        if !self.sample.reads_sets && !set.is_short_list() {
+            self.has_skipped_set = true;
             return unsure();
         }
         let Some(elements) = self.rules.elements(&id) else { return unsure() };

@@ -69,12 +69,8 @@ pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
     };
     let mut found = vec![];
     for (id, base) in ruleset::read_bases(dump, &["filter", "route"])? {
-        let rules = content::dump(netlink, GETRULE, id.family, |w| {
-            w.string(1, &id.table);
-            w.string(2, &id.name);
-        })?;
         // iptables leaves empty chains behind.
-        if base.policy != NF_ACCEPT || !rules.is_empty() {
+        if base.policy != NF_ACCEPT || has_rules(netlink, &id)? {
             found.extend(chain((id, base)));
         }
     }
@@ -83,9 +79,15 @@ pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
 
 /// Returns whether ufw is enabled. Disabling it leaves its chains behind, but empty.
 pub fn has_ufw(netlink: &Netlink) -> Result<bool, KernelError> {
-    let dump: Dump<'_> = &|kind, family, filter| content::dump(netlink, kind, family, |w| w.raw(filter));
-    let chain = Id { family: NFPROTO_IPV4, table: "filter".to_owned(), name: "ufw-before-input".to_owned() };
-    Ok(!ForeignRules::read(dump)?.rules_of(&chain).is_empty())
+    has_rules(netlink, &Id { family: NFPROTO_IPV4, table: "filter".to_owned(), name: "ufw-before-input".to_owned() })
+}
+
+fn has_rules(netlink: &Netlink, chain: &Id) -> Result<bool, KernelError> {
+    let rules = content::dump(netlink, GETRULE, chain.family, |w| {
+        w.string(1, &chain.table);
+        w.string(2, &chain.name);
+    })?;
+    Ok(!rules.is_empty())
 }
 
 /// Returns the chains that are certain to drop each sample packet, among the nftables rules that `dump` lists.

@@ -15,6 +15,7 @@ use std::{
 };
 
 const TABLE_DORMANT: u32 = 1;
+const SET_ANONYMOUS: u32 = 0x01;
 const SET_INTERVAL: u32 = 0x04;
 /// The nftables flag of a dynamic set, to which rules add elements at run time.
 const SET_DYNAMIC: u32 = 0x20;
@@ -22,6 +23,7 @@ const SET_CONCATENATED_RANGES: u32 = 0x80;
 const ELEMENT_INTERVAL_END: u32 = 1;
 /// The longest nftables set key that the kernel allows (`NFT_DATA_VALUE_MAXLEN`).
 const KEY_MAX_BYTES: usize = 64;
+const SHORT_LIST_MAX: u32 = 256;
 
 /// The family, table and name that identify a chain or a set.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -68,11 +70,18 @@ pub(super) struct Element {
 pub(super) struct Set {
     pub key_bytes: usize,
     flags: u32,
+    /// The number of elements that the set was declared with, or 0. nft declares it for every anonymous set.
+    size: u32,
     /// The set's elements. They are read on first use, because block lists can be very long.
     elements: OnceCell<Option<Vec<Element>>>,
 }
 
 impl Set {
+    /// Returns whether the set is a short list that is part of a rule, as in `tcp dport { 80, 443 }`.
+    pub fn is_short_list(&self) -> bool {
+        self.flags & SET_ANONYMOUS != 0 && self.size <= SHORT_LIST_MAX
+    }
+
     pub fn has_intervals(&self) -> bool {
         self.flags & SET_INTERVAL != 0
     }
@@ -120,10 +129,11 @@ impl<'a> ForeignRules<'a> {
         }
         for set in list(GETSET)? {
             let (key_bytes, flags) = (number(&set, 5) as usize, number(&set, 3));
+            let size = field(&set, 9).and_then(|description| attribute(description, 1)).map_or(0, be32);
             // Leave out a set with an oversized key, because each lookup allocates one. A lookup in that set then has an unknown
             // result.
             if key_bytes <= KEY_MAX_BYTES {
-                found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, elements: OnceCell::new() });
+                found.sets.insert(Id::of(&set, 2), Set { key_bytes, flags, size, elements: OnceCell::new() });
             }
         }
         Ok(found)

@@ -9,6 +9,8 @@ mod exposure;
 mod firewall;
 mod paths;
 
+pub use firewall::{Occasion, REPORTED_FOR, RuleChange};
+
 use crate::{
     node::{
         cluster::view::HealthView,
@@ -36,11 +38,11 @@ use arctic_host::{
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::Path,
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 use tokio::{
-    sync::watch,
+    sync::{Mutex, watch},
     task::JoinSet,
     time::{sleep, timeout},
 };
@@ -130,7 +132,7 @@ impl Doctor {
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
-        found.extend(self.configuration_checks().await?);
+        found.extend(self.configuration_checks(Occasion::Command).await?);
         Ok(found)
     }
 
@@ -149,7 +151,7 @@ impl Doctor {
     }
 
     /// Runs the checks that read all routes or the kernel's configuration. They send nothing.
-    pub async fn configuration_checks(&self) -> Result<Vec<Check>, Refused> {
+    pub async fn configuration_checks(&self, occasion: Occasion) -> Result<Vec<Check>, Refused> {
         let (peers, services) = self.store.read::<_, Refused>(|v| Ok((v.peers()?, v.capturing_services()?)))?;
         let own = self.local.identity().map(|identity| identity.peer_id);
         let status = self.status.borrow().clone();
@@ -167,7 +169,7 @@ impl Doctor {
         let departed = ends.filter(|peer| revocations.left_at(*peer).is_some()).collect();
         found.extend(orphan_checks(&services, &peers, &departed));
         let incoming: Vec<_> = services.iter().filter(|s| s.body.targets().any(|t| Some(t) == own)).collect();
-        found.extend(self.firewall_checks(&status, &ours, &incoming).await?);
+        found.extend(self.firewall_checks(&status, &ours, &incoming, occasion).await?);
         Ok(found)
     }
 

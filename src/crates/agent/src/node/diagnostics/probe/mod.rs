@@ -1,6 +1,7 @@
 //! Sends the probe of `arctic test` through this host's hooks, as a client's packets would pass them (operations.md §4).
-//! `watch` lets the target peer follow it through its own.
+//! `watch` lets the target peer follow it through its own, and `stalls` probes for the handshakes of real clients.
 
+mod stalls;
 mod watch;
 
 pub use watch::{Passage, Unwatched, WATCH_PATH, WatchRequest, Watching};
@@ -18,7 +19,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::{
-    env::Clock,
+    env::{Clock, Handshake},
     kernel::{
         Blockage, Counts, ForeignChain, Hook, Kernel, KernelError, Leg, MarkMask, Milestone, ProbePacket, Trace,
         Tracer, Watched,
@@ -92,6 +93,7 @@ pub struct ProbeRunner {
     /// The traces that peers have asked for, by peer and source port.
     watches: Mutex<BTreeMap<(PeerId, u16), Arc<watch::Watch>>>,
     watch_slots: Arc<Semaphore>,
+    stalls: tokio::sync::Mutex<BTreeMap<stalls::Side, stalls::History>>,
 }
 
 /// A trace whose table is in the kernel.
@@ -113,6 +115,7 @@ impl ProbeRunner {
             probes_sent: AtomicU64::new(0),
             watches: Mutex::default(),
             watch_slots: Arc::new(Semaphore::new(watch::WATCHES_MAX)),
+            stalls: tokio::sync::Mutex::default(),
         })
     }
 
@@ -127,7 +130,7 @@ impl ProbeRunner {
         &self,
         make: impl FnOnce(Vec<ForeignChain>, Option<&str>) -> Trace,
     ) -> Result<Option<Running>, KernelError> {
-        let Some(observer) = self.kernel.leak_control().map(|control| control.observer()) else { return Ok(None) };
+        let Some(observer) = self.kernel.observer() else { return Ok(None) };
         self.doctor.note_drops().await;
         let mut links = self.kernel.read_host().await?.links.into_values();
         let device = links.rfind(|link| link.name.starts_with(TUNNEL_PREFIX)).map(|link| link.name);
@@ -164,6 +167,13 @@ impl ProbeRunner {
         };
         running.tracer.close().await;
         self.doctor.note_drops().await;
+        if let Ok(Fate::Dropped(blockage)) = &fate {
+            self.doctor.note_dropped_probe(protocol, blockage).await;
+        }
+        // The proxy has seen the probe's SYN, and must not take it for a client whose handshake has stalled.
+        if let Some(handshakes) = self.doctor.handshakes().filter(|_| protocol == TCP) {
+            handshakes.with_clients.forget(Handshake { client: client.ip(), dest });
+        }
         fate
     }
 
@@ -176,9 +186,9 @@ impl ProbeRunner {
 
     async fn finding(&self, firewall: &str, protocol: u8, blockage: &Blockage) -> Finding {
         let mut all = vec![];
-        if let Some(control) = self.kernel.leak_control() {
+        if let Some(observer) = self.kernel.observer() {
             // Without the list, the advice covers only the hook that has dropped the probe.
-            all = control.observer().read_chains().await.unwrap_or_default();
+            all = observer.read_chains().await.unwrap_or_default();
         }
         self.doctor.describe_drop(firewall, protocol, blockage, &all)
     }
@@ -283,6 +293,12 @@ impl Running {
 
 /// The hooks in which some packets of a probe may be dropped, and the leg of the flow that this would be.
 type Step<'a> = (Watched, &'a [Hook], Leg);
+
+/// The steps of a target peer's handshake with a server.
+const DIAL_STEPS: [Step<'static>; 2] = [
+    (Watched::Dial, &[Hook::Output, Hook::Postrouting], Leg::ToServer),
+    (Watched::Reply, &[Hook::Prerouting, Hook::Input], Leg::ReplyFromServer),
+];
 
 /// Returns the fate of a request that has passed the firewall, but not on the way of its route.
 fn diversion(counts: &Counts) -> Option<Fate> {

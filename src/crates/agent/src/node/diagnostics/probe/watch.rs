@@ -3,7 +3,7 @@
 //! The source peer asks it to begin, sends the test connection or datagrams, and then asks for the result. The target peer only
 //! counts, so it sends nothing that its policy and firewall have not already let pass.
 
-use super::{ProbeRunner, Running, Step};
+use super::{DIAL_STEPS, ProbeRunner, Running, Step};
 use crate::node::reachability::peer_client::PeerRequest;
 use arctic_core::{
     model::{Code, Destination, PeerId, Refused, ServiceId, lock},
@@ -132,7 +132,6 @@ impl ProbeRunner {
 
     /// Ends a watch. Returns `None` if there is none.
     pub async fn end_watch(&self, peer: PeerId, port: u16, passage: Passage) -> Result<Option<Sighting>, Refused> {
-        use Hook::{Input, Output, Postrouting, Prerouting};
         let Some(watch) = lock(&self.watches).remove(&(peer, port)) else { return Ok(None) };
         let Watch { of, running, .. } = &*watch;
         let counts = running.tracer.read().await;
@@ -143,24 +142,25 @@ impl ProbeRunner {
         let steps: &[Step<'_>] = match (passage, of.protocol) {
             (Passage::Answered, _) => &[],
             (Passage::Forbidden, _) => &[request],
-            (Passage::Failed, TCP) => &[
-                (Watched::Dial, &[Output, Postrouting], Leg::ToServer),
-                (Watched::Reply, &[Prerouting, Input], Leg::ReplyFromServer),
-            ],
+            (Passage::Failed, TCP) => &DIAL_STEPS,
             (Passage::Failed, _) => &[request, (Watched::Reply, &Hook::ALL, Leg::ReplyIntoTunnel)],
         };
+        let blockage = running.blockage(&counts, steps);
+        if let Some(blockage) = &blockage {
+            self.doctor.note_dropped_probe(of.protocol, blockage).await;
+        }
         let has_reached = |milestone| Trace::reached(&counts, milestone) > 0;
         let forwarding = self.engines.forwarding.borrow().clone();
         let is_hub = forwarding.passes_on(peer, of.dest.ip());
         // A hub's own SYN-ACK may have come early, so only a datagram's reply shows that the server was reached.
         let went_on = match of.protocol {
-            TCP if !forwarding.asks_firewall => Trace::has_entered(&counts, Watched::Dial, Output),
+            TCP if !forwarding.asks_firewall => Trace::has_entered(&counts, Watched::Dial, Hook::Output),
             TCP => has_reached(Milestone::Onward),
             _ => passage != Passage::Answered && has_reached(Milestone::Onward),
         };
         Ok(Some(Sighting {
             of: *of,
-            blockage: running.blockage(&counts, steps),
+            blockage,
             was_delivered: [Milestone::Forwarded, Milestone::Delivered, Milestone::IntoTunnel]
                 .into_iter()
                 .any(has_reached),

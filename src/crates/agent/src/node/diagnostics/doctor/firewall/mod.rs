@@ -4,9 +4,10 @@
 
 mod advice;
 mod drops;
+mod ledger;
 mod openings;
 
-pub use drops::DropLedger;
+pub use ledger::{DropLedger, REPORTED_FOR, RuleChange};
 
 use super::Doctor;
 use crate::reconcile::{
@@ -27,6 +28,14 @@ use std::{
 
 /// The checks that cannot be run if the firewall cannot be read.
 const DROP_CHECKS: [&str; 2] = ["fw.input_drop", "fw.forward_drop"];
+
+/// Why the checks run, which decides how much they may cost.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Occasion {
+    Command,
+    /// The agent checks itself. It does not read the sets of other programs, which can have any size.
+    Background,
+}
 
 /// A sample packet that the firewall must pass, on the interfaces that it most likely uses and on the other possible ones.
 struct Expectation {
@@ -53,6 +62,7 @@ impl Doctor {
         status: &Status,
         ours: &[&Service],
         incoming: &[&Service],
+        occasion: Occasion,
     ) -> Result<Vec<Check>, Refused> {
         let active = status.ruleset.captures.iter().filter(|capture| !capture.blocks());
         let active: BTreeSet<_> = active.map(|capture| capture.service).collect();
@@ -60,15 +70,15 @@ impl Doctor {
         let is_target = !incoming.is_empty();
         let incoming = Traffic::of(incoming.iter().copied().filter(|_| status.ruleset.tunnel.is_some()));
         let (capture, delivery) = (self.capture.get()?, self.delivery_mode()?);
-        let mut found = match self.drop_checks(&outgoing, &incoming, capture, delivery).await {
+        let mut found = match self.drop_checks(&outgoing, &incoming, capture, delivery, occasion).await {
             Ok(checks) => checks,
             Err(e) => DROP_CHECKS.map(|id| Check::skipped(id, e.to_string())).into(),
         };
         // The rules give the better advice, because they tell where a new rule belongs.
-        let counted = self.counted_checks(is_target).await;
+        let counted = self.counted_checks().await;
         let is_explained = |id| found.iter().any(|check: &Check| check.id == id && check.status == Verdict::Fail);
         found.extend(Vec::from_iter(counted.into_iter().filter(|check| !is_explained(check.id))));
-        found.extend(self.opening_checks(&outgoing, capture).await?);
+        found.extend(self.opening_checks(&outgoing, capture, occasion).await?);
         if is_target {
             found.extend(self.delivery_check(delivery).await);
         }
@@ -179,6 +189,7 @@ impl Doctor {
         incoming: &[Traffic],
         capture: TcpCapture,
         delivery: DeliveryMode,
+        occasion: Occasion,
     ) -> Result<Vec<Check>, KernelError> {
         if outgoing.is_empty() && incoming.is_empty() {
             return Ok(vec![]);
@@ -208,6 +219,11 @@ impl Doctor {
                 needs
             }));
         }
+        for Expectation { likely, other, of_virtual } in &mut expected {
+            for need in [likely].into_iter().chain(other).chain(of_virtual) {
+                need.sample.reads_sets = occasion == Occasion::Command;
+            }
+        }
         self.unmet(&gateway, &expected).await
     }
 
@@ -219,7 +235,7 @@ impl Doctor {
         capture: TcpCapture,
         delivery: DeliveryMode,
     ) -> Vec<String> {
-        let checked = match self.drop_checks(outgoing, incoming, capture, delivery).await {
+        let checked = match self.drop_checks(outgoing, incoming, capture, delivery, Occasion::Command).await {
             Ok(checks) if checks.is_empty() && outgoing.len() + incoming.len() > 0 => {
                 self.kernel.check_firewall_is_readable().await.map(|()| checks)
             }

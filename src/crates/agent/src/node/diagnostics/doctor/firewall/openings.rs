@@ -1,6 +1,6 @@
 //! Warns where Arctic lets traffic pass that the host's firewall is probably meant to stop.
 
-use super::Doctor;
+use super::{Doctor, Occasion};
 use crate::{
     node::is_public_address,
     reconcile::samples::{NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
@@ -11,7 +11,7 @@ use arctic_core::{
     routing::{is_default_route, overlap},
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Family, HostSetting, KernelError, Leg, Taken};
+use arctic_host::kernel::{Family, HostSetting, KernelError, Leg, Sample};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
@@ -20,12 +20,13 @@ impl Doctor {
         &self,
         outgoing: &[Traffic],
         capture: TcpCapture,
+        occasion: Occasion,
     ) -> Result<Vec<Check>, Refused> {
         let Some(own) = self.local.identity().map(|own| own.peer_id) else { return Ok(vec![]) };
         let offers = self.store.read(|v| site_record(v, own))?.site.advertise;
         let results = [
-            ("fw.forward_open", self.open_forwarding().await),
-            ("fw.uplink_open", self.open_uplink(outgoing, &offers, capture).await),
+            ("fw.forward_open", self.open_forwarding(occasion).await),
+            ("fw.uplink_open", self.open_uplink(outgoing, &offers, capture, occasion).await),
         ];
         let check = |(id, result): (_, Result<Option<Finding>, KernelError>)| match result {
             Ok(finding) => finding.map(Check::from),
@@ -57,6 +58,7 @@ impl Doctor {
         outgoing: &[Traffic],
         offers: &[IpNet],
         capture: TcpCapture,
+        occasion: Occasion,
     ) -> Result<Option<Finding>, KernelError> {
         let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
         let is_foreign = |net: &&IpNet| {
@@ -81,7 +83,10 @@ impl Doctor {
                 }
             }
         }
-        flows.iter_mut().flatten().for_each(|need| need.sample.any_drop = true);
+        for need in flows.iter_mut().flatten() {
+            need.sample.any_drop = true;
+            limit_reading(&mut need.sample, occasion);
+        }
         let passes = passing(&*self.kernel, &flows).await?;
         let open = subjects.into_iter().zip(passes).find_map(|(subject, passes)| subject.filter(|_| passes));
         let Some((uplink, dest)) = open else { return Ok(None) };
@@ -118,7 +123,7 @@ impl Doctor {
 
     /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had
     /// forwarding enabled is a router on purpose. Without a default route, each interface is tried as the uplink.
-    async fn open_forwarding(&self) -> Result<Option<Finding>, KernelError> {
+    async fn open_forwarding(&self, occasion: Occasion) -> Result<Option<Finding>, KernelError> {
         let kernel = &self.kernel;
         let families = kernel.read_ip_forwarding().await?.turned_on;
         if families.is_empty() {
@@ -126,19 +131,24 @@ impl Doctor {
         }
         let (uplink, links) =
             (kernel.default_route().await?.map(|route| route.link), self.gateway().await?.attachments);
-        let mut taken = Taken::default();
+        let mut samples = vec![];
         for from in links.iter().filter(|from| uplink.is_none_or(|uplink| uplink == from.id.0)) {
             for to in links.iter().filter(|to| to.id != from.id) {
                 for dest in to.attached.iter().filter(|net| families.contains(&Family::of(net.addr()))) {
                     let traffic = Traffic::between(stranger(Family::of(dest.addr())), *dest);
-                    taken.packets.extend(traffic.packet(TCP, vec![from.id.clone()], vec![to.id.clone()]));
+                    samples.extend(traffic.packet(TCP, vec![from.id.clone()], vec![to.id.clone()]).map(Sample::from));
                 }
             }
         }
-        taken.packets.truncate(ROUTES_MAX);
-        let dropped: BTreeSet<usize> = kernel.read_barriers(&taken).await?.iter().map(|b| b.packet).collect();
-        let open = taken.packets.iter().enumerate().find(|(index, _)| !dropped.contains(index));
-        Ok(open.map(|(_, packet)| {
+        samples.truncate(ROUTES_MAX);
+        samples.iter_mut().for_each(|sample| limit_reading(sample, occasion));
+        let dropped: BTreeSet<usize> =
+            kernel.read_obstacles(&samples).await?.iter().map(|found| found.barrier.packet).collect();
+        if dropped.is_empty() {
+            kernel.check_firewall_is_readable().await?;
+        }
+        let open = samples.iter().enumerate().find(|(index, _)| !dropped.contains(index));
+        Ok(open.map(|(_, Sample { packet, .. })| {
             let setting = HostSetting::forwarding(Family::of(packet.dest.addr())).assignment();
             let cause = format!(
                 "Arctic turned on IP forwarding ({setting}), and the host's firewall lets anyone who can send packets \
@@ -150,4 +160,10 @@ impl Doctor {
             Finding::new("fw.forward_open", cause, fix)
         }))
     }
+}
+
+/// Keeps a background check from reading sets, and from reporting an opening that one of them may close.
+fn limit_reading(sample: &mut Sample, occasion: Occasion) {
+    sample.reads_sets = occasion == Occasion::Command;
+    sample.unread_set_drops = true;
 }
