@@ -170,11 +170,12 @@ pub mod dhcp {
 
 /// The traits for everything outside the process.
 pub mod env {
+    pub use crate::released::kernel::Env;
     pub use arctic_host::env::{
         BoxFuture, BoxListener, BoxStream, Carried, Choice, Clock, CutOff, Delivered, Detours, Dialled, Echo,
-        EchoError, EngineSetup, Engines, Env, Flow, FlowEnds, FlowFilter, Flows, InterceptPorts, Listener,
-        MeasuredStream, Net, NotOpened, Questions, Randomness, ReachRetired, RunningEngines, ServiceTraffic, Stream,
-        SystemClock, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, UsageMeter, UsageSource, system_seed,
+        EchoError, EngineSetup, Engines, Flow, FlowEnds, FlowFilter, Flows, InterceptPorts, Listener, MeasuredStream,
+        Net, NotOpened, Questions, Randomness, ReachRetired, RunningEngines, ServiceTraffic, Stream, SystemClock,
+        Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, UsageMeter, UsageSource, system_seed,
     };
 }
 
@@ -233,16 +234,17 @@ pub mod iptun {
 
 /// The kernel state that Arctic owns, as data.
 pub mod kernel {
-    pub use arctic_host::kernel::compat::{Action, Base, Chain, Hook, Match, Rule, Table};
+    pub use crate::released::kernel::Kernel;
+    pub use crate::released::ruleset::{PolicyRouting, Ruleset};
+    pub use crate::released::tables::{Action, Base, Chain, Elements, Hook, Match, Rule, Set, Table};
     pub use arctic_host::kernel::{
-        ANSWERS_GROUP, Barrier, BarrierHook, BoxFuture, Capture, ChainKind, Covers, DHCP_PORTS, DefaultRoute, Elements,
+        ANSWERS_GROUP, Barrier, BarrierHook, BoxFuture, Capture, ChainKind, Covers, DHCP_PORTS, DefaultRoute,
         Expression, Family, Fingerprint, FlowFilter, ForeignRule, FramePort, Hints, HostFacts, HostSetting, HostView,
-        Intercept, Interface, InterfaceChange, IpForwarding, Jump, Kernel, KernelError, Key, LIVENESS_REFRESH,
+        Intercept, Interface, InterfaceChange, IpForwarding, Jump, KernelError, Key, LIVENESS_REFRESH,
         LIVENESS_TIMEOUT, LOOPBACK, Link, MACVLAN, Mac, MarkMask, NEIGHBOUR_DISCOVERY, Neighbours, Owned,
-        POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket, PolicyChange, PolicyItem, PolicyRouting, PolicyRule,
-        Ruleset, SamplePacket, Set, SettingsChange, Shape, TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE,
-        Taken, TrackedFlow, Tunnel, UplinkFacts, VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network,
-        place_before,
+        POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PeerSocket, PolicyChange, PolicyItem, PolicyRule, SamplePacket,
+        SettingsChange, Shape, TABLE_CAPTURE, TABLE_TCP, TABLE_TUNNEL, TABLE_TUNNEL_DEVICE, Taken, TrackedFlow, Tunnel,
+        UplinkFacts, VOUCHED_FOR, VOUCHING_PRIORITY, alias_network, onward_network, place_before,
     };
     pub mod sets {
         pub use arctic_host::kernel::sets::{
@@ -299,14 +301,15 @@ pub mod model {
 /// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
     pub use crate::released::config::{Config, SETTINGS};
+    pub use crate::released::kernel::clear_kernel_state;
     pub use crate::released::node::{EVENT_TYPES, Node, event_types};
     pub use arctic_agent::node::{
         AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, ClusterInit, ClusterView,
         ConfigError, DataDirError, Event, EventLog, Examined, History, Identity, IdentityError, Invited, LockOptions,
         LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Numbered, OfferStatus, OnStop, PathPerf,
         PeerAnswer, PeerHealth, PeerRequest as PeerCall, PerfOptions, Plane, RecoveryToken, RequestError as CallError,
-        RunError, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir, clear_kernel_state,
-        is_public_address, lock_data_dir, made_in, notify_stopping, stored_membership,
+        RunError, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir, is_public_address,
+        lock_data_dir, made_in, notify_stopping, stored_membership,
     };
     /// Backups of one host.
     pub mod backup {
@@ -405,12 +408,13 @@ pub mod os {
 
 /// The reconcilers, which apply the records to the kernel and the engines.
 pub mod reconcile {
+    pub use crate::released::firewall::{Compiled, FirewallStep, Settings, Status, explain, plan};
+    pub use crate::released::kernel::remove_interfaces;
     pub use crate::released::reconcile::{Desired, Reconcile, Source, StoreSource, compile, interface_specs};
     pub use arctic_agent::reconcile::{
-        Candidate, CaptureVerdict, Change, Compiled, Condition, ConditionStatus, EngineState, Explanation,
-        FirewallStep, FirstPacket, InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep, Marks,
-        PEER_UNREACHABLE, Pace, Plane, Publisher, Reason, Reconciler, ReconcilerStatus, Settings, Status,
-        TARGET_UNREACHABLE, bound_to_tunnel, explain, lacking, plan, plan_interfaces, remove_interfaces,
+        Candidate, CaptureVerdict, Change, Condition, ConditionStatus, EngineState, Explanation, FirstPacket,
+        InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep, Marks, PEER_UNREACHABLE, Pace, Plane, Publisher,
+        Reason, Reconciler, ReconcilerStatus, TARGET_UNREACHABLE, bound_to_tunnel, lacking, plan_interfaces,
     };
 }
 

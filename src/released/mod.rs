@@ -7,24 +7,32 @@ pub(crate) mod cli;
 pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod daemon;
+pub(crate) mod firewall;
+pub(crate) mod kernel;
 pub(crate) mod model;
 pub(crate) mod node;
 pub(crate) mod reconcile;
 pub(crate) mod responses;
+pub(crate) mod ruleset;
 pub(crate) mod sockets;
+pub(crate) mod tables;
 
-/// Converts between a released struct and the product's struct `own::$name`, which has these fields and further ones.
+/// Converts between a released struct and the product's struct `own::$name`, which has these fields and may have more. A field
+/// whose type differs follows the list, with the expressions that convert it from and to the product's type.
 macro_rules! conversions {
-    ($name:ident [$($field:ident)*]) => {
+    ($name:ident [$($field:ident)*] $($other:ident: $from_own:expr, $to_own:expr)?) => {
         impl $name {
             #[inline]
             pub(super) fn from_own(own: &own::$name) -> Self {
-                Self { $($field: own.$field.clone(),)* }
+                $(let $other = &own.$other;)?
+                Self { $($field: own.$field.clone(),)* $($other: $from_own)? }
             }
             /// Takes the fields that only the product has from `rest`.
             #[inline]
+            #[allow(unused_variables, clippy::needless_update, reason = "the product's struct may gain fields")]
             pub(super) fn joined_with(&self, rest: own::$name) -> own::$name {
-                own::$name { $($field: self.$field.clone(),)* ..rest }
+                $(let $other = &self.$other;)?
+                own::$name { $($field: self.$field.clone(),)* $($other: $to_own,)? ..rest }
             }
         }
     };

@@ -1,6 +1,6 @@
-//! The node and its API, whose signatures name the released [`Config`], and the types of event of release 0.2.0.
+//! The node and its API, whose signatures name released types, and the types of event of release 0.2.0.
 
-use super::config::Config;
+use super::{config::Config, firewall::Status, kernel::Env};
 use arctic_agent::{
     api,
     node::{
@@ -8,7 +8,6 @@ use arctic_agent::{
         handover::{Handover, NewProcess},
         *,
     },
-    reconcile::Status,
     store::{PeerRow, Store, StoreError},
 };
 use arctic_cluster::{
@@ -30,7 +29,7 @@ use arctic_core::{
         request::OnBehalf,
     },
 };
-use arctic_host::env::{BoxListener, Choice, Dialled, Env, FlowFilter, Flows, Traffic};
+use arctic_host::env::{BoxListener, Choice, Dialled, FlowFilter, Flows, Traffic};
 use bytes::Bytes;
 use serde_json::Value;
 use std::{
@@ -66,17 +65,29 @@ impl Api {
 #[derive(Clone)]
 pub struct Node {
     own: own::Node,
+    env: Env,
     config: Arc<Config>,
 }
 
 impl Node {
     pub async fn start(env: Env, config: Config, trust_roots: impl Into<TrustRoots>) -> Result<Self, StartError> {
-        let own = own::Node::start(env, config.own(), trust_roots).await?;
-        Ok(Self { own, config: Arc::new(config) })
+        let own = own::Node::start(env.own(), config.own(), trust_roots).await?;
+        Ok(Self { own, env, config: Arc::new(config) })
     }
     #[inline]
     pub fn config(&self) -> &Config {
         &self.config
+    }
+    #[inline]
+    pub fn env(&self) -> &Env {
+        &self.env
+    }
+    #[inline]
+    pub fn reconcile_status(&self) -> Status {
+        self.own.find_in_reconcile_status(Status::from_own)
+    }
+    pub fn find_in_reconcile_status<T>(&self, f: impl FnOnce(&Status) -> T) -> T {
+        f(&self.reconcile_status())
     }
 }
 
@@ -84,12 +95,8 @@ impl Node {
 #[rustfmt::skip]
 impl Node {
     #[inline] pub fn is_contested(&self) -> bool { self.own.is_contested() }
-    #[inline] pub fn env(&self) -> &Env { self.own.env() }
     #[inline] pub fn store(&self) -> &Store { self.own.store() }
     #[inline] pub fn findings(&self) -> &Findings { self.own.findings() }
-    #[inline] pub fn reconcile_status(&self) -> Status { self.own.reconcile_status() }
-    #[inline] pub fn find_in_reconcile_status<T>(&self, f: impl FnOnce(&Status) -> T) -> T
-        { self.own.find_in_reconcile_status(f) }
     #[inline] pub fn audit_list(&self) -> &History<AuditEntry> { self.own.audit_list() }
     #[inline] pub fn audit(&self, entry: AuditEntry) { self.own.audit(entry) }
     #[inline] pub fn traffic(&self) -> Traffic { self.own.traffic() }

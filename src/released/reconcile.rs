@@ -1,8 +1,13 @@
 //! The desired state of release 0.4.0, and its sources. A source reports the later fields through methods of its own.
 
-use super::conversions;
+use super::{
+    conversions,
+    firewall::{Compiled, Settings, Status},
+    kernel::{Kernel, own_kernel},
+    ruleset::Ruleset,
+};
 use arctic_agent::{
-    reconcile::{self as own, Change, Compiled, EngineState, InterfaceSpec, Marks, Settings, Skipped},
+    reconcile::{self as own, Change, EngineState, InterfaceSpec, Marks, Skipped},
     store::{PeerRow, Store, StoreError},
 };
 use arctic_cluster::license::{Entitlement, Features};
@@ -12,7 +17,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{Clock, CutOff},
-    kernel::{BoxFuture, Intercept, Kernel, MarkMask},
+    kernel::{BoxFuture, Intercept, MarkMask},
 };
 use ipnet::IpNet;
 use std::{
@@ -59,7 +64,9 @@ impl Desired {
 
 #[inline]
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
-    own::compile(&desired.joined_with(Default::default()), mask, intercept, marks)
+    let own::Compiled { ruleset, forwarding, versions, outgoing, skipped, .. } =
+        own::compile(&desired.joined_with(Default::default()), mask, intercept, marks);
+    Compiled { ruleset: Ruleset::from_own(&ruleset), forwarding, versions, outgoing, skipped }
 }
 
 #[inline]
@@ -190,16 +197,33 @@ impl Source for StoreSource {
     common_methods!(own::Source);
 }
 
-pub struct Reconcile<S>(own::Reconcile<Adapted<S>>);
+pub struct Reconcile<S> {
+    own: own::Reconcile<Adapted<S>>,
+    own_status: watch::Receiver<own::Status>,
+    status: Arc<watch::Sender<Status>>,
+}
 
 impl<S: Source> Reconcile<S> {
     pub fn new(kernel: Arc<dyn Kernel>, clock: Arc<dyn Clock>, source: S, settings: Settings) -> Self {
-        Self(own::Reconcile::new(kernel, clock, Adapted { source }, settings))
+        let own_settings = settings.joined_with(Default::default());
+        let own_status = own_settings.status.subscribe();
+        let own = own::Reconcile::new(own_kernel(kernel), clock, Adapted { source }, own_settings);
+        Self { own, own_status, status: settings.status }
     }
     pub fn forwarding(&self) -> watch::Receiver<Arc<Forwarding>> {
-        self.0.forwarding()
+        self.own.forwarding()
     }
     pub async fn run(self, engines: watch::Receiver<EngineState>, stop: CancellationToken) {
-        self.0.run(engines, stop).await
+        let Self { own, mut own_status, status } = self;
+        let mut running = std::pin::pin!(own.run(engines, stop));
+        let mut has_ended = false;
+        while !has_ended {
+            tokio::select! {
+                biased;
+                Ok(()) = own_status.changed() => {}
+                () = &mut running => has_ended = true,
+            }
+            status.send_replace(Status::from_own(&own_status.borrow_and_update()));
+        }
     }
 }
