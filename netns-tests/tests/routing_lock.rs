@@ -1,15 +1,19 @@
 //! Tests that each lock of a fail-closed route works alone, and that damaged rules leave nothing unencrypted (dataplane.md §7).
 
 use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
+use crate::support::{Namespace, in_namespace, sh};
 use anyhow::ensure;
+use arctic::os::LinuxKernel;
+use arctic_host::kernel::{Capture, Family, Kernel, RoutingLock, Ruleset, sample_rulesets};
 use netns_tests::agent::{Agent, AgentSettings};
-use netns_tests::datagram::ask_udp;
+use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
-use netns_tests::topology::{CLIENT, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at};
+use netns_tests::topology::{CLIENT, CLIENT_V6, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
+use socket2::{Domain, Protocol, Socket, Type};
 use std::net::{IpAddr, UdpSocket};
 
 /// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
@@ -103,6 +107,184 @@ fn replies_pass_both_locks_and_those_of_ssh_pass_routing_alone() {
     world.cluster.operator.ok(&["services", "update", &world.tcp, "--no-fail-closed", "--wait"]).unwrap();
     assert!(restarted.stop().unwrap().success());
     assert_eq!(london.sh("cat /proc/sys/net/ipv4/conf/to-tokyo/rp_filter").unwrap().trim(), "1");
+}
+
+/// Returns a script that installs the usual rules against forged senders on one interface.
+fn reverse_path_checks(link: &str) -> String {
+    let mut script = "set -e; nft add table inet edge\n".to_owned();
+    for (n, priority) in [-450, -150, 10, 1000].into_iter().enumerate() {
+        script += &format!(
+            "nft 'add chain inet edge check{n} {{ type filter hook prerouting priority {priority}; iifname != {link} accept; \
+             fib saddr . iif oif missing drop; fib saddr . mark . iif oif missing drop; }}'\n"
+        );
+    }
+    for program in ["iptables-nft", "ip6tables-nft"] {
+        script += &format!("{program} -t raw -A PREROUTING -i {link} -m rpfilter --invert -j DROP\n");
+        script += &format!("{program} -t mangle -A PREROUTING -i {link} -m rpfilter --validmark --invert -j DROP\n");
+    }
+    script
+}
+
+#[test]
+fn reverse_path_checks_cut_nobody_off_under_a_default_route() {
+    require!(PRODUCT);
+    let world = fail_closed("forged", "");
+    let TwoSites { client, london, server, .. } = &world.sites;
+    london.sh(&reverse_path_checks("to-tokyo")).unwrap();
+    world.cluster.operator.ok(&["routes", "add", "default", "--service", &world.tcp, "--wait"]).unwrap();
+
+    let gateway = [LONDON_WAN, "fd71::1".parse().unwrap()];
+    let servers = [(london, gateway[0]), (london, gateway[1]), (client, CLIENT), (client, CLIENT_V6)];
+    let _tcp = servers.map(|(host, address)| TcpService::mirror(host, at(address, SSH_PORT)).unwrap());
+    let _udp = servers.map(|(host, address)| DatagramService::udp_mirror(host, at(address, DNS)).unwrap());
+    let assert_all_respond = || {
+        for (_, address) in servers {
+            seen_from(server, at(address, SSH_PORT)).unwrap();
+            ask_udp(server, at(address, DNS), b"who asks", DEADLINE).unwrap();
+            server.sh(&format!("ping -c 1 -W {} {address}", DEADLINE.as_secs())).unwrap();
+        }
+    };
+    assert_all_respond();
+    assert_carried(client);
+
+    assert!(world.cluster.london.stop().unwrap().success());
+    assert_all_respond();
+
+    london.sh(&format!("nft flush ruleset; {}", reverse_path_checks("to-tokyo"))).unwrap();
+    for address in gateway {
+        seen_from(server, at(address, SSH_PORT)).unwrap();
+    }
+    assert_blocked(&world.sites);
+}
+
+/// Gives this namespace an uplink, `wan`, and returns the namespace at its other end, which has the server's addresses.
+fn provider() -> Namespace {
+    let provider = Namespace::new();
+    sh(&format!(
+        "set -e; ip link add wan up type veth peer name wan netns {}
+         ip address add 10.71.0.1/24 dev wan; ip route add default via 10.71.0.2
+         ip address add fd71::1/64 dev wan nodad; ip route add default via fd71::2",
+        provider.id
+    ));
+    provider.sh(&format!(
+        "set -e; ip link set wan up; ip address add 10.71.0.2/24 dev wan; ip address add fd71::2/64 dev wan nodad
+         ip address add {SERVER} dev lo; ip address add {SERVER_V6} dev lo"
+    ));
+    provider
+}
+
+/// Installs the routing lock of a default route in this namespace, without any firewall rule.
+async fn lock_everything() {
+    let sample = sample_rulesets().swap_remove(5);
+    let route =
+        |family: Family| Capture { source: None, dest: Some(family.everything()), ..sample.captures[1].clone() };
+    let ruleset = Ruleset {
+        guards: Family::BOTH.map(route).into(),
+        own_networks: ["10.71.0.0/24", "fd71::/64"].map(|net| net.parse().unwrap()).into(),
+        ..Ruleset::default()
+    };
+    let lock = RoutingLock::needed_by(&ruleset, &[].into());
+
+    let kernel = LinuxKernel::open().unwrap();
+    kernel.set_routing_lock(&lock).await.unwrap();
+    assert!(!kernel.set_routing_lock(&lock).await.unwrap(), "the lock reads back as it was written");
+}
+
+#[test]
+fn the_bare_lock_lets_reverse_path_checks_tell_real_senders_from_forged_ones() {
+    in_namespace(|| async {
+        let provider = provider();
+        sh("set -e; ip link add lan up type veth peer name other; ip link set other up");
+        sh(&reverse_path_checks("wan"));
+        lock_everything().await;
+
+        for (gateway, real, forged) in [("10.71.0.1", SERVER, CLIENT), ("fd71::1", SERVER_V6, CLIENT_V6)] {
+            sh(&format!("ip route add {forged} dev lan"));
+            provider.sh(&format!("ip address add {forged} dev lo"));
+            let socket = UdpSocket::bind((gateway, DNS)).unwrap();
+            socket.set_read_timeout(Some(DEADLINE)).unwrap();
+            for source in [forged, real] {
+                provider.run(move || UdpSocket::bind((source, 0))?.send_to(b"x", (gateway, DNS))).unwrap();
+            }
+            assert_eq!(socket.recv_from(&mut [0]).unwrap().1.ip(), real);
+        }
+    });
+}
+
+#[test]
+fn the_bare_lock_stops_the_packets_that_resemble_a_reverse_path_check() {
+    in_namespace(|| async {
+        let _provider = provider();
+        sh("sysctl -qw net.ipv4.ping_group_range='0 0'");
+        sh(&format!(
+            "nft 'table inet host {{ counter clear {{}}; chain marking {{ type route hook output priority mangle; }}; \
+             chain leaving {{ type filter hook postrouting priority 0; \
+             oifname wan ip daddr {SERVER} counter name clear; oifname wan ip6 daddr {SERVER_V6} counter name clear; }}; }}'"
+        ));
+        let has_leaked = || !sh("nft reset counter inet host clear").contains("packets 0 ");
+        UdpSocket::bind("[::]:0").unwrap().send_to(b"x", at(SERVER_V6, DNS)).unwrap();
+        assert!(has_leaked());
+        lock_everything().await;
+
+        // A new fwmark makes the kernel route a packet again, with less knowledge of it.
+        for rule in ["counter", "meta mark set 2"] {
+            sh(&format!("nft add rule inet host marking {rule}"));
+            for to in [SERVER, SERVER_V6] {
+                send_odd_packets(to);
+                assert!(!has_leaked(), "to {to} with the rule {rule}");
+            }
+        }
+
+        // This setting overwrites that of every device.
+        sh("sysctl -qw net.ipv6.conf.all.ignore_routes_with_linkdown=0");
+        lock_everything().await;
+        send_odd_packets(SERVER_V6);
+        assert!(!has_leaked(), "after a repair");
+    });
+}
+
+/// Sends packets without ports, and packets whose port no range of a policy rule can include.
+fn send_odd_packets(to: IpAddr) {
+    let open = |kind, protocol| Socket::new(Domain::for_address(at(to, 0)), kind, Some(protocol)).unwrap();
+    let (icmp, echo_request) = if to.is_ipv4() { (Protocol::ICMPV4, 8) } else { (Protocol::ICMPV6, 128) };
+    let message = [echo_request, 0, 0, 0, 0, 0, 0, 0];
+    let gre = Protocol::from(47);
+    for (kind, protocol, port) in
+        [(Type::DGRAM, icmp, 0), (Type::RAW, icmp, 0), (Type::RAW, gre, 0), (Type::DGRAM, Protocol::UDP, u16::MAX)]
+    {
+        let socket = open(kind, protocol);
+        socket.send_to(&message, &at(to, port).into()).unwrap();
+        socket.connect(&at(to, port).into()).unwrap();
+        socket.send(&message).unwrap();
+    }
+    open(Type::STREAM.nonblocking(), Protocol::TCP).connect(&at(to, u16::MAX).into()).unwrap_err();
+}
+
+#[test]
+fn the_bare_lock_keeps_the_source_address_and_mtu_of_a_vpn_with_its_own_table() {
+    in_namespace(|| async {
+        let _provider = provider();
+        sh("set -e; ip link add mesh up mtu 1380 type veth peer name other; ip link set other up
+            ip address add 100.64.0.1/32 dev mesh; ip address add fd7a::1/128 dev mesh nodad
+            ip -4 rule add priority 20000 lookup 52; ip -6 rule add priority 20000 lookup 52
+            ip route add 100.64.0.2 dev mesh table 52; ip route add fd7a::2 dev mesh table 52
+            ip route add 172.21.0.0/24 dev mesh table 52 mtu 1300
+            ip rule add priority 20001 to 172.20.0.0/16 lookup 1053; ip route add default dev mesh table 1053
+            ip -6 rule add priority 20002 lookup 54; seq -f 'route add fd7b::%g dev mesh table 54' 5000 | ip -batch -");
+        lock_everything().await;
+
+        for (to, source, mtu) in [
+            ("100.64.0.2", "100.64.0.1", 1380),
+            ("fd7a::2", "fd7a::1", 1380),
+            ("172.21.0.9", "100.64.0.1", 1300),
+            ("172.20.3.4", "100.64.0.1", 1380),
+        ] {
+            let route = sh(&format!("ip route get {to}"));
+            let expected = ["dev arctic-guard", &format!("src {source} "), &format!("mtu {mtu}")];
+            assert!(expected.iter().all(|part| route.contains(part)), "{route}");
+        }
+        assert!(!sh("ip -6 route show table 613").contains("fd7b:"), "a large table is not copied");
+    });
 }
 
 #[test]

@@ -13,6 +13,8 @@
 //!
 //! The dead end is a device that discards every packet. A `blackhole` route would make `connect` fail before the firewall rules
 //! could capture the connection, so such routes serve only as a fallback in case the routes to the device disappear.
+//!
+//! The reverse-path checks of firewalls must not see the lock. `linux/src/routing/decoy.rs` explains how it is hidden from them.
 
 use super::{Capture, Family, ForeignRule, LOOPBACK, OuterPackets, POLICY_PLACES, Ruleset};
 use arctic_core::{
@@ -47,6 +49,9 @@ const LOCK_ROUTES: u32 = 4;
 const SKIP_PORTS: u32 = 5;
 const LOCK_FRAGMENTS: u32 = 6;
 const END: u32 = 7;
+/// The groups of [`RoutingLock::rules_for_ipv6_checks`]. Each shares its priority with a group above, and their order is irrelevant.
+const KEEP_WITH_PORTS: u32 = 1;
+const SKIP_WITHOUT_PORTS: u32 = 2;
 
 /// The ports that a policy rule can name.
 pub(super) const RULE_PORTS: RangeInclusive<u16> = 1..=65_534;
@@ -75,6 +80,11 @@ pub struct LockSelector {
     /// The first and the last port.
     pub source_ports: Option<(u16, u16)>,
     pub dest_ports: Option<(u16, u16)>,
+}
+
+impl LockSelector {
+    /// The only range that may include port 65535. It is written as a bit mask, which needs Linux 6.15.
+    pub const UPPER_PORTS: (u16, u16) = (0x8000, u16::MAX);
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -152,6 +162,39 @@ impl RoutingLock {
             }
         }
         self
+    }
+
+    /// Returns further rules that let the IPv6 reverse-path checks of firewalls skip the lock, for kernels on which nothing else
+    /// tells them from real packets. Such a check looks like a packet of this host without ports. Real TCP and UDP have ports, and
+    /// the type of an ICMPv6 message takes the place of its destination port. Other protocols have neither, and stay locked.
+    pub fn rules_for_ipv6_checks(&self) -> Vec<LockRule> {
+        let existing = || self.rules.iter().filter(|rule| rule.family == Family::V6);
+        let Some(end) = existing().find(|rule| rule.action == LockAction::Lookup(TABLE_EMPTY)) else { return vec![] };
+        let place = end.priority - END;
+        let from_host = || LockSelector { enters_by: Some(LOOPBACK.to_owned()), ..LockSelector::default() };
+        let mut rules = vec![];
+        let mut jump = |from: u32, selector: LockSelector, to: u32| {
+            let action = LockAction::Goto(place + to);
+            rules.push(LockRule { family: Family::V6, priority: place + from, selector, action });
+        };
+
+        // No rule can match the absence of ports, so the packets that have one jump over the next group.
+        for ports in [RULE_PORTS.into_inner(), LockSelector::UPPER_PORTS] {
+            jump(KEEP_WITH_PORTS, LockSelector { source_ports: Some(ports), ..from_host() }, SKIP_EXCLUDED);
+            jump(KEEP_WITH_PORTS, LockSelector { dest_ports: Some(ports), ..from_host() }, SKIP_EXCLUDED);
+        }
+        // They may jump over the rules for the fwmarks too, so those are repeated where they land.
+        for marked in existing().filter(|rule| rule.priority == place + SKIP_MARKED) {
+            jump(SKIP_EXCLUDED, marked.selector.clone(), END);
+        }
+
+        for protocol in [TCP, UDP] {
+            jump(SKIP_WITHOUT_PORTS, LockSelector { protocol: Some(protocol), ..from_host() }, END);
+        }
+        // When a firewall marks a real ICMPv6 message, the kernel routes it again without its type.
+        let unmarked = Some((0, u32::MAX));
+        jump(SKIP_WITHOUT_PORTS, LockSelector { protocol: Some(ICMP_V6), mark: unmarked, ..from_host() }, END);
+        rules
     }
 }
 

@@ -1,7 +1,7 @@
-//! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes, and the dead-end device, which drops all
-//! packets.
+//! Writes the routing lock (`kernel::RoutingLock`): its policy rules, its routes, the dead-end device, which drops all
+//! packets, and the [`decoy`] device.
 
-use super::{host_routes, route, rule};
+use super::{decoy, host_routes, other_tables, route, rule};
 use crate::{
     link,
     net::FAR_AWAY,
@@ -16,19 +16,23 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use rtnetlink::{
     LinkBridge, LinkDummy, LinkUnspec,
-    packet_route::route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType},
+    packet_route::{
+        link::LinkMessage,
+        route::{RouteAttribute, RouteHeader, RouteMessage, RouteMetric, RouteScope, RouteType},
+    },
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
-/// Each destination has up to three routes, in the order of these metrics. The first leads to the dead-end device with the source
-/// address and the MTU of plain routing, for the host's own sockets. If that address goes, the kernel deletes the route, and the
-/// second leads to the device without them. If the device goes too, a `blackhole` route remains.
-const METRIC_LIKE_PLAIN: u32 = 1;
-const METRIC_DEVICE: u32 = 2;
-const METRIC_LAST: u32 = 3;
+/// Each destination has up to four routes, in the order of these metrics. Only reverse-path checks find the first. The second leads
+/// to the dead-end device with the source address and the MTU of plain routing, for the host's own sockets. If that address goes,
+/// the kernel deletes the route, and the third leads to the device without them. If the device goes too, a `blackhole` route remains.
+const METRIC_DECOY: u32 = 1;
+const METRIC_LIKE_PLAIN: u32 = 2;
+const METRIC_DEVICE: u32 = 3;
+const METRIC_LAST: u32 = 4;
 const RTAX_MTU: u16 = 2;
 /// The value of `addr_gen_mode` with which a device gets no link-local address.
 const NO_LINK_LOCAL_ADDRESS: u32 = 1;
@@ -39,6 +43,13 @@ struct RouteKey {
     table: u32,
     dest: IpNet,
     metric: u32,
+}
+
+impl RouteKey {
+    /// Returns whether the lock needs this route to stop traffic. The others come and go with the host's own routes.
+    fn is_essential(&self) -> bool {
+        ![METRIC_DECOY, METRIC_LIKE_PLAIN].contains(&self.metric)
+    }
 }
 
 /// Where a route leads. Without a device, it is a `blackhole` route, and with loopback a `local` one.
@@ -63,21 +74,33 @@ pub struct Outcome {
 pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome, KernelError> {
     let host = link::read(rtnl)?;
     let mut writer = Writer { rtnl, lock, host, rules: rule::read_lock(rtnl)?, outcome: Outcome::default() };
-    // If the device cannot be created, go on, because the blackhole routes still stop the traffic. The error is returned at the
-    // end.
-    let device = if lock.destinations.is_empty() { Ok(None) } else { writer.create_device().map(Some) };
+
+    // If one of these steps fails, go on, because the blackhole routes still stop the traffic. The error is returned at the end.
+    let is_needed = !lock.destinations.is_empty();
+    let dead_end = is_needed.then(|| writer.create_dead_end()).transpose();
+    let decoy = is_needed.then(|| writer.create_decoy()).transpose();
+    let in_other_tables = if is_needed { other_tables::networks(rtnl) } else { Ok(BTreeSet::new()) };
+
     // The order matters. The rules that skip the lock come first, because `wanted_routes` uses them to look up plain routes. The
     // rules that lock come last, when their tables have been filled.
     let mut rules = lock.rules.clone();
+    if decoy::is_missed_by_ipv6_checks() {
+        rules.extend(lock.rules_for_ipv6_checks());
+    }
     writer.add_rules(rules.iter().filter(|rule| !rule.locks()))?;
-    let routes = writer.wanted_routes(device.clone().unwrap_or_default(), routed)?;
+    let elsewhere: Vec<IpNet> = in_other_tables.iter().flatten().copied().collect();
+    let mut routes = writer.wanted_routes(dead_end.clone().unwrap_or_default(), routed, &elsewhere)?;
+    if let Ok(Some(decoy)) = decoy {
+        routes.extend(writer.decoy_routes(decoy, &routes));
+    }
     let found = writer.add_routes(&routes)?;
     writer.add_rules(rules.iter().filter(|rule| rule.locks()))?;
+
     let has_changed = writer.outcome.has_changed;
     // These rules are derived from the host's addresses and other programs' rules. A change in them does not mean that the lock
     // was damaged, so `has_changed` is saved before they are written and restored afterwards.
     let mut derived = writer.rules_for_unbound_sockets()?;
-    if !lock.destinations.is_empty() {
+    if is_needed {
         derived.extend(rule::read_copyable(rtnl)?.iter().filter_map(|foreign| foreign.for_exempt_packets(lock)));
     }
     writer.add_rules(&derived)?;
@@ -85,14 +108,17 @@ pub fn set(rtnl: &Rtnl, lock: &RoutingLock, routed: &[IpNet]) -> Result<Outcome,
     rules.extend(derived);
     writer.delete_rules(&rules)?;
     writer.outcome.has_changed = has_changed;
+
     for (key, message) in found.into_iter().filter(|(key, _)| !routes.contains_key(key)) {
-        writer.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
+        writer.outcome.has_changed |= key.is_essential();
         unless_gone(rtnl.change(format!("deleting route {key:?}"), |handle| handle.route().del(message).execute()))?;
     }
-    if let Some((index, _)) = writer.device().filter(|_| lock.destinations.is_empty()) {
-        unless_gone(rtnl.change(format!("deleting {DEAD_END}"), |handle| handle.link().del(index).execute()))?;
+    for name in [DEAD_END, decoy::NAME] {
+        if let Some((index, _)) = writer.device(name).filter(|_| !is_needed) {
+            unless_gone(rtnl.change(format!("deleting {name}"), |handle| handle.link().del(index).execute()))?;
+        }
     }
-    device.map(|_| writer.outcome)
+    dead_end.and(decoy).and(in_other_tables).map(|_| writer.outcome)
 }
 
 fn unless_gone(deleted: Result<(), KernelError>) -> Result<(), KernelError> {
@@ -110,24 +136,45 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
-    fn device(&self) -> Option<(u32, &Link)> {
-        self.host.links.iter().find(|(_, link)| link.name == DEAD_END).map(|(index, link)| (*index, link))
+    fn device(&self, name: &str) -> Option<(u32, &Link)> {
+        self.host.links.iter().find(|(_, link)| link.name == name).map(|(index, link)| (*index, link))
     }
 
-    /// Brings the dead-end device up, and returns its index. A bridge without ports serves where the kernel has no dummy
-    /// devices, as on OpenWrt. Unlike a TUN device, both keep their carrier while the agent is stopped.
-    fn create_device(&mut self) -> Result<u32, KernelError> {
-        let attempted = || format!("creating the device {DEAD_END}, which needs the kernel module dummy or bridge");
-        if self.device().is_none() {
+    /// Unlike a TUN device, both kinds of device keep their carrier while the agent is stopped.
+    fn create_dead_end(&mut self) -> Result<u32, KernelError> {
+        self.create_device(DEAD_END, LinkDummy::new(DEAD_END).down().build(), LinkBridge::new(DEAD_END).down().build())
+    }
+
+    fn create_decoy(&mut self) -> Result<u32, KernelError> {
+        let dummy = LinkDummy::new(decoy::NAME).link_group(decoy::GROUP).down().build();
+        // Setting its priority makes a bridge notice that it has no ports, and drop its carrier.
+        let bridge = LinkBridge::new(decoy::NAME).link_group(decoy::GROUP).priority(0).down().build();
+        let index = self.create_device(decoy::NAME, dummy, bridge)?;
+
+        if self.device(decoy::NAME).is_some_and(|(_, link)| link.connected) {
+            let attempted = format!("turning off the carrier of {}", decoy::NAME);
+            let request = LinkUnspec::new_with_index(index).carrier(false).build();
+            self.rtnl.change(attempted, |handle| handle.link().set(request).execute())?;
+        }
+        Ok(index)
+    }
+
+    /// Brings a device up, and returns its index. A bridge without ports serves where the kernel has no dummy devices, as on
+    /// OpenWrt.
+    fn create_device(&mut self, name: &str, dummy: LinkMessage, bridge: LinkMessage) -> Result<u32, KernelError> {
+        let attempted = || format!("creating the device {name}, which needs the kernel module dummy or bridge");
+        if self.device(name).is_none() {
             let add = |link| self.rtnl.change(attempted(), |handle| handle.link().add(link).execute());
-            add(LinkDummy::new(DEAD_END).down().build()).or_else(|_| add(LinkBridge::new(DEAD_END).down().build()))?;
+            add(dummy).or_else(|_| add(bridge))?;
             self.host = link::read(self.rtnl)?;
         }
-        let (index, link) = self.device().ok_or_else(|| KernelError::from_errno(attempted(), libc::ENODEV))?;
+
+        let (index, link) = self.device(name).ok_or_else(|| KernelError::from_errno(attempted(), libc::ENODEV))?;
         if !link.up {
-            sysctl::set_optional(&format!("net/ipv6/conf/{DEAD_END}/addr_gen_mode"), NO_LINK_LOCAL_ADDRESS);
+            sysctl::set_optional(&format!("net/ipv6/conf/{name}/addr_gen_mode"), NO_LINK_LOCAL_ADDRESS);
             let up = LinkUnspec::new_with_index(index).arp(false).multicast(false).up().build();
-            self.rtnl.change(format!("setting {DEAD_END} up"), |handle| handle.link().set(up).execute())?;
+            self.rtnl.change(format!("setting {name} up"), |handle| handle.link().set(up).execute())?;
+            self.host = link::read(self.rtnl)?;
             self.outcome.has_changed = true;
         }
         Ok(index)
@@ -204,26 +251,47 @@ impl Writer<'_> {
         let link_mtu = target.device.and_then(|index| self.host.links.get(&index)).map(|link| link.mtu);
         // Drop a link-local source, because the kernel would refuse it in a route to the dead-end device.
         let source = target.source.filter(|source| !matches!(source, IpAddr::V6(ip) if ip.is_unicast_link_local()));
-        Ok(Target { mtu: link_mtu.map(|mtu| mtu.min(MTU_MAX)), source, ..target })
+        Ok(Target { mtu: target.mtu.or(link_mtu).map(|mtu| mtu.min(MTU_MAX)), source, ..target })
+    }
+
+    /// Returns the widest of the `routed` networks that lie inside the `locked` ones.
+    fn specifics(&self, routed: &[IpNet], locked: &BTreeSet<IpNet>, limit: usize) -> Vec<IpNet> {
+        let is_locked =
+            |net: &IpNet| std::iter::successors(Some(*net), IpNet::supernet).any(|wider| locked.contains(&wider));
+        let mut remote: Vec<IpNet> =
+            routed.iter().copied().filter(|net| !self.lock.own_networks.contains(net)).collect();
+        remote.sort_by_key(IpNet::prefix_len);
+        remote.into_iter().filter(is_locked).take(limit).collect()
+    }
+
+    /// Returns a route to the decoy for each network that `routes` locks.
+    fn decoy_routes(&self, decoy: u32, routes: &BTreeMap<RouteKey, Target>) -> BTreeMap<RouteKey, Target> {
+        let target = Target { device: Some(decoy), ..Target::default() };
+        let mut decoys = BTreeMap::new();
+        for family in Family::BOTH {
+            let is_locked = |key: &&RouteKey| key.table != TABLE_INTO_TUNNEL && Family::of(key.dest.addr()) == family;
+            let mut locked = routes.keys().filter(is_locked).peekable();
+            if locked.peek().is_some() && decoy::hide_from_packets(self.rtnl, decoy, family) {
+                decoys.extend(locked.map(|key| (RouteKey { metric: METRIC_DECOY, ..*key }, target)));
+            }
+        }
+        decoys
     }
 
     fn wanted_routes(
         &mut self,
         device: Option<u32>,
-        routed: &[IpNet],
+        in_main_table: &[IpNet],
+        in_other_tables: &[IpNet],
     ) -> Result<BTreeMap<RouteKey, Target>, KernelError> {
         let mut routes = BTreeMap::new();
         let has_ipv6_device = sysctl::read(&format!("net/ipv6/conf/{DEAD_END}/disable_ipv6")) == Ok(0);
         let has_ipv6 = has_ipv6();
-        let mut routed: Vec<IpNet> =
-            routed.iter().copied().filter(|net| !self.lock.own_networks.contains(net)).collect();
-        routed.sort_by_key(IpNet::prefix_len);
         for (&table, networks) in &self.lock.destinations {
-            let is_locked = |net: &&IpNet| {
-                std::iter::successors(Some(**net), IpNet::supernet).any(|wider| networks.contains(&wider))
-            };
-            let specifics = routed.iter().filter(is_locked).take(SPECIFICS_MAX);
-            for &dest in networks.iter().chain(specifics).filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
+            let mut dests = networks.clone();
+            dests.extend(self.specifics(in_main_table, networks, MAIN_SPECIFICS_MAX));
+            dests.extend(self.specifics(in_other_tables, networks, OTHER_SPECIFICS_MAX));
+            for dest in dests.into_iter().filter(|dest| dest.addr().is_ipv4() || has_ipv6) {
                 let key = |metric| RouteKey { table, dest, metric };
                 let device = device.filter(|_| dest.addr().is_ipv4() || has_ipv6_device);
                 let plain = self.plain_route(dest)?;
@@ -233,7 +301,8 @@ impl Writer<'_> {
                     routes.insert(key(METRIC_LAST), Target::default());
                 }
                 let is_plain = |index: &u32| is_default_route(dest) || plain.device == Some(*index);
-                let links = self.host.links.iter().filter(|(index, link)| is_plain(index) && link.name != DEAD_END);
+                let is_of_lock = |link: &Link| [DEAD_END, decoy::NAME].contains(&link.name.as_str());
+                let links = self.host.links.iter().filter(|(index, link)| is_plain(index) && !is_of_lock(link));
                 self.outcome
                     .plain_links
                     .extend(links.filter(|_| dest.addr().is_ipv4()).map(|(_, link)| link.name.clone()));
@@ -268,11 +337,11 @@ impl Writer<'_> {
                 .rtnl
                 .change(format!("adding route {key:?}"), |handle| handle.route().add(route).replace().execute())
             {
-                // The source address may have just gone. The other routes lock without this one.
-                Err(e) if key.metric == METRIC_LIKE_PLAIN => tracing::debug!("{e}"),
+                // The source address or the decoy may have just gone. The other routes lock without this one.
+                Err(e) if !key.is_essential() => tracing::debug!("{e}"),
                 added => added?,
             }
-            self.outcome.has_changed |= key.metric != METRIC_LIKE_PLAIN;
+            self.outcome.has_changed |= key.is_essential();
         }
         Ok(found)
     }
@@ -280,7 +349,9 @@ impl Writer<'_> {
 
 /// The most main-table routes inside the locked networks that the lock copies to keep their source address. The widest are
 /// chosen.
-const SPECIFICS_MAX: usize = 256;
+const MAIN_SPECIFICS_MAX: usize = 256;
+/// The same limit for all other tables together. A mesh VPN has a route for each of its peers.
+const OTHER_SPECIFICS_MAX: usize = 4096;
 /// The kernel stores no larger MTU in a route.
 const MTU_MAX: u32 = 65_520;
 

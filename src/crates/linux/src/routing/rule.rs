@@ -1,5 +1,6 @@
 //! Reads and writes Arctic's policy routing rules, and reads those of other programs.
 
+use super::decoy;
 use crate::rtnl::{Rtnl, address_family, attribute, opaque};
 use arctic_host::kernel::{
     Family, ForeignRule, HostRule, KernelError, LOCK_TABLES, LockAction, LockRule, LockSelector, POLICY_LAST_RESORT,
@@ -8,7 +9,7 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use rtnetlink::{
     IpVersion,
-    packet_core::Nla,
+    packet_core::{DefaultNla, Nla},
     packet_route::{
         IpProtocol,
         route::RouteHeader,
@@ -22,6 +23,8 @@ const FRA_IIFNAME: u16 = 3;
 const FRA_OIFNAME: u16 = 17;
 const FRA_DSCP: u16 = 25;
 const FRA_FLOWLABEL: u16 = 26;
+const FRA_SPORT_MASK: u16 = 28;
+const FRA_DPORT_MASK: u16 = 29;
 const MAIN_PRIORITY: u32 = 32_766;
 /// The priorities at which earlier releases installed policy rules that select no routing table. Rules with Arctic's
 /// protocol number at these priorities still count as Arctic's, so that they are cleaned up.
@@ -165,7 +168,6 @@ pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
             LockAction::Lookup(table) => (RuleAction::ToTable, RuleAttribute::Table(table)),
         };
         header.action = kind;
-        let range = |(start, end)| RulePortRange { start, end };
         let conditions = [
             selector.source.map(|net| RuleAttribute::Source(net.network())),
             selector.dest.map(|net| RuleAttribute::Destination(net.network())),
@@ -174,13 +176,32 @@ pub fn add_lock(rtnl: &Rtnl, rule: &LockRule) -> Result<(), KernelError> {
             selector.mark.map(|(value, _)| RuleAttribute::FwMark(value)),
             selector.mark.map(|(_, mask)| RuleAttribute::FwMask(mask)),
             selector.protocol.map(|protocol| RuleAttribute::IpProtocol(protocol.into())),
-            selector.source_ports.map(range).map(RuleAttribute::SourcePortRange),
-            selector.dest_ports.map(range).map(RuleAttribute::DestinationPortRange),
+            selector.source_ports.map(port_range).map(RuleAttribute::SourcePortRange),
+            selector.dest_ports.map(port_range).map(RuleAttribute::DestinationPortRange),
+            (selector.source_ports == Some(LockSelector::UPPER_PORTS)).then(|| upper_ports_mask(FRA_SPORT_MASK)),
+            (selector.dest_ports == Some(LockSelector::UPPER_PORTS)).then(|| upper_ports_mask(FRA_DPORT_MASK)),
+            suppressed_group(rule).map(RuleAttribute::SuppressIfGroup),
         ];
         attributes.extend([target, RuleAttribute::Protocol(POLICY_PROTOCOL.into())]);
         attributes.extend(conditions.into_iter().flatten());
         request.execute()
     })
+}
+
+/// Returns the range as the kernel takes it. A rule with a port mask names only its first port.
+fn port_range(ports: (u16, u16)) -> RulePortRange {
+    let (start, end) = ports;
+    RulePortRange { start, end: if ports == LockSelector::UPPER_PORTS { start } else { end } }
+}
+
+fn upper_ports_mask(kind: u16) -> RuleAttribute {
+    let (top_bit, _) = LockSelector::UPPER_PORTS;
+    RuleAttribute::Other(DefaultNla::new(kind, top_bit.to_ne_bytes().into()))
+}
+
+/// Returns the interface group whose routes a rule of the routing lock rejects.
+fn suppressed_group(rule: &LockRule) -> Option<u32> {
+    rule.locks().then_some(decoy::GROUP)
 }
 
 struct Listed(RuleMessage);
@@ -274,7 +295,10 @@ impl Listed {
         if self.is_inverted() || header.tos != 0 || has_user || self.suppressed_prefix_length().is_some() {
             return None;
         }
-        let ports = |range: &RulePortRange| (range.start, range.end);
+        let ports = |range: &RulePortRange, mask_kind| {
+            let has_mask = attributes.contains(&upper_ports_mask(mask_kind));
+            if has_mask { LockSelector::UPPER_PORTS } else { (range.start, range.end) }
+        };
         let selector = LockSelector {
             source: self.source(),
             dest: self.dest(),
@@ -282,12 +306,15 @@ impl Listed {
             leaves_by: self.interface(FRA_OIFNAME),
             mark: self.mark(),
             protocol: attribute!(attributes, RuleAttribute::IpProtocol).map(|protocol| (*protocol).into()),
-            source_ports: attribute!(attributes, RuleAttribute::SourcePortRange).map(ports),
-            dest_ports: attribute!(attributes, RuleAttribute::DestinationPortRange).map(ports),
+            source_ports: attribute!(attributes, RuleAttribute::SourcePortRange)
+                .map(|range| ports(range, FRA_SPORT_MASK)),
+            dest_ports: attribute!(attributes, RuleAttribute::DestinationPortRange)
+                .map(|range| ports(range, FRA_DPORT_MASK)),
         };
         let goto = attribute!(attributes, RuleAttribute::Goto).copied().map(LockAction::Goto);
         let action = self.table().map(LockAction::Lookup).or(goto)?;
-        Some(LockRule { family, priority: self.priority(), selector, action })
+        let rule = LockRule { family, priority: self.priority(), selector, action };
+        (attribute!(attributes, RuleAttribute::SuppressIfGroup).copied() == suppressed_group(&rule)).then_some(rule)
     }
 
     fn is_ours(&self) -> bool {
