@@ -47,7 +47,7 @@ const CARRIER_NAT: &str =
     "table ip nat { chain out { type nat hook postrouting priority srcnat; oifname to-internet masquerade random; }; }";
 
 pub struct House {
-    _router_agent: Agent,
+    pub router_agent: Agent,
     pub server_agent: Agent,
     pub router: Cli,
     pub server: Cli,
@@ -82,7 +82,7 @@ impl House {
         // A router that fails open probes its name servers, and those of this machine are not in the lab.
         let scratch = company.lab.scratch();
         let settings = AgentSettings { resolver: Some("/dev/null".into()), ..AgentSettings::new(scratch, "router") };
-        let (_router_agent, router) =
+        let (router_agent, router) =
             (Agent::start(&router, settings)?, Cli::new(&router, &scratch.join("router-home"))?);
         let (server_agent, server) = company.start_agent(&server)?;
         let mut reader = Reader::new(&company.lab);
@@ -92,7 +92,7 @@ impl House {
         wait_for_source(&laptop, WEB, SERVER);
         wait_for_source(&laptop, WEB_V6, SERVER_V6);
         Ok(House {
-            _router_agent,
+            router_agent,
             server_agent,
             router,
             server,

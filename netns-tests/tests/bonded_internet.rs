@@ -2,7 +2,6 @@
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
-use std::time::Instant;
 
 use netns_tests::agent::{Agent, Cli};
 use netns_tests::deadline::take_priority;
@@ -115,14 +114,34 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
 
     wait_for_source(&house.guest, WEB, LINES[0]);
     wait_for_findings(&house.router, &["route.firewall"]);
-    #[allow(clippy::disallowed_methods, reason = "this test runs on the real clock")]
-    let opened = Instant::now();
+}
+
+#[test]
+fn a_guest_joins_when_the_firewall_admits_it_and_never_returns_to_plain_routing() {
+    require!(PRODUCT);
+    let mut house = House::bonded("guests", LAN, GUIDE).unwrap();
+    let router = house.router.host();
+    let mut agent = house.router_agent.reload().unwrap();
+    wait_for_findings(&house.router, &["route.firewall"]);
+    wait_for_source(&house.guest, WEB, LINES[0]);
+
     router.sh(r#"nft 'add rule inet firewall forward iifname to-guest oifname "arctic-tun*" accept'"#).unwrap();
     wait_for_source(&house.guest, WEB, SERVER);
     wait_for_findings(&house.router, &[]);
+
     router.sh(r#"nft 'insert rule inet firewall forward iifname to-guest oifname "arctic-tun*" drop'"#).unwrap();
+    wait_for_findings(&house.router, &["route.firewall"]);
+    assert_closed(&house.guest, WEB);
+    let _agent = agent.reload().unwrap();
+    wait_for_findings(&house.router, &["route.firewall"]);
+    assert_closed(&house.guest, WEB);
+
+    let exempt = ["routes", "add", "--source-cidr", "192.168.3.0/24", "--direct"];
+    let status = house.router.run(&["status"]).unwrap().stdout;
+    assert!(status.contains(&exempt.join(" ")), "{status}");
+    house.router.ok(&exempt).unwrap();
     wait_for_source(&house.guest, WEB, LINES[0]);
-    assert!(opened.elapsed() < DEADLINE, "each change has waited for the full pass that runs once a minute");
+    wait_for_findings(&house.router, &[]);
 }
 
 #[test]

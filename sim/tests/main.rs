@@ -7,6 +7,7 @@ mod company;
 mod endpoints;
 mod fleet;
 mod guards;
+mod leaks;
 mod lock;
 mod membership;
 mod one_way;

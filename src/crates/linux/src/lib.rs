@@ -10,6 +10,7 @@ pub mod datagram;
 mod dns;
 pub mod egress;
 pub mod ethtool;
+mod features;
 pub mod heap;
 mod host_sockets;
 mod ingress;
@@ -55,11 +56,12 @@ use arctic_core::{
     routing::{KernelRoute, NextHop},
 };
 use arctic_host::kernel::{
-    Barrier, BoxFuture, DefaultRoute, DeliverySupport, Family, Fingerprint, FirewallObserver, FlowFilter, FramePort,
-    Hints, HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel, KernelError,
-    LogicalInterface, Mac, MarkMask, Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned, PolicyChange,
-    PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
+    Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver, FlowFilter,
+    FramePort, Hints, HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel,
+    KernelError, LogicalInterface, Mac, MarkMask, Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned,
+    PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
 };
+use features::Feature;
 use monitor::Monitor;
 use netlink::Netlink;
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -92,6 +94,8 @@ pub struct LinuxKernel {
     /// A separate socket for the host's routes. A large table takes seconds to read, and must not hold up the requests on
     /// `sockets`.
     host_routes: Arc<Mutex<Rtnl>>,
+    /// A separate socket for other programs' rules and sets, which can take as long.
+    foreign_rules: Arc<Mutex<Netlink>>,
     main_table: Arc<Mutex<MainTableReader>>,
     host_routing: Arc<Mutex<host_routing::Reader>>,
     line_programs: Arc<Mutex<lines::Programs>>,
@@ -106,12 +110,11 @@ struct Sockets {
     route: Rtnl,
     diagnostics: Option<Netlink>,
     tables: nft::Written,
-    /// Whether the kernel is known to support every required nftables expression, so that it need not be probed again.
-    has_all_expressions: bool,
+    lacks: Feature<BTreeSet<Expression>>,
     has_tftp_helper: Option<bool>,
     can_count: bool,
     has_connection_labels: Option<bool>,
-    delivery_support: Option<DeliverySupport>,
+    delivery_support: Feature<DeliverySupport>,
 }
 
 impl LinuxKernel {
@@ -127,11 +130,11 @@ impl LinuxKernel {
             route,
             diagnostics: host_sockets::open(),
             tables: nft::Written::default(),
-            has_all_expressions: false,
+            lacks: Feature::Unknown,
             has_tftp_helper: None,
             can_count: false,
             has_connection_labels: None,
-            delivery_support: None,
+            delivery_support: Feature::Unknown,
         };
         let sockets = Arc::new(Mutex::new(sockets));
         let monitor = Monitor::start(&sockets)?;
@@ -141,6 +144,7 @@ impl LinuxKernel {
             sockets,
             sysctls: Arc::default(),
             host_routes,
+            foreign_rules: Arc::new(Mutex::new(Netlink::open(NETLINK_NETFILTER)?)),
             main_table,
             host_routing: Arc::default(),
             line_programs: Arc::default(),
@@ -184,8 +188,12 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
-        let tables = ruleset.program();
-        self.run("replacing the nftables tables", move |s| s.tables.replace(&s.netfilter, tables))
+        let ruleset = ruleset.clone();
+        self.run("replacing the nftables tables", move |s| {
+            s.lacks.retry_if_incomplete();
+            s.delivery_support.retry_if_incomplete();
+            s.tables.replace(&s.netfilter, ruleset.program())
+        })
     }
 
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -229,9 +237,7 @@ impl Kernel for LinuxKernel {
 
     fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>> {
         self.run("checking how the firewall can judge deliveries", |s| {
-            // Check again if logging was unsupported, because the missing module may have been installed since.
-            let known = s.delivery_support.filter(|known| known.can_log);
-            Ok(*s.delivery_support.insert(known.map_or_else(|| nft::delivery_support(&s.netfilter), Ok)?))
+            s.delivery_support.get(|| nft::delivery_support(&s.netfilter), |found| found.can_log)
         })
     }
 
@@ -373,10 +379,7 @@ impl Kernel for LinuxKernel {
             for family in Family::BOTH {
                 found.rules.extend(rule::read_foreign(&s.route, family)?);
             }
-            if !s.has_all_expressions {
-                found.lacks = nft::lacks(&s.netfilter)?;
-                s.has_all_expressions = found.lacks.is_empty();
-            }
+            found.lacks = s.lacks.get(|| nft::lacks(&s.netfilter), BTreeSet::is_empty)?;
             Ok(found)
         })
     }
@@ -388,12 +391,16 @@ impl Kernel for LinuxKernel {
 
     fn read_barriers<'a>(&'a self, taken: &'a Taken) -> BoxFuture<'a, Result<Vec<Barrier>, KernelError>> {
         let taken = taken.clone();
-        self.run("checking the host's firewall rules", move |s| nft::find_barriers(&s.netfilter, &taken))
+        run_with(self.foreign_rules.clone(), "checking the host's firewall rules", move |netlink| {
+            nft::find_barriers(netlink, &taken)
+        })
     }
 
     fn read_obstacles<'a>(&'a self, samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
         let samples = samples.to_vec();
-        self.run("checking the host's firewall rules", move |s| nft::find_obstacles(&s.netfilter, &samples))
+        run_with(self.foreign_rules.clone(), "checking the host's firewall rules", move |netlink| {
+            nft::find_obstacles(netlink, &samples)
+        })
     }
 
     fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -429,7 +436,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
-        self.run("checking the host's firewall rules", |s| nft::has_ufw(&s.netfilter))
+        run_with(self.foreign_rules.clone(), "checking the host's firewall rules", |netlink| nft::has_ufw(netlink))
     }
 
     fn delete_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<usize, KernelError>> {

@@ -1,10 +1,16 @@
 //! The `firewall` reconciler, which owns the two nftables tables, the policy routing and the routing lock.
 
 use super::neighbours;
+use crate::store::allowed_to_block;
+use arctic_core::routing::overlap;
 use arctic_host::kernel::{
     Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use ipnet::IpNet;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 /// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
 /// only the rules that are in both.
@@ -35,8 +41,18 @@ fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
         new if new.blocks() => Some(new.clone()),
         new => (old.blocks() || old.mark == new.mark).then(|| old.clone()),
     };
-    let captures = old.captures.iter().filter_map(kept).collect();
-    Ruleset { captures, ..old.clone() }
+    let added = added_routes(old, new);
+    // Dropping the traffic of a replaced route would drop that of its exceptions too. Such a route therefore captures until the
+    // new rules are in place, unless the engines are about to take its mark for another service's.
+    let must_stay = |route: &Capture| {
+        let mut exceptions = old.exceptions.list.iter().map(|(selector, _)| selector);
+        added.iter().any(|added| overlaps(route, added.source, added.dest))
+            && exceptions.any(|selector| overlaps(route, selector.source, selector.dest))
+            && new.captures.iter().all(|other| other.mark != route.mark || other.service == route.service)
+    };
+    let captures =
+        old.captures.iter().filter_map(|route| kept(route).or_else(|| must_stay(route).then(|| route.clone())));
+    Ruleset { captures: captures.collect(), ..old.clone() }
 }
 
 /// Identifies a route together with what it matches.
@@ -45,14 +61,23 @@ fn key(capture: &Capture) -> impl Ord + use<> {
     (service, route, source, dest, ports, interface)
 }
 
-/// Returns the routes that the step `Shrink` removes, or none if the new ruleset adds no route. Their traffic may be moving to an
-/// added route, so the caller drops it until the new rules are in place.
-fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture> {
+fn overlaps(route: &Capture, source: Option<IpNet>, dest: Option<IpNet>) -> bool {
+    [route.source.zip(source), route.dest.zip(dest)].into_iter().flatten().all(|(one, other)| overlap(one, other))
+}
+
+/// Returns the routes and guards of `new` that `old` lacks, or has with another mark.
+fn added_routes<'a>(old: &Ruleset, new: &'a Ruleset) -> Vec<&'a Capture> {
+    let known: BTreeSet<_> = old.captures.iter().chain(&old.guards).map(|route| (key(route), route.mark)).collect();
+    new.captures.iter().chain(&new.guards).filter(|route| !known.contains(&(key(route), route.mark))).collect()
+}
+
+/// Returns the routes that the step `Shrink` removes although their traffic may be moving to an added route. That traffic is
+/// dropped until the new rules are in place.
+pub(super) fn replaced_routes(old: &Ruleset, kept: &Ruleset, new: &Ruleset) -> Vec<Capture> {
     let kept: BTreeSet<_> = kept.captures.iter().map(key).collect();
-    let is_kept = |capture: &Capture| kept.contains(&key(capture));
-    let has_additions =
-        !new.captures.iter().chain(&new.guards).all(|route| is_kept(route) || old.guards.contains(route));
-    old.captures.iter().filter(|capture| has_additions && !is_kept(capture)).cloned().collect()
+    let added = added_routes(old, new);
+    let removed = old.captures.iter().filter(|route| !kept.contains(&key(route)));
+    removed.filter(|route| added.iter().any(|added| overlaps(route, added.source, added.dest))).cloned().collect()
 }
 
 /// Installs the nftables rules and the routing lock for a ruleset from [`Ruleset::guards_alone`]. If one fails, the other is
@@ -75,9 +100,25 @@ pub(crate) async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), Kerne
     Firewall::default().lock_routing(kernel, &Ruleset::default()).await.map(drop)
 }
 
-pub const LOCK_CHANGED: &str = "the routing lock of the fail-closed routes was changed";
-pub const TABLES_CHANGED: &str = "the nftables tables were changed";
-pub const POLICY_CHANGED: &str = "the policy routing rules or their kernel routes were changed";
+/// What another program has done to Arctic's kernel state.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Drift {
+    TablesDeleted,
+    TablesChanged,
+    PolicyChanged,
+    LockChanged,
+}
+
+impl fmt::Display for Drift {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::TablesDeleted => "the nftables tables were deleted",
+            Self::TablesChanged => "the nftables tables were changed",
+            Self::PolicyChanged => "the policy routing rules or their kernel routes were changed",
+            Self::LockChanged => "the routing lock of the fail-closed routes was changed",
+        })
+    }
+}
 
 /// A summary of the firewall changes in one reconciler pass, for the log.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
@@ -134,42 +175,27 @@ impl Firewall {
         ports.map(|_| is_repair)
     }
 
-    /// Applies one step of the update to the ruleset `new`. After an error, the kernel keeps the result of the earlier steps.
-    pub async fn apply(
+    /// Writes the tables of `ruleset`, which also drop the traffic of `held_back` until they are next written.
+    pub async fn write_tables(
         &mut self,
         kernel: &dyn Kernel,
-        step: FirewallStep,
-        new: &Ruleset,
-        done: &mut Applied,
+        ruleset: &Ruleset,
+        held_back: &[Capture],
     ) -> Result<(), KernelError> {
-        let held_back = match (&step, &self.applied) {
-            (FirewallStep::Shrink(kept), Some(old)) => replaced_routes(old, kept, new),
-            _ => vec![],
-        };
-        match step {
-            FirewallStep::Policy(policy) => {
-                let change = kernel.set_policy(&policy).await?;
-                done.policy.added.extend(change.added);
-                done.policy.deleted.extend(change.deleted);
-            }
-            FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
-                let guards = [ruleset.guards.clone(), held_back].concat();
-                kernel.replace_tables(&Ruleset { guards, ..ruleset.clone() }).await?;
-                done.transactions += 1;
-                if self.applied.as_ref() != Some(&ruleset) {
-                    self.applied = Some(ruleset);
-                    self.fingerprint = None;
-                }
-            }
+        let guards = [&ruleset.guards, held_back].concat();
+        kernel.replace_tables(&Ruleset { guards, ..ruleset.clone() }).await?;
+        if self.applied.as_ref() != Some(ruleset) {
+            self.applied = Some(ruleset.clone());
+            self.fingerprint = None;
         }
         Ok(())
     }
 
-    /// Returns a description of how the agent's kernel state differs from what was applied, or `None` if it does not.
-    pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<&'static str>, KernelError> {
+    /// Returns how the agent's kernel state differs from what was applied, or `None` if it does not.
+    pub async fn drift(&mut self, kernel: &dyn Kernel) -> Result<Option<Drift>, KernelError> {
         let Some(applied) = &self.applied else { return Ok(None) };
         let owned = kernel.read_owned().await?;
-        let tables = *self.fingerprint.get_or_insert_with(|| kernel.fingerprint(applied));
+        let tables = *self.fingerprint.get_or_insert_with(|| allowed_to_block(|| kernel.fingerprint(applied)));
         Ok(compare(&owned, tables, &PolicyRouting::needed_by(applied)))
     }
 
@@ -192,11 +218,11 @@ impl Firewall {
     }
 }
 
-fn compare(owned: &Owned, tables: Fingerprint, policy: &PolicyRouting) -> Option<&'static str> {
+fn compare(owned: &Owned, tables: Fingerprint, policy: &PolicyRouting) -> Option<Drift> {
     match owned.tables {
-        None => Some("the nftables tables were deleted"),
-        Some(found) if found != tables => Some(TABLES_CHANGED),
-        Some(_) if owned.policy != policy.items => Some(POLICY_CHANGED),
+        None => Some(Drift::TablesDeleted),
+        Some(found) if found != tables => Some(Drift::TablesChanged),
+        Some(_) if owned.policy != policy.items => Some(Drift::PolicyChanged),
         Some(_) => None,
     }
 }

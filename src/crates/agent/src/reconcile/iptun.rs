@@ -61,9 +61,14 @@ pub(super) enum TunnelChange {
 }
 
 impl IpTunnel {
-    /// Returns the device that has disappeared and has no successor yet.
-    pub fn lost(&self) -> Option<&Tunnel> {
-        self.lost.as_ref()
+    /// Returns the device that has disappeared, if the rules change to `wanted` while the tunnel is in `state`.
+    pub fn lost(&self, wanted: Option<&Tunnel>, state: &TunnelState) -> Option<Tunnel> {
+        match (&self.applied, wanted, state) {
+            (Some(old), Some(new), _) if old.index != new.index => Some(old.clone()),
+            (Some(old), None, TunnelState::Failed(_)) => Some(old.clone()),
+            (_, None, TunnelState::Ready { .. } | TunnelState::Off) => None,
+            _ => self.lost.clone(),
+        }
     }
 
     /// Keeps the host's IP forwarding on while the IP tunnel exists or is being recreated. Otherwise stops enforcing
@@ -75,13 +80,8 @@ impl IpTunnel {
         state: &TunnelState,
         entry: TcpEntry,
     ) -> Result<TunnelChange, String> {
+        self.lost = self.lost(wanted, state);
         let before = std::mem::replace(&mut self.applied, wanted.cloned());
-        self.lost = match (&before, wanted, state) {
-            (Some(old), Some(new), _) if old.index != new.index => before.clone(),
-            (Some(_), None, TunnelState::Failed(_)) => before.clone(),
-            (_, None, TunnelState::Ready { .. } | TunnelState::Off) => None,
-            _ => self.lost.take(),
-        };
         let forward = wanted.is_some() || self.lost.is_some();
         let changed =
             kernel.set_forwarding(forward, entry).await.map_err(|e| e.to_string())? || before.as_ref() != wanted;

@@ -2,8 +2,8 @@
 //! idempotent, and they touch only kernel objects that Arctic owns (operations.md §2).
 //!
 //! ```text
-//! store revision | license | kernel hint | 60 s ──> Desired ──compile──> Compiled ──plan──> steps ──apply──> kernel
-//!                                                     (pure)             (pure)            engines (Forwarding)
+//! store, license, engines, kernel ──observe──> Observed ──plan──> Plan ──apply──> kernel, engines
+//!                                 (run/observe)       (planning, pure)  (run/pass)
 //! ```
 //!
 //! - `network` owns the service interfaces and the host settings that they need.
@@ -12,12 +12,13 @@
 //! - `plain_flows` ends the connections that have escaped those rules.
 //! - `neighbours` adapts the firewall rules to other software on the host.
 //! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
+//! - `guests` decides which networks stay outside a route for everything.
 //! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
 //! - `tcp_entry` sends the SYNs of clients through that device.
 //! - `tcp_packets` decides whether TCP crosses the tunnel as packets.
 //!
 //! One loop (`run`) runs them all in a single pass (`run/pass`), because their order matters. An engine must know a
-//! service before its first packet arrives and until its last packet has arrived.
+//! service before its first packet arrives and until its last packet has arrived (docs/internals/reconciliation.md).
 
 mod adaptation;
 mod bindings;
@@ -26,6 +27,7 @@ mod conditions;
 mod desired;
 mod explain;
 mod firewall;
+mod guests;
 mod held;
 mod iptun;
 mod lease;
@@ -33,6 +35,7 @@ mod neighbours;
 mod network;
 mod pace;
 mod plain_flows;
+mod planning;
 mod probe;
 mod report;
 mod run;

@@ -6,8 +6,8 @@ use super::{
 };
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
-    Expression, Family, ForeignRule, HostFacts, Kernel, KernelError, Link, Neighbours, POLICY_PLACES, Ruleset,
-    TcpEntry, latest_place_of_lock, place_before,
+    Expression, Family, ForeignRule, HostFacts, Link, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
+    latest_place_of_lock, place_before,
 };
 use ipnet::IpNet;
 use std::collections::BTreeSet;
@@ -34,18 +34,6 @@ pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Optio
 pub(super) fn place_for(ruleset: &Ruleset, found: &Neighbours) -> u32 {
     let (place, _) = place_before(&found.rules, ruleset.mask);
     if ruleset.guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }
-}
-
-/// Reports the traffic that br_netfilter hides from the rules.
-pub(super) async fn check_bridges(
-    compiled: &mut Compiled,
-    kernel: &dyn Kernel,
-    entry: TcpEntry,
-) -> Result<Option<Finding>, KernelError> {
-    if compiled.ruleset.bridged.is_empty() || compiled.ruleset.captures.is_empty() {
-        return Ok(None);
-    }
-    Ok(hidden_by_bridges(compiled, &kernel.read_host().await?, entry))
 }
 
 /// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
@@ -110,7 +98,10 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
 /// Returns a finding if TCP that arrives on a Linux bridge bypasses Arctic, and marks the affected services as failed.
 /// While br_netfilter is enabled, TProxy cannot take such TCP as it arrives. A forwarded SYN needs no TProxy there, but
 /// the rules still see the bridge instead of a service interface on it.
-fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, entry: TcpEntry) -> Option<Finding> {
+pub(super) fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, entry: TcpEntry) -> Option<Finding> {
+    if compiled.ruleset.bridged.is_empty() || compiled.ruleset.captures.is_empty() {
+        return None;
+    }
     let bridged = compiled.ruleset.bridged.clone();
     let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));
     let served = |link: &Link| link.up && link.is_bridge() && link.set_addresses().any(|net| is_bridged(&net));

@@ -4,6 +4,7 @@
 //! the rules were missing looks the same to the kernel. The agent therefore remembers the older connections whenever the routes
 //! change, and ends all others after it has repaired the rules.
 
+use crate::store::allowed_to_block;
 use arctic_core::{
     model::Destination,
     routing::{CompiledRoute, Forwarding, overlap},
@@ -135,7 +136,7 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
     let sockets = if has_own { kernel.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
     // With br_netfilter, conntrack also lists flows that only cross a bridge, which are no leaks. The rules mark them, except in
     // the capture mode `input`, which captures no TCP from a bridge. In that mode they are recognised here by their source.
-    let has_bridges = host.links.values().any(|link| link.is_bridge() && link.name != arctic_host::kernel::DEAD_END);
+    let has_bridges = host.links.values().any(|link| link.is_bridge() && !link.name.starts_with("arctic-"));
     let routed = host.links.values().filter(|link| !link.is_bridge()).flat_map(|link| link.set_addresses());
     let routed: Vec<IpNet> = routed.collect();
     let may_be_bridged = |flow: &TrackedFlow| {
@@ -160,7 +161,8 @@ async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]
     if flows.is_empty() {
         return Ok(());
     }
-    let marks: BTreeMap<FlowId, u32> = flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect();
+    let marks: BTreeMap<FlowId, u32> =
+        allowed_to_block(|| flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect());
     kernel.reclaim_flows(coverage.ruleset.mask, Box::new(move |flow| marks.get(&id(flow)).copied())).await
 }
 

@@ -8,22 +8,22 @@ use super::{
 use arctic_core::model::{Finding, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{Kernel, Ruleset, TcpEntry, Tunnel},
+    kernel::{HostFacts, Ruleset, TcpEntry, Tunnel},
 };
 
 /// Returns the tunnel's device. It also exists while the tunnel has failed only because its UDP port is taken.
 ///
 /// A tunnel that `was_ready` has its port, so it has failed by losing its device. Any device that the host has now is that of
 /// another process, or is not ready yet. Rules for such a device would capture only TCP, and datagrams would leave unencrypted.
-pub(super) async fn device(kernel: &dyn Kernel, tunnel: &TunnelState, was_ready: bool) -> Option<Tunnel> {
+pub(super) fn device(host: &HostFacts, tunnel: &TunnelState, was_ready: bool) -> Option<Tunnel> {
     match tunnel {
         TunnelState::Off => None,
         TunnelState::Failed(_) if was_ready => None,
         TunnelState::Ready { device, index, .. } => Some(Tunnel { device: device.clone(), index: *index }),
         TunnelState::Failed(_) => {
-            let mut links = kernel.read_host().await.ok()?.links.into_iter();
+            let mut links = host.links.iter();
             let (index, link) = links.find(|(_, link)| link.up && link.name.starts_with(TUNNEL_PREFIX))?;
-            Some(Tunnel { device: link.name, index })
+            Some(Tunnel { device: link.name.clone(), index: *index })
         }
     }
 }

@@ -5,19 +5,13 @@ use super::{
     status::Reconciler,
 };
 use arctic_cluster::license::IP_TUNNEL;
-use arctic_host::kernel::{Kernel, KernelError};
 
 /// Lets the engines carry TCP as packets, if a service asks for that and this host can. Every peer with a service then accepts
 /// such packets, because a hub passes them on by services that use the proxy.
-pub(super) async fn complete(
-    compiled: &mut Compiled,
-    desired: &Desired,
-    kernel: &dyn Kernel,
-) -> Result<(), KernelError> {
+pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, has_labels: bool) {
     if desired.tcp_as_packets.is_empty() || compiled.forwarding.services.is_empty() {
-        return Ok(());
+        return;
     }
-    let has_labels = kernel.has_connection_labels().await?;
     let is_licensed = desired.features.allows(IP_TUNNEL);
     if has_labels && is_licensed {
         compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);
@@ -37,5 +31,4 @@ pub(super) async fn complete(
         };
         compiled.skipped.insert((*id, Reconciler::Iptun), skipped);
     }
-    Ok(())
 }

@@ -105,7 +105,7 @@ pub trait Kernel: Send + Sync {
     fn can_forward_tcp(&self) -> BoxFuture<'_, bool>;
 
     /// Resets the timeout of the nftables liveness element, which tells the rules that the agent is running, to
-    /// `LIVENESS_TIMEOUT`. If the tables do not exist, the error satisfies `KernelError::is_missing`.
+    /// `LIVENESS_TIMEOUT`. It waits for no other request, and does not notice missing tables.
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Removes both of Arctic's nftables tables, and the routing lock. This also succeeds if they do not exist.

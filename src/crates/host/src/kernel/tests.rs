@@ -26,5 +26,6 @@ async fn a_rejected_write_changes_nothing_and_the_next_one_succeeds() {
     }
     kernel.replace_tables(&Ruleset::default()).await.unwrap();
     kernel.push_fault(Fault::Vanished);
-    assert!(kernel.feed_liveness().await.unwrap_err().is_missing());
+    kernel.feed_liveness().await.unwrap();
+    assert!(!kernel.alive());
 }

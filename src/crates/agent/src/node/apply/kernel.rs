@@ -155,6 +155,7 @@ impl Applier {
         };
         let reconcile = Reconcile::new(env.kernel.clone(), env.clock.clone(), source, settings)
             .with_capture(self.capture.clone())
+            .with_guests(self.store.clone())
             .with_api_port(config.api_bind.port())
             .with_escaped(self.escaped.clone())
             .with_exceptions(self.exceptions.clone());

@@ -19,23 +19,29 @@ pub(super) fn mwan3_mask(priority: u32, (value, mask): (u32, u32), table: Option
     (priority.checked_sub(2000) == Some(line) && table.is_none_or(|table| table == line)).then_some(mask)
 }
 
-pub(super) async fn exceptions(
-    kernel: &dyn Kernel,
-    routing: &HostRouting,
-    desired: &Desired,
-) -> Vec<(Selector, Cause)> {
-    let peers = BTreeSet::from_iter(peer_addresses(desired).map(|(ip, _)| ip));
-    let main = || routing.routes.iter().filter(|route| route.table == TABLE_MAIN && !route.is_throw);
-    // A route whose gateway is a peer creates no exception, because Arctic is meant to carry that traffic. Neither does a route
-    // through a gateway on an interface in `ways_out`, by which a host without a default route reaches its peers.
+fn main_routes(routing: &HostRouting) -> impl Iterator<Item = &HostRoute> {
+    routing.routes.iter().filter(|route| route.table == TABLE_MAIN && !route.is_throw)
+}
+
+/// Returns the interfaces by which a host without a default route reaches its peers.
+pub async fn read_ways_out(kernel: &dyn Kernel, routing: &HostRouting, desired: &Desired) -> BTreeSet<u32> {
+    let defaults = Vec::from_iter(main_routes(routing).filter(|route| is_default_route(route.network)));
     let mut ways_out = BTreeSet::new();
-    for ip in
-        peers.iter().filter(|ip| !main().any(|route| is_default_route(route.network) && route.network.contains(*ip)))
-    {
-        ways_out.extend(kernel.next_hop(*ip).await.ok().flatten().map(|hop| hop.link));
+    for (ip, _) in Vec::from_iter(peer_addresses(desired)) {
+        if !defaults.iter().any(|route| route.network.contains(&ip)) {
+            ways_out.extend(kernel.next_hop(ip).await.ok().flatten().map(|hop| hop.link));
+        }
     }
+    ways_out
+}
+
+pub(super) fn exceptions(routing: &HostRouting, ways_out: &BTreeSet<u32>, desired: &Desired) -> Vec<(Selector, Cause)> {
+    let peers = BTreeSet::from_iter(peer_addresses(desired).map(|(ip, _)| ip));
+    // A route whose gateway is a peer creates no exception, because Arctic is meant to carry that traffic. Neither does a route
+    // through a gateway on an interface in `ways_out`.
     let is_way_out = |hop: NextHop| hop.gateway.is_some_and(|ip| peers.contains(&ip) || ways_out.contains(&hop.link));
-    let specific = main().filter(|route| !is_default_route(route.network) && !route.next_hop.is_some_and(is_way_out));
+    let specific = main_routes(routing)
+        .filter(|route| !is_default_route(route.network) && !route.next_hop.is_some_and(is_way_out));
     let mut found = Vec::from_iter(specific.map(|route| (Selector::to(route.network), Cause::HostRoute)));
     found.extend(peer_addresses(desired).map(|(ip, endpoint)| {
         // A forged DNS response could hold any address, so an endpoint with a host name exempts only SSH and the agent's port.

@@ -2,17 +2,20 @@
 
 mod host_first;
 
+pub(super) use host_first::read_ways_out;
+
 use super::{
-    Desired, Reconciler,
-    report::log,
-    samples::{Gateway, NETWORKS_MAX, Role, Traffic, passing, stranger},
+    Desired,
+    guests::{self, ClientNetwork},
+    planning::Observed,
+    samples::Gateway,
 };
 use arctic_core::{
-    model::{Finding, TcpCapture, shell_word},
+    model::{Finding, shell_word},
     routing::is_default_route,
 };
 use arctic_host::kernel::{
-    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, OuterPackets, Ruleset, Selector, TcpEntry,
+    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, MarkMask, OuterPackets, Ruleset, Selector,
     device_of,
 };
 use ipnet::IpNet;
@@ -22,12 +25,12 @@ use std::{
 };
 
 impl Desired {
-    fn is_default(&self, capture: &Capture) -> bool {
+    pub(super) fn is_default(&self, capture: &Capture) -> bool {
         capture.route.is_some_and(|route| self.default_routes.contains(&(capture.service, route)))
     }
 
     /// Returns whether a direct route covers all of `source` towards every destination.
-    fn is_direct(&self, source: IpNet) -> bool {
+    pub(super) fn is_direct(&self, source: IpNet) -> bool {
         let everything = Family::of(source.addr()).everything();
         self.direct_routes.iter().any(|(direct, _)| {
             direct.ports.is_any()
@@ -40,14 +43,13 @@ impl Desired {
 /// The facts about the host that must be polled, because the kernel announces no changes. Only those that are needed are read.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct Surroundings {
-    routing: HostRouting,
+    pub routing: HostRouting,
+    pub client_networks: Vec<ClientNetwork>,
     outer_packets: Vec<OuterPackets>,
     balancer_mask: u32,
     uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     has_flowtable: bool,
-    has_labels: bool,
-    can_count: bool,
 }
 
 /// The parts of the desired state that decide which [`Surroundings`] matter.
@@ -69,15 +71,12 @@ impl Surroundings {
     pub async fn read(kernel: &dyn Kernel, query: &SurroundingsQuery) -> Result<Self, KernelError> {
         let mut found = Self {
             has_flowtable: kernel.has_flowtable().await?,
-            has_labels: kernel.has_connection_labels().await?,
             outer_packets: kernel.read_outer_packets().await?,
             ..Self::default()
         };
-        if let Some(observer) = kernel.observer() {
-            found.can_count = observer.can_count().await?;
-        }
         if query.has_default_routes {
             found.routing = kernel.read_host_routing().await?;
+            found.client_networks = guests::client_networks(&Gateway::read(kernel, MarkMask::default()).await?);
         }
         let rules = if query.uplinks.is_empty() { vec![] } else { kernel.read_neighbours().await?.rules };
         found.balancer_mask =
@@ -111,147 +110,70 @@ async fn devices_of(kernel: &dyn Kernel, uplinks: &[String]) -> Result<Vec<Strin
     Ok(uplinks.iter().filter_map(|name| Some(device_of(name, &devices, &logical)?.link.name.clone())).collect())
 }
 
-pub(super) struct Adapter<'a> {
-    pub kernel: &'a dyn Kernel,
-    pub desired: &'a Desired,
-    pub surroundings: &'a Surroundings,
-    pub ruleset: &'a Ruleset,
+/// Adds the host's lines, addresses and exceptions to `ruleset`. Returns a finding for each kind of traffic that bypasses the
+/// routes without the operator's wish.
+pub(super) fn adapt(ruleset: &mut Ruleset, observed: &Observed) -> Vec<Finding> {
+    let Observed { desired, surroundings, .. } = observed;
+    ruleset.outer_packets.clone_from(&surroundings.outer_packets);
+    ruleset.balancer_mask = surroundings.balancer_mask & !ruleset.mask.bits();
+    ruleset.uplinks.clone_from(&surroundings.uplinks);
+    ruleset.public_addresses.clone_from(&surroundings.public_addresses);
+    ruleset.has_flowtable = surroundings.has_flowtable;
+
+    let mut exceptions = Exceptions {
+        list: desired.direct_routes.clone(),
+        defaults: desired.default_routes.clone(),
+        failed: desired.failed_open().map(|service| service.id).collect(),
+        fail_closed: ruleset.guards.iter().map(|guard| guard.service).collect(),
+    };
+    exceptions.list.extend(exceptions.failed.first().map(|_| (Selector::default(), Cause::TargetDown)));
+    let mut findings = Vec::from_iter(desired.failed_open().map(|service| failed_open(&service.body.name)));
+
+    if !desired.default_routes.is_empty() {
+        exceptions.list.extend(host_first::exceptions(&surroundings.routing, &observed.ways_out, desired));
+        for family in Family::BOTH {
+            findings.extend(bypassing(desired, &surroundings.routing, &ruleset.captures, family));
+        }
+    }
+    for guest in observed.guests.iter().filter(|guest| guest.default_route(desired, ruleset).is_some()) {
+        exceptions.list.push((guest.selector(), Cause::Firewall));
+        findings.push(guest.exempt_finding());
+    }
+
+    ruleset.exceptions = exceptions;
+    findings
 }
 
-impl Adapter<'_> {
-    /// Returns the adapted ruleset, and a finding for each kind of traffic that bypasses the routes without the operator's wish.
-    pub async fn adapt(&self) -> (Ruleset, Vec<Finding>) {
-        let Surroundings { routing, outer_packets, balancer_mask, uplinks, public_addresses, .. } =
-            self.surroundings.clone();
-        let mut findings = vec![];
-        let mut exceptions = Exceptions {
-            list: self.desired.direct_routes.clone(),
-            defaults: self.desired.default_routes.clone(),
-            ..Exceptions::default()
-        };
-        exceptions.fail_closed = self.ruleset.guards.iter().map(|guard| guard.service).collect();
-        for service in self.desired.failed_open() {
-            exceptions.failed.insert(service.id);
-            let cause = format!(
-                "no target of service {} responds, so new connections to the Internet bypass Arctic",
-                service.body.name
-            );
-            findings.push(Finding::new(
-                "route.fail_open",
-                cause,
-                "Check the target's agent. New connections return to it once it responds.",
-            ));
-        }
-        exceptions.list.extend(exceptions.failed.first().map(|_| (Selector::default(), Cause::TargetDown)));
-        if !self.desired.default_routes.is_empty() {
-            exceptions.list.extend(host_first::exceptions(self.kernel, &routing, self.desired).await);
-            findings.extend(Family::BOTH.into_iter().filter_map(|family| self.bypassing(family)));
-            match self.closed_networks().await {
-                Ok(closed) => {
-                    for (interface, network) in closed {
-                        findings.push(closed_interface(&interface, network));
-                        let selector =
-                            Selector { source: Some(network), interface: Some(interface), ..Selector::default() };
-                        exceptions.list.push((selector, Cause::Firewall));
-                    }
-                }
-                Err(e) => {
-                    log!(warn, Reconciler::Firewall, "cannot tell whether the firewall lets every network into the tunnel", error = %e)
-                }
-            }
-        }
-        let has_tftp_helper = self.ruleset.tunnel.is_some() && self.kernel.has_tftp_helper().await;
-        let balancer_mask = balancer_mask & !self.ruleset.mask.bits();
-        let ruleset = Ruleset {
-            exceptions,
-            outer_packets,
-            balancer_mask,
-            uplinks,
-            public_addresses,
-            has_tftp_helper,
-            has_flowtable: self.surroundings.has_flowtable,
-            has_labels: self.surroundings.has_labels,
-            can_count: self.surroundings.can_count,
-            ..self.ruleset.clone()
-        };
-        (ruleset, findings)
-    }
-
-    /// Returns a finding if the host has Internet access in an address family for which it has no route for everything.
-    fn bypassing(&self, family: Family) -> Option<Finding> {
-        let (everything, captures) = (family.everything(), &self.ruleset.captures);
-        let covers = |c: &Capture| {
-            c.dest.is_none_or(is_default_route) && c.dest.or(c.source).is_some_and(|net| everything.contains(&net))
-        };
-        let is_online = self
-            .surroundings
-            .routing
-            .routes
-            .iter()
-            .any(|route| route.network == everything && route.next_hop.is_some());
-        if !is_online || captures.iter().any(covers) || self.desired.is_direct(everything) {
-            return None;
-        }
-        let other = captures.iter().find(|capture| self.desired.is_default(capture) && capture.ports.is_any())?;
-        let name = &self.desired.services.iter().find(|service| service.id == other.service)?.body.name;
-        let cause = format!(
-            "{} bypasses service {name}, whose route for everything covers only the other address family",
-            family.name()
-        );
-        Some(Finding::new(
-            "route.family",
-            cause,
-            format!(
-                "Run `arctic routes add {everything} --service {}`. If this is intended, add --direct.",
-                shell_word(name)
-            ),
-        ))
-    }
-
-    /// Returns the networks that the firewall lets out by an uplink but not into the tunnel, with their interfaces.
-    async fn closed_networks(&self) -> Result<Vec<(String, IpNet)>, KernelError> {
-        let gateway = Gateway::read(self.kernel, self.ruleset.mask).await?;
-        let mode = if self.ruleset.entry == TcpEntry::Input { TcpCapture::Input } else { TcpCapture::Forward };
-        let (mut networks, mut flows) = (vec![], vec![]);
-        for attachment in gateway.with_role(Role::Lan).chain(gateway.with_role(Role::Virtual)) {
-            for network in attachment.networks.iter().copied().take(NETWORKS_MAX) {
-                let (traffic, from) =
-                    (Traffic::between(network, stranger(Family::of(network.addr()))), vec![attachment.id.clone()]);
-                let covers = |c: &Capture| {
-                    self.desired.is_default(c)
-                        && c.dest.is_some_and(|net| net.contains(&traffic.dest))
-                        && c.source.is_none_or(|net| net.contains(&network))
-                };
-                if self.ruleset.captures.iter().any(covers)
-                    && !self.desired.is_direct(network)
-                    && !gateway.is_own(network)
-                {
-                    networks.push((attachment.id.1.clone(), network));
-                    flows
-                        .extend([gateway.connection(&traffic, &from, mode), gateway.plain_connection(&traffic, &from)]);
-                }
-            }
-        }
-        flows.iter_mut().flatten().for_each(|need| need.sample.any_port = true);
-        let passes = passing(self.kernel, &flows).await?;
-        Ok(networks
-            .into_iter()
-            .zip(passes.chunks(2))
-            .filter(|(_, passes)| *passes == [false, true])
-            .map(|(closed, _)| closed)
-            .collect())
-    }
-}
-
-fn closed_interface(interface: &str, network: IpNet) -> Finding {
+fn failed_open(service: &str) -> Finding {
     Finding::new(
-        "route.firewall",
-        format!(
-            "the Internet traffic of {network} bypasses Arctic, because the firewall does not let {interface} into the tunnel"
-        ),
-        format!(
-            "Allow forwarding from {interface} to arctic-tun*. On OpenWrt, add a `config forwarding` with `option dest \
-             'arctic'` to /etc/config/firewall. If this is intended, run `arctic routes add --source-cidr {network} --direct`."
-        ),
+        "route.fail_open",
+        format!("no target of service {service} responds, so new connections to the Internet bypass Arctic"),
+        "Check the target's agent. New connections return to it once it responds.",
     )
+}
+
+/// Returns a finding if the host has Internet access in an address family for which it has no route for everything.
+fn bypassing(desired: &Desired, routing: &HostRouting, captures: &[Capture], family: Family) -> Option<Finding> {
+    let everything = family.everything();
+    let covers = |c: &Capture| {
+        c.dest.is_none_or(is_default_route) && c.dest.or(c.source).is_some_and(|net| everything.contains(&net))
+    };
+    let is_online = routing.routes.iter().any(|route| route.network == everything && route.next_hop.is_some());
+    if !is_online || captures.iter().any(covers) || desired.is_direct(everything) {
+        return None;
+    }
+    let other = captures.iter().find(|capture| desired.is_default(capture) && capture.ports.is_any())?;
+    let name = &desired.services.iter().find(|service| service.id == other.service)?.body.name;
+    let cause = format!(
+        "{} bypasses service {name}, whose route for everything covers only the other address family",
+        family.name()
+    );
+    Some(Finding::new(
+        "route.family",
+        cause,
+        format!(
+            "Run `arctic routes add {everything} --service {}`. If this is intended, add --direct.",
+            shell_word(name)
+        ),
+    ))
 }

@@ -2,46 +2,57 @@
 
 use super::Reconcile;
 use crate::reconcile::{
-    Desired, Source, bindings,
-    firewall::{LOCK_CHANGED, POLICY_CHANGED},
-    pace::Rewrite,
-    plain_flows::Coverage,
-    tproxy::EngineState,
+    Desired, Source, bindings, describe_escaped, firewall::Drift, pace::Rewrite, plain_flows::Coverage,
 };
 use arctic_core::routing::{CompiledRoute, Forwarding};
-use arctic_host::kernel::{KernelError, LIVENESS_TIMEOUT, PolicyRouting, Ruleset};
+use arctic_host::kernel::{KernelError, PolicyRouting, Ruleset};
 use std::{
     sync::{Arc, atomic::Ordering},
     time::Duration,
 };
-use tokio::{
-    sync::watch,
-    time::{Instant, sleep},
-};
+use tokio::time::Instant;
 
 /// How long after a repair a server may still respond to what left in the gap. A delayed ACK takes up to 200 ms.
 const LATE_PACKETS_WITHIN: Duration = Duration::from_millis(300);
 
+/// A repair that awaits its second search for escaped connections.
+pub(super) struct Gap {
+    pub due: Instant,
+    drift: Drift,
+    /// How many connections the first search has ended.
+    ended: usize,
+}
+
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
-    pub(super) async fn close_gap(&mut self, drift: &str) {
+    pub(super) async fn close_gap(&mut self, drift: Drift) {
         // A datagram flow that began while the rules were damaged is captured again, but may still have a NAT binding to delete.
         self.has_stale_bindings = true;
-        let mut ended = self.end_escaped().await;
+        let ended = self.end_escaped().await;
         // Conntrack stops while the ruleset is empty, so it does not know the connections that opened meanwhile. If a server's
         // packet arrives next, conntrack takes the client's packets for replies, which no rule captures. A second search finds
         // the entries of the packets that were still under way.
-        if drift != POLICY_CHANGED && self.kernel.observer().is_some() {
-            sleep(LATE_PACKETS_WITHIN).await;
-            ended += self.end_escaped().await;
+        match drift {
+            Drift::TablesDeleted | Drift::TablesChanged => {
+                self.gaps.push_back(Gap { due: Instant::now() + LATE_PACKETS_WITHIN, drift, ended })
+            }
+            Drift::PolicyChanged | Drift::LockChanged => self.report_repair(drift, ended),
         }
-        match ended {
-            0 => self.reports.firewall.repaired(drift),
-            _ => self
-                .reports
-                .firewall
-                .repaired(&format!("{drift}; {}", crate::reconcile::describe_escaped(ended as u64))),
-        }
+    }
+
+    /// Makes the second search for the oldest repair that awaits one, and reports that repair.
+    pub(super) async fn finish_gap(&mut self) {
+        let Some(gap) = self.gaps.pop_front() else { return };
+        let late = self.end_escaped().await;
+        self.report_repair(gap.drift, gap.ended + late);
+    }
+
+    fn report_repair(&mut self, drift: Drift, ended: usize) {
+        let text = match ended {
+            0 => drift.to_string(),
+            _ => format!("{drift}; {}", describe_escaped(ended as u64)),
+        };
+        self.reports.firewall.repaired(&text);
         // The count changes while the status is locked, so that a reader sees it together with its repair.
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
     }
@@ -53,28 +64,9 @@ impl<S: Source> Reconcile<S> {
         })
     }
 
-    /// Refreshes the liveness element in the rules that the previous process left. On a slow host, the element could otherwise
-    /// expire during a reload, and traffic would take plain routing until the first pass.
-    pub(super) async fn renew_inherited_liveness(&mut self) {
-        let has_inherited_rules = self.kernel.observer().is_some() && !self.awaits_tunnel_rules;
-        if has_inherited_rules && let Err(e) = self.kernel.feed_liveness().await {
-            self.reports.firewall.debug(&e.to_string());
-        }
-    }
-
-    /// Returns whether the refresh that was `due` is so late that the liveness element may have expired, which lets traffic take
-    /// plain routing. If so, it also forgets the known flows and schedules a check of NAT bindings, as after a start.
-    pub(super) fn recover_from_stall(&mut self, due: Instant) -> bool {
-        let has_stalled = self.settings.pace.liveness + due.elapsed() >= LIVENESS_TIMEOUT;
-        if has_stalled {
-            self.plain_flows = Default::default();
-            self.has_stale_bindings = true;
-        }
-        has_stalled
-    }
-
     /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.
-    pub(super) async fn follow_plain_flows(&mut self, desired: &Desired) {
+    pub(super) async fn follow_plain_flows(&mut self) {
+        let desired = &self.observed.desired;
         let Some(ruleset) = self.firewall.applied() else { return };
         if self.plain_flows.follows(ruleset) {
             return;
@@ -94,13 +86,13 @@ impl<S: Source> Reconcile<S> {
 
     /// Runs at a stop, and returns whether the store may have a fail-closed service. If so, it first applies any pending change,
     /// because a fail-closed route protects traffic after the stop only if its rules are already in the kernel.
-    pub(super) async fn apply_last_guards(&mut self, engines: &watch::Receiver<EngineState>) -> bool {
+    pub(super) async fn apply_last_guards(&mut self) -> bool {
         let fails_closed =
             |desired: Desired| desired.services.iter().any(|s| s.body.fail_closed && desired.is_source_of(s));
         let may_have_guards = self.source.desired().map_or(true, fails_closed);
         let owns_rules = self.firewall.applied().is_some() && !self.settings.hands_over.is_cancelled();
         if may_have_guards && owns_rules && !self.is_settled() {
-            self.repairing_pass(engines, Ok(None), Rewrite::Always).await;
+            self.repairing_pass(Ok(None), Rewrite::Always).await;
         }
         may_have_guards
     }
@@ -126,7 +118,7 @@ impl<S: Source> Reconcile<S> {
         let Some(ruleset) = self.firewall.applied().filter(is_needed).cloned() else { return true };
         let held = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
         if held == Ok(true) {
-            self.reports.firewall.repaired(LOCK_CHANGED);
+            self.reports.firewall.repaired(&Drift::LockChanged.to_string());
             self.publish(|_| {});
         }
         held.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).is_ok()

@@ -1,52 +1,55 @@
 //! The reconciler loop: the events that wake it, and its reaction to each.
 
-mod firewall_changes;
 mod leaks;
+mod liveness;
+mod observe;
 mod pass;
+mod reporting;
 
 use super::{
-    adaptation::{Surroundings, SurroundingsQuery},
     bindings,
     capture::CaptureSetting,
-    desired::{Desired, Marks, compile},
-    firewall::{Firewall, TABLES_CHANGED},
+    desired::Marks,
+    firewall::{Drift, Firewall},
+    guests::Guests,
     iptun::IpTunnel,
     lease::{Leased, Leases},
     network::{self, Network},
     pace::{Changes, LinkChecks, Pace, Rewrite},
     plain_flows::PlainFlows,
+    planning::{Observed, compile_services},
     probe::{ProbeResults, Probes},
     report::Report,
     source::{Change, Source, change_of},
     status::{Reconciler, Status},
-    tcp_packets,
     tproxy::{EngineState, Publisher, publish},
 };
-use crate::store::StoreError;
+use crate::store::Store;
 use arctic_core::{
-    model::{DeliveryMode, Finding, Findings, Rng, ServiceId, TcpCapture},
-    routing::{Forwarding, SiteMap},
+    model::{Finding, Findings, Rng, ServiceId},
+    routing::Forwarding,
 };
 use arctic_host::{
     env::{Clock, TunnelState},
-    kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, KernelError, MarkMask, TcpEntry},
+    kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, MarkMask, TcpEntry},
 };
-use firewall_changes::FirewallChanges;
 use ipnet::IpNet;
+use leaks::Gap;
+use liveness::{Lapse, Liveness};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, atomic::AtomicU64},
     time::Duration,
 };
 use tokio::{
     sync::watch,
-    time::{Instant, sleep, sleep_until, timeout},
+    task::JoinSet,
+    time::{Instant, sleep_until},
 };
 use tokio_util::sync::CancellationToken;
 
 /// How long the kernel's notification of a foreign change may take to reach the reconciler loop.
 const NOTIFIED_WITHIN: Duration = Duration::from_secs(1);
-const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone)]
 pub struct Settings {
@@ -115,15 +118,12 @@ pub struct Reconcile<S> {
     own_networks: BTreeSet<IpNet>,
     /// The addresses of the host's interfaces.
     addresses: BTreeSet<IpNet>,
-    /// The site map of the last pass.
-    sites: SiteMap,
-    /// The capture mode that the last pass used.
-    tcp_capture: Option<TcpCapture>,
-    /// Whether the delivery mode was `forward` in the last pass.
-    asks_firewall: bool,
-    query: SurroundingsQuery,
-    surroundings: Surroundings,
-    firewall_changes: FirewallChanges,
+    engines: watch::Receiver<EngineState>,
+    /// What the last pass has read.
+    observed: Observed,
+    guests: Guests,
+    liveness: Liveness,
+    gaps: VecDeque<Gap>,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
@@ -144,8 +144,8 @@ pub struct Reconcile<S> {
     /// Whether the IP tunnel must stay closed, because this process has started without its rules. Conntrack would take a
     /// server's datagram for the start of a plain flow, and the client's datagrams would then leave in clear as its replies.
     awaits_tunnel_rules: bool,
-    /// The desired state that the last reconciler pass applied, if that pass succeeded.
-    settled: Option<Desired>,
+    /// Whether the last pass has applied all of the desired state.
+    has_succeeded: bool,
 }
 
 struct Reports {
@@ -163,22 +163,40 @@ impl Reports {
 
 enum Wake {
     Stop,
-    Liveness,
+    Lapse(Lapse),
+    /// The second search for the connections that escaped before a repair is due.
+    Gap,
+    /// The facts about which the kernel sends no notification are due to be read.
+    Poll,
     Pass,
+    /// The firewall has admitted a guest network to the tunnel.
+    GuestJoined,
     Links,
     Engines,
     Changed(Change),
     /// The reconcilers are due to apply the pending changes to the desired state.
     Act,
     Hint,
+    /// The kernel's notifications since this time are due to be handled.
+    HintsSince(Instant),
 }
 
 /// The deadlines of the reconciler loop's timers.
 struct Due {
     pass: Instant,
-    liveness: Instant,
-    links: Option<Instant>,
-    changes: Option<Instant>,
+    poll: Instant,
+    links: LinkChecks,
+    changes: Changes,
+    /// When the first of the unhandled notifications arrived.
+    hinted_at: Option<Instant>,
+}
+
+/// Waits until `deadline`, or for ever if there is none.
+async fn until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
 }
 
 impl<S: Source> Reconcile<S> {
@@ -193,7 +211,11 @@ impl<S: Source> Reconcile<S> {
             probes,
             own_networks: BTreeSet::new(),
             addresses: BTreeSet::new(),
-            sites: SiteMap::default(),
+            engines: watch::Sender::default().subscribe(),
+            observed: Observed { mask: settings.mask, ..Observed::default() },
+            guests: Guests::new(None),
+            liveness: Liveness::new(),
+            gaps: VecDeque::new(),
             kernel,
             clock,
             source,
@@ -202,11 +224,6 @@ impl<S: Source> Reconcile<S> {
             marks: Marks::given(kept_marks.clone()),
             kept_marks,
             network: Network::default(),
-            tcp_capture: None,
-            asks_firewall: false,
-            query: SurroundingsQuery::default(),
-            surroundings: Surroundings::default(),
-            firewall_changes: FirewallChanges::default(),
             exceptions: watch::Sender::default(),
             firewall: Firewall::default(),
             plain_flows: PlainFlows::default(),
@@ -223,13 +240,18 @@ impl<S: Source> Reconcile<S> {
             overwrote_at: None,
             has_stale_bindings: false,
             awaits_tunnel_rules: false,
-            settled: None,
+            has_succeeded: false,
         }
     }
 
     /// Lets the reconcilers decide the capture mode if the store has none.
     pub(crate) fn with_capture(self, capture: Arc<CaptureSetting>) -> Self {
         Self { capture: Some(capture), ..self }
+    }
+
+    /// Keeps the decisions about guest networks in `store`.
+    pub(crate) fn with_guests(self, store: Store) -> Self {
+        Self { guests: Guests::new(Some(store)), ..self }
     }
 
     pub(crate) fn with_exceptions(self, exceptions: watch::Sender<Exceptions>) -> Self {
@@ -254,204 +276,168 @@ impl<S: Source> Reconcile<S> {
     /// Runs the reconciler loop until `stop` is cancelled, and then removes or keeps the kernel state according to the
     /// settings. Do not stop the loop by dropping the future, which could interrupt a kernel update and would skip the
     /// cleanup.
-    pub async fn run(mut self, mut engines: watch::Receiver<EngineState>, stop: CancellationToken) {
+    pub async fn run(mut self, engines: watch::Receiver<EngineState>, stop: CancellationToken) {
         self.reports.network.info("started");
         self.reports.tproxy.info("started");
         self.reports.iptun.info("started");
         self.reports.firewall.info(&format!("started with fwmark mask {}", self.settings.mask));
+        self.engines = engines;
+
+        let mut tasks = JoinSet::new();
+        tasks.spawn(self.liveness.task(self.kernel.clone(), self.settings.pace.liveness));
+        tasks.spawn(self.guests.task(self.kernel.clone(), self.settings.findings.clone()));
         if let Ok(host) = self.kernel.read_host().await {
             self.addresses = network::addresses(&host);
         }
         if self.settings.awaits_engines {
-            let owned = self.kernel.read_owned().await;
-            self.awaits_tunnel_rules = owned.is_ok_and(|owned| owned.policy.is_empty() || owned.tables.is_none());
-            self.renew_inherited_liveness().await;
-            // Publish the configuration first, so that the engines trust the right peers as soon as they listen.
-            if let Ok((desired, sites)) = self.read_source() {
-                // Use a copy of the fwmark assignment, because no mark may be assigned permanently until the marks of
-                // other programs' rules are known.
-                let mut marks = self.marks.clone();
-                let mut compiled = compile(&desired, self.settings.mask, EngineState::Off.intercept(), &mut marks);
-                self.look_around(&desired).await;
-                compiled.forwarding.set_sites(self.with_public_addresses(sites));
-                compiled.forwarding.asks_firewall = self.must_ask_firewall();
-                // The first pass reports an error.
-                _ = tcp_packets::complete(&mut compiled, &desired, &*self.kernel).await;
-                compiled.forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
-                publish(&self.settings.forwarding, &compiled.forwarding);
-            }
-            loop {
-                tokio::select! {
-                    biased;
-                    () = stop.cancelled() => break,
-                    _ = engines.wait_for(|state| *state != EngineState::Off) => break,
-                    () = sleep(self.settings.pace.liveness) => {}
-                }
-                self.renew_inherited_liveness().await;
-            }
+            self.prepare_engines().await;
+            stop.run_until_cancelled(self.engines.wait_for(|state| *state != EngineState::Off)).await;
         }
+
+        self.serve(&stop).await;
+        self.stop().await;
+    }
+
+    /// Keeps the previous process's rules alive, and tells the engines which peers to trust as soon as they listen.
+    async fn prepare_engines(&mut self) {
+        let owned = self.kernel.read_owned().await;
+        self.awaits_tunnel_rules = owned.is_ok_and(|owned| owned.policy.is_empty() || owned.tables.is_none());
+        self.liveness.set_needed(!self.awaits_tunnel_rules);
+        self.liveness.renew_now(&*self.kernel).await;
+
+        // The first pass reads all this again, and reports any error.
+        let Ok((desired, sites)) = self.read_source() else { return };
+        self.observed.desired = desired;
+        self.observed.sites = sites;
+        self.observed.asks_firewall = self.must_ask_firewall();
+        _ = self.observe_host().await;
+        _ = self.observe_features().await;
+        self.configure_engines(compile_services(&self.observed, &mut self.marks.clone()).forwarding);
+    }
+
+    async fn serve(&mut self, stop: &CancellationToken) {
+        let pace = self.settings.pace;
         let mut hints = self.kernel.changes();
         let mut seen = *hints.borrow_and_update();
-        let mut next_pass = Instant::now();
-        let mut next_liveness = Instant::now() + self.settings.pace.liveness;
-        let mut links = LinkChecks::default();
-        let mut changes = Changes::default();
+        let mut due = Due {
+            pass: Instant::now(),
+            poll: Instant::now() + pace.liveness,
+            links: LinkChecks::default(),
+            changes: Changes::default(),
+            hinted_at: None,
+        };
+
         loop {
-            let due = Due { pass: next_pass, liveness: next_liveness, links: links.due, changes: changes.due_at() };
-            match self.wake(&stop, &mut engines, &mut hints, due).await {
-                Wake::Stop => break,
-                Wake::Liveness => {
-                    let due_liveness =
-                        std::mem::replace(&mut next_liveness, Instant::now() + self.settings.pace.liveness);
-                    let is_fed = self.feed_liveness().await.is_ok();
-                    if self.recover_from_stall(due_liveness) || !is_fed || !self.fits().await {
-                        next_pass = Instant::now();
-                    } else if self.query.has_default_routes
-                        && self.firewall_changes.check(self.count_firewall_changes())
-                    {
-                        // The firewall decides which networks a route for everything captures.
-                        next_pass = next_pass.min(self.repairing_pass(&engines, Ok(None), Rewrite::IfChanged).await);
+            match self.wake(stop, &mut hints, &due).await {
+                Wake::Stop => return,
+                Wake::Lapse(lapse) => {
+                    if lapse == Lapse::Stalled {
+                        // The flows that have opened meanwhile are treated as after a start.
+                        self.plain_flows = PlainFlows::default();
+                        self.has_stale_bindings = true;
+                    }
+                    let drift = self.firewall.drift(&*self.kernel).await;
+                    due.pass = self.repairing_pass(drift, Rewrite::Always).await;
+                }
+                Wake::Gap => self.finish_gap().await,
+                Wake::Poll => {
+                    if !self.fits().await {
+                        due.pass = Instant::now();
                     }
                     self.hold_settings().await;
                     self.delete_stale_bindings().await;
+                    due.poll = Instant::now() + pace.liveness;
                 }
-                Wake::Pass => {
+                Wake::Pass | Wake::GuestJoined => {
                     let drift = self.firewall.drift(&*self.kernel).await;
-                    next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
+                    due.pass = self.repairing_pass(drift, Rewrite::IfChanged).await;
                 }
-                Wake::Links => {
-                    links.done();
-                    // `is_settled` reads the desired state and consumes its change notification, so apply a change here.
-                    if !self.is_settled() {
-                        next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await;
-                    } else if !(self.check_links().await & self.hold_routing_lock().await) {
-                        next_pass = next_pass.min(Instant::now() + self.settings.pace.retry_first);
-                    } else if !self.is_settled() {
-                        next_pass = Instant::now();
-                    }
-                }
-                Wake::Engines => next_pass = self.repairing_pass(&engines, Ok(None), Rewrite::Always).await,
-                Wake::Changed(change) => changes.note(change, self.settings.pace.coalesce, Instant::now()),
-                Wake::Act => {
-                    let asked = changes.take() == Some(Change::Asked);
-                    if asked || !self.is_settled() {
-                        let rewrite = if asked { Rewrite::Always } else { Rewrite::IfChanged };
-                        let began = Instant::now();
-                        let again = self.repairing_pass(&engines, Ok(None), rewrite).await;
-                        // A pass that may have skipped writing the tables must not postpone the next full pass.
-                        next_pass = if asked { again } else { next_pass.min(again) };
-                        changes.passed(began.elapsed(), self.settings.pace.rest_longest, Instant::now());
-                    }
-                }
-                Wake::Hint => {
-                    let follows_write = self.overwrote_at.is_some_and(|at| at.elapsed() < NOTIFIED_WITHIN);
-                    sleep(self.settings.pace.coalesce).await;
+                Wake::Links => self.handle_links(&mut due).await,
+                Wake::Engines => due.pass = self.repairing_pass(Ok(None), Rewrite::Always).await,
+                Wake::Changed(change) => due.changes.note(change, pace.coalesce, Instant::now()),
+                Wake::Act => self.handle_changes(&mut due).await,
+                Wake::Hint => due.hinted_at = Some(Instant::now()),
+                Wake::HintsSince(first) => {
+                    due.hinted_at = None;
                     let now = *hints.borrow_and_update();
-                    if now.put_back != seen.put_back {
-                        self.close_gap("the nftables tables were deleted").await;
-                    }
-                    let ours = (now.tables, now.policy) != (seen.tables, seen.policy);
-                    if now.links != seen.links {
-                        links.ask(self.settings.pace.links);
-                    }
-                    // Lost notifications raise every counter at once, so that pattern is no evidence that the tables were edited.
-                    let is_loss = now.policy != seen.policy && now.links != seen.links;
-                    let was_edited = now.tables != seen.tables && now.put_back == seen.put_back && !is_loss;
-                    let has_new_policy = now.policy != seen.policy;
-                    seen = now;
-                    let drift = if ours { self.firewall.drift(&*self.kernel).await } else { Ok(None) };
-                    if was_edited && follows_write && matches!(drift, Ok(None)) {
-                        self.close_gap(TABLES_CHANGED).await;
-                    }
-                    let is_intact = matches!(drift, Ok(None)) && (!has_new_policy || self.hold_routing_lock().await);
-                    if !is_intact || ours && !self.fits().await {
-                        next_pass = self.repairing_pass(&engines, drift, Rewrite::Always).await;
-                    }
+                    self.handle_hints(std::mem::replace(&mut seen, now), now, first, &mut due).await;
                 }
             }
         }
-        self.stop(&engines).await;
     }
 
-    async fn wake(
-        &mut self,
-        stop: &CancellationToken,
-        engines: &mut watch::Receiver<EngineState>,
-        hints: &mut watch::Receiver<Hints>,
-        due: Due,
-    ) -> Wake {
+    async fn wake(&mut self, stop: &CancellationToken, hints: &mut watch::Receiver<Hints>, due: &Due) -> Wake {
+        let hinted_at = due.hinted_at.unwrap_or(due.pass);
         tokio::select! {
             biased;
             () = stop.cancelled() => Wake::Stop,
-            () = sleep_until(due.liveness) => Wake::Liveness,
+            () = until(self.gaps.front().map(|gap| gap.due)) => Wake::Gap,
+            () = until(due.hinted_at.map(|at| at + self.settings.pace.coalesce)) => Wake::HintsSince(hinted_at),
+            lapse = self.liveness.lapse() => Wake::Lapse(lapse),
+            () = sleep_until(due.poll) => Wake::Poll,
             () = sleep_until(due.pass) => Wake::Pass,
-            () = sleep_until(due.links.unwrap_or(due.pass)), if due.links.is_some() => Wake::Links,
-            () = sleep_until(due.changes.unwrap_or(due.pass)), if due.changes.is_some() => Wake::Act,
+            () = until(due.links.due) => Wake::Links,
+            () = until(due.changes.due_at()) => Wake::Act,
             () = change_of(&mut self.leased) => Wake::Links,
             () = change_of(&mut self.probe_results) => Wake::Links,
-            () = change_of(engines) => Wake::Engines,
+            () = change_of(&mut self.engines) => Wake::Engines,
             () = change_of(&mut self.settings.tunnel) => Wake::Engines,
+            () = self.guests.joined() => Wake::GuestJoined,
             change = self.source.changed() => Wake::Changed(change),
-            () = change_of(hints) => Wake::Hint,
+            () = change_of(hints), if due.hinted_at.is_none() => Wake::Hint,
         }
     }
 
-    /// Reads the desired state and the site map. The map stays empty unless a policy, a restricted member, kept client addresses
-    /// or the delivery mode needs it, so that hosts which do not use it run no pass when an address changes.
-    fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
-        let desired = self.source.desired()?;
-        let keeping = self.source.keeps_addresses_in()?;
-        let idle = keeping.iter().filter(|networks| networks.is_empty()).map(|_| {
-            let cause = "this host keeps no client addresses, because it must both offer a network and accept routes";
-            let fix = "Check the offers and the settings of this host with `arctic sites get`.";
-            arctic_core::model::Finding::new("route.return", cause, fix)
-        });
-        self.settings.findings.set("kept addresses", idle.collect());
-        let needs_other_sites = desired.policy.is_some()
-            || keeping.is_some()
-            || desired.limits != Default::default()
-            || desired.peers.keys().any(|peer| peer.is_restricted());
-        if !needs_other_sites && !self.must_ask_firewall() {
-            return Ok((desired, SiteMap::default()));
+    async fn handle_links(&mut self, due: &mut Due) {
+        due.links.done();
+        // `is_settled` reads the desired state and consumes its change notification, so apply a change here.
+        if !self.is_settled() {
+            due.pass = self.repairing_pass(Ok(None), Rewrite::Always).await;
+        } else if !(self.check_links().await & self.hold_routing_lock().await) {
+            due.pass = due.pass.min(Instant::now() + self.settings.pace.retry_first);
+        } else if !self.is_settled() {
+            due.pass = Instant::now();
         }
-        let mut sites = if needs_other_sites { self.source.sites()? } else { SiteMap::default() };
-        sites.limits = desired.limits.clone();
-        sites.keep_addresses_in(keeping.unwrap_or_default());
-        self.addresses.iter().for_each(|address| sites.insert_address(*address));
-        Ok((desired, sites))
     }
 
-    /// Returns whether no reconciler pass is needed, because the last pass succeeded and the desired state has not
-    /// changed since, apart from the store's revision. If so, also reports the new revision as applied. Most commits
-    /// change only unrelated data, such as the status of peers.
-    fn is_settled(&mut self) -> bool {
-        let (Ok((now, sites)), Some(settled)) = (self.read_source(), &self.settled) else { return false };
-        let revision = now.revision;
-        let own_networks = &self.own_networks | &now.own_networks;
-        let same = Desired { revision: settled.revision, own_networks, ..now } == *settled
-            && sites == self.sites
-            && self.source.tcp_capture() == self.tcp_capture
-            && self.must_ask_firewall() == self.asks_firewall;
-        if same {
-            self.settings.status.send_modify(|s| s.applied_revision = revision);
-        }
-        same
-    }
-
-    /// Saves the services' fwmarks in the store before the firewall rules use them, so that each service has the same
-    /// mark after a restart. If the write fails or times out, the reconciler pass continues anyway.
-    async fn keep_marks(&mut self) {
-        let marks = self.marks.by_mark();
-        if marks == self.kept_marks {
+    async fn handle_changes(&mut self, due: &mut Due) {
+        let asked = due.changes.take() == Some(Change::Asked);
+        if !asked && self.is_settled() {
             return;
         }
-        match timeout(MARKS_KEPT_WITHIN, self.source.keep_marks(marks.clone())).await {
-            Ok(Ok(())) => self.kept_marks = marks,
-            Ok(Err(e)) => self.reports.firewall.debug(&format!("cannot save the fwmarks of services: {e}")),
-            Err(_) => self
-                .reports
-                .firewall
-                .debug("the fwmarks of services are not saved yet, because the disk write timed out"),
+
+        let began = Instant::now();
+        let again = self.repairing_pass(Ok(None), if asked { Rewrite::Always } else { Rewrite::IfChanged }).await;
+        // A pass that has neither compared nor rewritten the tables must not postpone the resync.
+        due.pass = if asked { again } else { due.pass.min(again) };
+        due.changes.passed(began.elapsed(), self.settings.pace.rest_longest, Instant::now());
+    }
+
+    /// Handles the kernel's notifications between the counts `seen` and `now`, of which the earliest arrived at `first`.
+    async fn handle_hints(&mut self, seen: Hints, now: Hints, first: Instant, due: &mut Due) {
+        if now.put_back != seen.put_back {
+            self.close_gap(Drift::TablesDeleted).await;
+        }
+        if now.links != seen.links {
+            due.links.ask(self.settings.pace.links);
+        }
+        let has_new_policy = now.policy != seen.policy;
+        if now.tables == seen.tables && !has_new_policy {
+            return;
+        }
+
+        // Lost notifications raise every counter at once, so that pattern is no evidence that the tables were edited.
+        let is_loss = has_new_policy && now.links != seen.links;
+        let was_edited = now.tables != seen.tables && now.put_back == seen.put_back && !is_loss;
+        let was_overwritten = self.overwrote_at.is_some_and(|at| first < at + NOTIFIED_WITHIN);
+        let drift = self.firewall.drift(&*self.kernel).await;
+        if was_edited && was_overwritten && drift == Ok(None) {
+            self.close_gap(Drift::TablesChanged).await;
+        }
+
+        let is_intact = drift == Ok(None) && (!has_new_policy || self.hold_routing_lock().await);
+        if !is_intact || !self.fits().await {
+            due.pass = self.repairing_pass(drift, Rewrite::Always).await;
         }
     }
 
@@ -464,19 +450,6 @@ impl<S: Source> Reconcile<S> {
             status.iptun.clone_from(&iptun.status);
             change(status);
         });
-    }
-
-    /// Refreshes an nftables set element that expires unless the agent renews it. The firewall rules use the element to
-    /// tell whether the agent is alive. Only capture rules depend on it, so nothing is refreshed if there are none.
-    async fn feed_liveness(&mut self) -> Result<(), KernelError> {
-        if self.firewall.applied().is_none_or(|ruleset| ruleset.captures.is_empty()) {
-            return Ok(());
-        }
-        let fed = self.kernel.feed_liveness().await;
-        if let Err(e) = &fed {
-            self.reports.firewall.debug(&e.to_string());
-        }
-        fed
     }
 
     /// Restores the host's sysctl settings if they were changed. They must be polled, because the kernel sends no notification.
@@ -526,51 +499,20 @@ impl<S: Source> Reconcile<S> {
         }
     }
 
-    /// Reads the host's routes, rules and addresses that `desired` depends on. After an error, the previous values stay in use.
-    async fn look_around(&mut self, desired: &Desired) {
-        self.query = SurroundingsQuery::of(desired);
-        self.firewall_changes.judged = self.count_firewall_changes();
-        match Surroundings::read(&*self.kernel, &self.query).await {
-            Ok(found) => self.surroundings = found,
-            Err(e) => self.reports.firewall.warn(&e.to_string()),
+    async fn stop(&mut self) {
+        while !self.gaps.is_empty() {
+            self.finish_gap().await;
         }
-    }
-
-    fn count_firewall_changes(&self) -> u64 {
-        self.kernel.observer().map_or(0, |observer| *observer.firewall_changes().borrow())
-    }
-
-    /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.
-    fn must_ask_firewall(&self) -> bool {
-        let mode = self.capture.as_ref().map_or(Ok(None), |setting| setting.delivery());
-        mode.map_or(self.asks_firewall, |mode| mode == Some(DeliveryMode::Forward))
-    }
-
-    fn with_public_addresses(&self, mut sites: SiteMap) -> SiteMap {
-        self.surroundings.public_addresses.iter().for_each(|(public, own)| sites.insert_public_address(*public, *own));
-        sites
-    }
-
-    async fn fits(&self) -> bool {
-        if Surroundings::read(&*self.kernel, &self.query).await.is_ok_and(|found| found != self.surroundings) {
-            return false;
-        }
-        let fits = self.firewall.fits(&*self.kernel).await;
-        fits.inspect_err(|e| self.reports.firewall.debug(&e.to_string())).unwrap_or(true)
-    }
-
-    async fn stop(&mut self, engines: &watch::Receiver<EngineState>) {
-        let may_have_guards = self.apply_last_guards(engines).await;
+        let may_have_guards = self.apply_last_guards().await;
         self.exceptions.send_replace(Exceptions::default());
         if self.settings.hands_over.is_cancelled() {
-            // The new process gets the whole lifetime of the liveness element for its start. A failure has been logged.
-            if self.kernel.observer().is_some() {
-                _ = self.feed_liveness().await;
-            }
+            // The new process gets the whole lifetime of the liveness element for its start.
+            self.liveness.renew_now(&*self.kernel).await;
             return self.reports.firewall.info("stopped; the new agent process takes over the kernel state");
         }
         let is_guarded = self.firewall.applied().map_or(may_have_guards, |ruleset| !ruleset.guards.is_empty());
         let released = self.release_tunnel_flows().await;
+        self.liveness.set_needed(false);
         if !self.settings.clear_on_stop {
             self.reports.firewall.info("stopped; the kernel state was kept");
         } else if let Err(e) = self.firewall.clear(&*self.kernel, may_have_guards).await.and(released) {

@@ -1,235 +1,251 @@
-//! One reconciler pass, which reads the desired state, compiles it, applies it and reports the outcome.
+//! One reconciler pass, which observes the host, plans, applies the plan and reports the outcome.
 
 use super::Reconcile;
-use crate::reconcile::{
-    Source,
-    adaptation::Adapter,
-    capture::Situation,
-    conditions::{set_conditions, set_interface_conditions},
-    desired::{Compiled, Desired, Skipped, compile},
-    firewall::{Applied, FirewallStep, LOCK_CHANGED, POLICY_CHANGED, plan},
-    iptun::{self, TunnelChange},
-    neighbours,
-    pace::Rewrite,
-    status::{PEER_UNREACHABLE, Reconciler},
-    tcp_entry, tcp_packets,
-    tproxy::{EngineState, Published, publish},
+use crate::{
+    reconcile::{
+        Desired, Source,
+        conditions::set_interface_conditions,
+        firewall::{Applied, Drift},
+        iptun::TunnelChange,
+        pace::Rewrite,
+        planning::{Plan, Previous, Step},
+        tproxy::{EngineState, Published, publish},
+    },
+    store::allowed_to_block,
 };
-use arctic_core::model::{Mono, TcpCapture};
+use arctic_core::routing::Forwarding;
 use arctic_host::{
     env::TunnelState,
-    kernel::{KernelError, Ruleset, TcpEntry},
+    kernel::{KernelError, Ruleset},
 };
-use std::{collections::BTreeMap, sync::Arc};
-use tokio::{sync::watch, time::Instant};
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
 
-/// How far a reconciler pass got.
+const MARKS_KEPT_WITHIN: Duration = Duration::from_secs(1);
+
+/// What has become of the steps of a plan.
 struct Outcome {
-    /// The desired state, if the kernel now has its nftables rules and policy routing.
-    applied: Option<Desired>,
-    /// Whether the rest of the pass has succeeded too.
-    succeeded: bool,
+    /// The result of writing the tables and the policy routing.
+    rules: Result<(), KernelError>,
+    /// The result of writing the routing lock and the other routes.
+    routes: Result<(), KernelError>,
+    tunnel: Result<TunnelChange, String>,
+    written: Applied,
+    published: Option<Published>,
+    has_repaired_lock: bool,
+    tproxy_ms: u64,
+    iptun_ms: u64,
 }
 
 impl<S: Source> Reconcile<S> {
     /// Runs one reconciler pass, which also repairs any drift, and returns the time at which the next pass is due.
     pub(super) async fn repairing_pass(
         &mut self,
-        engines: &watch::Receiver<EngineState>,
-        drift: Result<Option<&'static str>, KernelError>,
+        drift: Result<Option<Drift>, KernelError>,
         rewrite: Rewrite,
     ) -> Instant {
-        let engines = engines.borrow().clone();
         if let Err(e) = &drift {
             self.reports.firewall.debug(&e.to_string());
         }
-        let Outcome { applied, succeeded } = self.pass(&engines, matches!(drift, Ok(None)), rewrite).await;
+        let intact = drift == Ok(None);
+        let has_rules = self.pass(intact, if intact { rewrite } else { Rewrite::Always }).await;
+
         // The new rules are applied to open flows even if another part of the pass has failed, such as a service interface.
-        if let Some(desired) = &applied {
+        if has_rules {
             if let Ok(Some(drift)) = drift {
                 self.close_gap(drift).await;
             }
-            self.follow_plain_flows(desired).await;
+            self.follow_plain_flows().await;
         }
-        self.settled = applied.filter(|_| succeeded);
+
         let pace = self.settings.pace;
-        self.failures_in_a_row = if succeeded { 0 } else { self.failures_in_a_row.saturating_add(1) };
-        Instant::now() + if succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
+        self.failures_in_a_row = if self.has_succeeded { 0 } else { self.failures_in_a_row.saturating_add(1) };
+        Instant::now() + if self.has_succeeded { pace.resync } else { pace.retry(self.failures_in_a_row) }
     }
 
-    /// Runs one reconciler pass. `intact` means that the kernel is not known to differ from the last applied state.
-    async fn pass(&mut self, engines: &EngineState, intact: bool, rewrite: Rewrite) -> Outcome {
+    /// Runs one pass, and returns whether the kernel now has the desired tables and policy routing. `intact` means that the
+    /// kernel is not known to differ from the last applied state.
+    async fn pass(&mut self, intact: bool, rewrite: Rewrite) -> bool {
         let started = self.clock.mono();
-        self.settled = None;
-        let (mut desired, sites) = match self.read_source() {
+        self.has_succeeded = false;
+        let (desired, sites) = match self.read_source() {
             Ok(read) => read,
             Err(e) => {
                 let reason = format!("cannot read the database: {e}");
                 self.finish([self.took_ms(started); 4], None, [Err(reason.as_str()); 4], intact);
-                return Outcome { applied: None, succeeded: false };
+                self.renew_for_applied_rules();
+                return false;
             }
         };
         let network = self.work_on_interfaces(&desired).await;
         let network_ms = self.took_ms(started);
-        let neighbours = self.kernel.read_neighbours().await;
-        self.marks.avoid(neighbours.as_ref().map(|found| found.marks(self.settings.mask)).unwrap_or_default());
-        desired.own_networks.extend(&self.own_networks);
-        let mut compiled = compile(&desired, self.settings.mask, engines.intercept(), &mut self.marks);
-        self.look_around(&desired).await;
-        compiled.forwarding.set_sites(self.with_public_addresses(sites.clone()));
-        compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
-        self.sites = sites;
-        self.keep_marks().await;
-        if let EngineState::Failed(reason) = engines {
-            without_engines(&mut compiled, reason);
-        }
-        let tunnel_state = self.settings.tunnel.borrow_and_update().clone();
-        self.was_tunnel_ready = match tunnel_state {
-            TunnelState::Off => false,
-            TunnelState::Ready { .. } => true,
-            TunnelState::Failed(_) => self.was_tunnel_ready,
+        let inspected = self.observe(desired, sites).await;
+
+        let before = self.firewall.applied().cloned();
+        let previous = Previous {
+            ruleset: before.as_ref(),
+            marks: &self.marks,
+            tunnel: &self.tunnel,
+            awaits_tunnel_rules: self.awaits_tunnel_rules,
         };
-        let device = tcp_entry::device(&*self.kernel, &tunnel_state, self.was_tunnel_ready).await;
-        if let Some(capture) = &self.capture {
-            let (mask, was_member) = (self.settings.mask, self.settings.awaits_engines);
-            let host = Situation {
-                kernel: &*self.kernel,
-                mask,
-                desired: &desired,
-                tunnel: &tunnel_state,
-                has_device: device.is_some(),
-                was_member,
-            };
-            capture.settle(host, &self.reports.firewall).await;
+        // The time that planning takes grows with the host's routes, and the data plane must not wait for it.
+        let plan = allowed_to_block(|| Plan::new(&self.observed, &previous, rewrite));
+
+        let outcome = self.apply(&plan).await;
+        self.note_repairs(&outcome, before.as_ref(), intact).await;
+        self.note_new_rules(&plan, before.as_ref()).await;
+
+        let has_rules = outcome.rules.is_ok();
+        let written = outcome.rules.and(outcome.routes);
+        let has_changed = before.as_ref() != Some(&plan.ruleset) || !outcome.written.policy.is_empty();
+        self.report(&plan.compiled, outcome.published, &outcome.written, has_changed && written.is_ok(), started);
+        self.report_tunnel(&plan.compiled, &outcome.tunnel, started);
+
+        let firewall = inspected.and(written).map_err(|e| e.to_string());
+        self.has_succeeded = firewall.is_ok() && network.is_ok();
+        let tproxy =
+            if let EngineState::Failed(reason) = &self.observed.engines { Err(reason.clone()) } else { Ok(()) };
+        let device = if let TunnelState::Failed(reason) = &self.observed.tunnel { Err(reason.clone()) } else { Ok(()) };
+        let results = [network, firewall, tproxy, outcome.tunnel.and(device)];
+        let results = results.each_ref().map(|result| result.as_ref().copied().map_err(String::as_str));
+        let firewall_ms = self.took_ms(started).saturating_sub(network_ms + outcome.tproxy_ms + outcome.iptun_ms);
+        self.finish(
+            [network_ms, firewall_ms, outcome.tproxy_ms, outcome.iptun_ms],
+            Some(&plan.compiled),
+            results,
+            intact,
+        );
+        has_rules
+    }
+
+    /// Carries out the steps in order. A failure of the rules skips only the later rules. The engines must still stop trusting a
+    /// revoked peer, and the routing lock works without the tables.
+    async fn apply(&mut self, Plan { compiled, ruleset, marks, steps, .. }: &Plan) -> Outcome {
+        let kernel = &*self.kernel.clone();
+        let mut outcome = Outcome {
+            rules: Ok(()),
+            routes: Ok(()),
+            tunnel: Ok(TunnelChange::Unchanged),
+            written: Applied::default(),
+            published: None,
+            has_repaired_lock: false,
+            tproxy_ms: 0,
+            iptun_ms: 0,
+        };
+
+        for step in steps {
+            let started = self.clock.mono();
+            match step {
+                Step::Policy(_) | Step::Tables if outcome.rules.is_err() => {}
+                Step::SaveMarks => {
+                    self.marks.clone_from(marks);
+                    self.keep_marks().await;
+                }
+                Step::IpForwarding => {
+                    outcome.tunnel =
+                        self.tunnel.apply(kernel, ruleset.tunnel.as_ref(), &self.observed.tunnel, ruleset.entry).await;
+                    outcome.iptun_ms = self.took_ms(started);
+                }
+                // The step `Lock` reports an error that lasts.
+                Step::MoveLock(moved) => _ = self.firewall.lock_routing(kernel, moved).await,
+                Step::Shrink { kept, held_back } => {
+                    outcome.rules = self.firewall.write_tables(kernel, kept, held_back).await;
+                    outcome.written.transactions += u32::from(outcome.rules.is_ok());
+                }
+                Step::Engines => {
+                    outcome.published = self.configure_engines(compiled.forwarding.clone());
+                    outcome.tproxy_ms = self.took_ms(started);
+                }
+                Step::Policy(policy) => {
+                    outcome.rules = kernel.set_policy(policy).await.map(|change| outcome.written.policy = change)
+                }
+                Step::Tables => {
+                    outcome.rules = self.firewall.write_tables(kernel, ruleset, &[]).await;
+                    outcome.written.transactions += u32::from(outcome.rules.is_ok());
+                    self.renew_for_applied_rules();
+                }
+                Step::Lock => {
+                    let locked = self.firewall.lock_routing(kernel, ruleset).await;
+                    outcome.routes = locked.map(|is_repair| outcome.has_repaired_lock = is_repair);
+                }
+                Step::OpenTunnel => {
+                    self.awaits_tunnel_rules = false;
+                    self.configure_engines(compiled.forwarding.clone());
+                }
+                Step::ReleaseDirectLine => outcome.routes = outcome.routes.and(kernel.set_direct_line(None).await),
+                Step::AliasRoute => {
+                    outcome.routes = outcome.routes.and(kernel.route_aliases(ruleset.tunnel.is_some()).await)
+                }
+            }
         }
-        iptun::complete(&mut compiled, &desired, &tunnel_state);
-        let labels = tcp_packets::complete(&mut compiled, &desired, &*self.kernel).await;
-        let findings = neighbours.map(|found| neighbours::complete(&mut compiled, &found, desired.local));
-        compiled.ruleset.engine_answers =
-            !compiled.ruleset.captures.is_empty() && *self.settings.engine_answers.borrow();
-        self.tcp_capture = self.source.tcp_capture();
-        self.asks_firewall = self.must_ask_firewall();
-        compiled.forwarding.asks_firewall = self.asks_firewall;
-        let capture = self.tcp_capture.unwrap_or(TcpCapture::Forward);
-        let ruleset = tcp_entry::rules_for(&mut compiled, capture, &tunnel_state, device);
-        let entry = ruleset.entry;
-        let bridges = neighbours::check_bridges(&mut compiled, &*self.kernel, entry).await;
-        let is_hindered = entry != TcpEntry::Input && !self.kernel.can_forward_tcp().await;
-        let mut inspected = findings.and_then(|mut findings| {
-            findings.extend(bridges?.into_iter().chain(is_hindered.then(tcp_entry::not_permitted)));
-            self.settings.findings.set("firewall", findings);
-            Ok(())
-        });
-        let adapter =
-            Adapter { kernel: &*self.kernel, desired: &desired, surroundings: &self.surroundings, ruleset: &ruleset };
-        let last = self.firewall.applied().cloned().unwrap_or_default();
-        let (mut ruleset, bypasses) = adapter.adapt().await;
-        self.settings.findings.set("exceptions", bypasses);
-        ruleset.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
-        ruleset.has_had_tcp_packets = last.has_had_tcp_packets || !ruleset.tcp_as_packets.is_empty();
-        inspected = inspected.and(labels);
-        if tcp_entry::is_judging_target(&compiled) {
-            let support = self.kernel.delivery_support().await;
-            ruleset.delivery = support.clone().ok().or(last.delivery);
-            inspected = inspected.and(support.map(drop));
+        outcome
+    }
+
+    pub(super) fn configure_engines(&self, mut forwarding: Forwarding) -> Option<Published> {
+        forwarding.ip_tunnel &= !self.awaits_tunnel_rules;
+        publish(&self.settings.forwarding, &forwarding)
+    }
+
+    /// Lets the previous process's rules expire if this one could not replace them, because they name listeners that are gone.
+    fn renew_for_applied_rules(&self) {
+        self.liveness.set_needed(self.firewall.applied().is_some());
+    }
+
+    /// Saves the services' fwmarks in the store before the firewall rules use them, so that each service has the same
+    /// mark after a restart. If the write fails or times out, the reconciler pass continues anyway.
+    async fn keep_marks(&mut self) {
+        let marks = self.marks.by_mark();
+        if marks == self.kept_marks {
+            return;
+        }
+        match timeout(MARKS_KEPT_WITHIN, self.source.keep_marks(marks.clone())).await {
+            Ok(Ok(())) => self.kept_marks = marks,
+            Ok(Err(e)) => self.reports.firewall.debug(&format!("cannot save the fwmarks of services: {e}")),
+            Err(_) => self
+                .reports
+                .firewall
+                .debug("the fwmarks of services are not saved yet, because the disk write timed out"),
+        }
+    }
+
+    /// Handles the drift that the writes have revealed. Drift that was known before the pass is left to the caller.
+    async fn note_repairs(&mut self, outcome: &Outcome, before: Option<&Ruleset>, intact: bool) {
+        if outcome.has_repaired_lock && intact {
+            self.reports.firewall.repaired(&Drift::LockChanged.to_string());
         }
 
-        let tunnel_started = self.clock.mono();
-        let tunnel = self.tunnel.apply(&*self.kernel, ruleset.tunnel.as_ref(), &tunnel_state, entry).await;
-        let marks = ruleset.captures.iter().map(|capture| capture.mark);
-        ruleset.highest_mark = marks.fold(last.highest_mark, u32::max);
-        ruleset.lost_device = self.tunnel.lost().filter(|_| compiled.forwarding.ip_tunnel).cloned();
+        let trusted = before.filter(|_| intact && self.failures_in_a_row == 0);
+        if trusted.is_some_and(|before| outcome.written.repaired_policy_of(before)) {
+            self.close_gap(Drift::PolicyChanged).await;
+        }
+        if outcome.written.transactions > 0 {
+            self.overwrote_at = trusted.map(|_| Instant::now());
+        }
+    }
+
+    /// Tells the rest of the agent what the kernel has now.
+    async fn note_new_rules(&mut self, plan: &Plan, before: Option<&Ruleset>) {
+        self.renew_for_applied_rules();
+        self.settings.findings.set("firewall", plan.conflicts.clone());
+        self.settings.findings.set("exceptions", plan.bypasses.clone());
         if let Ok(ip_forwarding) = self.kernel.read_ip_forwarding().await {
             self.settings.status.send_if_modified(|status| {
                 std::mem::replace(&mut status.ip_forwarding, ip_forwarding.clone()) != ip_forwarding
             });
         }
-        let iptun_ms = self.took_ms(tunnel_started);
-        let opens_tunnel = self.awaits_tunnel_rules && std::mem::take(&mut compiled.forwarding.ip_tunnel);
-        let update_engines = |this: &Self| {
-            let started = this.clock.mono();
-            (publish(&this.settings.forwarding, &compiled.forwarding), this.took_ms(started))
-        };
-        let before = self.firewall.applied().cloned();
-        let mut done = Applied::default();
-        let mut published = None;
-        let mut outcome = Ok(());
-        let is_same = before.as_ref() == Some(&ruleset);
-        let there = rewrite == Rewrite::IfChanged && intact && is_same;
-        // The routing lock must know a new tunnel device before the nftables rules do, or a reply through that device could get
-        // its flow offloaded with the plain route. An error is ignored, because the lock is written again below.
-        if let Some(before) =
-            before.as_ref().filter(|before| ruleset.tunnel.is_some() && before.tunnel != ruleset.tunnel)
-        {
-            let moved = Ruleset { tunnel: ruleset.tunnel.clone(), ..before.clone() };
-            _ = self.firewall.lock_routing(&*self.kernel, &moved).await;
-        }
-        for step in plan(before.as_ref(), &ruleset) {
-            if there && matches!(step, FirewallStep::Tables(_)) {
-                continue;
-            }
-            // Update the engines after the obsolete captures are removed and before the new rules are installed.
-            if !matches!(step, FirewallStep::Shrink(_)) && published.is_none() {
-                published = Some(update_engines(self));
-            }
-            outcome = self.firewall.apply(&*self.kernel, step, &ruleset, &mut done).await;
-            if outcome.is_err() {
-                break;
-            }
-        }
-        let has_rules = outcome.is_ok();
-        // The routing lock works without the nftables tables, so it is written even if writing them failed.
-        let locked = self.firewall.lock_routing(&*self.kernel, &ruleset).await;
-        if locked == Ok(true) && intact {
-            self.reports.firewall.repaired(LOCK_CHANGED);
-        }
-        outcome = outcome.and(locked.map(drop));
-        // Update the engines even if a firewall step failed, so that they stop trusting a revoked peer.
-        let (published, tproxy_ms) = published.unwrap_or_else(|| update_engines(self));
-        if self.awaits_tunnel_rules && tunnel_state != TunnelState::Off {
-            (self.awaits_tunnel_rules, compiled.forwarding.ip_tunnel) = (false, opens_tunnel);
-            publish(&self.settings.forwarding, &compiled.forwarding);
-        }
-        // Drift that was known before the pass is reported by the caller.
-        let trusted = before.as_ref().filter(|_| intact && self.failures_in_a_row == 0);
-        if trusted.is_some_and(|before| done.repaired_policy_of(before)) {
-            self.close_gap(POLICY_CHANGED).await;
-        }
-        if done.transactions > 0 {
-            self.overwrote_at = trusted.map(|_| Instant::now());
-        }
-        let applied = &self.firewall.applied().unwrap_or(&last).exceptions;
-        self.has_stale_bindings |=
-            self.exceptions.send_if_modified(|known| std::mem::replace(known, applied.clone()) != *known);
-        if ruleset.exceptions.failed.is_empty() || desired.uplinks.is_empty() {
-            outcome = outcome.and(self.kernel.set_direct_line(None).await);
-        }
-        outcome = outcome.and(self.kernel.route_aliases(ruleset.tunnel.is_some()).await);
-        self.has_stale_bindings |= before.is_none() || self.changes_datagrams(&compiled);
-        let changed = !is_same || !done.policy.is_empty();
-        self.report(&compiled, published, &done, changed && outcome.is_ok(), started);
-        let firewall = inspected.and(outcome).map_err(|e| e.to_string());
-        self.report_tunnel(&compiled, &tunnel, started);
-        let succeeded = firewall.is_ok() && network.is_ok();
-        let tproxy = if let EngineState::Failed(reason) = engines { Err(reason.clone()) } else { Ok(()) };
-        let device = if let TunnelState::Failed(reason) = tunnel_state { Err(reason) } else { Ok(()) };
-        let outcomes = [network, firewall, tproxy, tunnel.map(drop).and(device)];
-        let outcomes = outcomes.each_ref().map(|outcome| outcome.as_ref().copied().map_err(String::as_str));
-        let firewall_ms = self.took_ms(started).saturating_sub(network_ms + tproxy_ms + iptun_ms);
-        self.finish([network_ms, firewall_ms, tproxy_ms, iptun_ms], Some(&compiled), outcomes, intact);
-        Outcome { applied: has_rules.then_some(desired), succeeded }
-    }
 
-    /// Returns whether `compiled` captures different non-TCP traffic than the rules of the last pass.
-    fn changes_datagrams(&self, compiled: &Compiled) -> bool {
-        let (old, new) = (self.settings.status.borrow().ruleset.clone(), &compiled.ruleset);
-        (&old.captures, &old.tunnel, &old.own_networks) != (&new.captures, &new.tunnel, &new.own_networks)
+        let Some(new) = self.firewall.applied() else { return };
+        self.guests.follow(&self.observed, new);
+        if !before.is_some_and(|old| captures_same_datagrams(old, new)) {
+            self.has_stale_bindings = true;
+            self.exceptions.send_if_modified(|known| std::mem::replace(known, new.exceptions.clone()) != *known);
+        }
     }
 
     /// Reconciles only the service interfaces after a link change, and returns whether that succeeded.
     pub(super) async fn check_links(&mut self) -> bool {
         let started = self.clock.mono();
-        let Some(desired) = self.settled.clone() else { return true };
+        let desired = self.observed.desired.clone();
         let outcome = self.work_on_interfaces(&desired).await;
         let (at, took_ms) = (self.clock.unix(), self.took_ms(started));
         self.reports.network.passed(outcome.as_ref().copied().map_err(String::as_str), at, took_ms);
@@ -258,112 +274,12 @@ impl<S: Source> Reconcile<S> {
         });
         worked.failure.map_or(Ok(()), Err)
     }
-
-    fn took_ms(&self, started: Mono) -> u64 {
-        u64::try_from(self.clock.mono().saturating_since(started).as_millis()).unwrap_or(u64::MAX)
-    }
-
-    fn report(
-        &mut self,
-        compiled: &Compiled,
-        published: Option<Published>,
-        done: &Applied,
-        firewall_changed: bool,
-        started: Mono,
-    ) {
-        let took = self.clock.mono().saturating_since(started).as_millis();
-        let revision = compiled.forwarding.revision;
-        if let Some(Published { added, changed, removed }) = published {
-            let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
-            self.reports.tproxy.info(&format!(
-                "applied engine and shaper config: {services} services (+{added} ~{changed} -{removed}), {peers} peers, \
-                 in {took} ms, revision {revision}"
-            ));
-        }
-        let text = format!(
-            "applied {} capture routes, {} excluded peer ports, policy +{} -{} at priority {}, {} transactions, in {took} \
-             ms, revision {revision}",
-            compiled.ruleset.captures.len(),
-            compiled.ruleset.peers.len(),
-            done.policy.added.len(),
-            done.policy.deleted.len(),
-            compiled.ruleset.place,
-            done.transactions,
-        );
-        if firewall_changed {
-            self.reports.firewall.info(&text);
-        } else {
-            self.reports.firewall.debug(&text);
-        }
-        self.reports.firewall.skipped(skipped_by(compiled, Reconciler::Firewall));
-        self.reports.tproxy.skipped(skipped_by(compiled, Reconciler::Tproxy));
-    }
-
-    fn report_tunnel(&mut self, compiled: &Compiled, change: &Result<TunnelChange, String>, started: Mono) {
-        let report = &mut self.reports.iptun;
-        report.skipped(skipped_by(compiled, Reconciler::Iptun));
-        report.degraded(messages(compiled, |_, skipped| skipped.reason == PEER_UNREACHABLE));
-        let Ok(change @ (TunnelChange::Applied | TunnelChange::Repaired)) = change else { return };
-        if *change == TunnelChange::Repaired {
-            report.repaired("the IP tunnel's device was deleted");
-        }
-        let took = self.clock.mono().saturating_since(started).as_millis();
-        let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
-        let revision = compiled.forwarding.revision;
-        let device_text = match &compiled.ruleset.tunnel {
-            Some(tunnel) => format!("via {}", tunnel.device),
-            None => "without a device".to_owned(),
-        };
-        report.info(&format!(
-            "applied tunnel config: {services} services, {peers} peers, {device_text}, in {took} ms, revision {revision}"
-        ));
-    }
-
-    /// Records and publishes the result of a reconciler pass. `took_ms` and `outcomes` are those of the `network`,
-    /// `firewall`, `tproxy` and `iptun` reconcilers, in that order.
-    fn finish(
-        &mut self,
-        took_ms: [u64; 4],
-        compiled: Option<&Compiled>,
-        outcomes: [Result<(), &str>; 4],
-        intact: bool,
-    ) {
-        let at = self.clock.unix();
-        for ((report, outcome), took_ms) in self.reports.all().into_iter().zip(outcomes).zip(took_ms) {
-            report.passed(outcome, at, took_ms);
-        }
-        let [network, firewall, ..] = outcomes;
-        let (mask, marks) = (self.settings.mask, &self.marks);
-        let applied = self.firewall.applied().map(tcp_entry::effect_of);
-        self.publish(|status| {
-            if let Some(applied) = applied.filter(|applied| *applied != *status.ruleset) {
-                status.ruleset = Arc::new(applied);
-            }
-            let Some(compiled) = compiled else { return };
-            set_conditions(status, compiled, firewall, intact, at);
-            status.fwmarks =
-                compiled.outgoing.iter().filter_map(|id| Some((*id, mask.service(marks.of(*id)?)))).collect();
-            let carried = compiled.forwarding.services.iter().filter(|(id, _)| compiled.outgoing.contains(id));
-            status.targets = carried.map(|(id, service)| (*id, service.target)).collect();
-            if firewall.is_ok() && network.is_ok() {
-                status.applied_revision = compiled.forwarding.revision;
-            }
-        });
-    }
 }
 
-fn without_engines(compiled: &mut Compiled, reason: &str) {
-    for id in compiled.versions.keys() {
-        let skipped = || Skipped::failed("ENGINE_UNAVAILABLE", reason);
-        compiled.skipped.entry((*id, Reconciler::Tproxy)).or_insert_with(skipped);
-    }
-}
-
-fn skipped_by(compiled: &Compiled, reconciler: Reconciler) -> BTreeMap<String, String> {
-    messages(compiled, |by, skipped| by == reconciler && skipped.reason != PEER_UNREACHABLE)
-}
-
-fn messages(compiled: &Compiled, is_wanted: impl Fn(Reconciler, &Skipped) -> bool) -> BTreeMap<String, String> {
-    let of = compiled.skipped.iter().filter(|((_, by), skipped)| is_wanted(*by, skipped));
-    of.map(|((id, _), skipped)| (format!("service {id}"), skipped.message.clone())).collect()
+fn captures_same_datagrams(old: &Ruleset, new: &Ruleset) -> bool {
+    old.captures == new.captures
+        && old.tunnel == new.tunnel
+        && old.entry == new.entry
+        && old.own_networks == new.own_networks
+        && old.exceptions == new.exceptions
 }

@@ -87,7 +87,14 @@ async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_th
         })
         .await;
     let base = Ruleset { captures: vec![], ..compiled(&suspended).ruleset };
-    assert_eq!(running.kernel.tables(), Some(Ruleset { has_labels: true, ..base }.program().to_vec()));
+    assert_eq!(
+        running.kernel.tables(),
+        Some(
+            Ruleset { has_labels: true, highest_mark: running.status.borrow().ruleset.highest_mark, ..base }
+                .program()
+                .to_vec()
+        )
+    );
     assert_ne!(running.kernel.tables(), full);
     assert!(running.forwarding.borrow().services.is_empty());
     let (status, reason, _) = running.reason(10, Reconciler::Tproxy).unwrap();

@@ -5,6 +5,7 @@
 
 mod exceptions;
 mod exclusions;
+mod leaks;
 mod license;
 mod neighbours;
 mod network;
@@ -381,8 +382,14 @@ impl Running {
         self.wait("in sync", |s| s.applied_revision == revision && is_ready(&s.firewall)).await;
         let ruleset = compiled(with).ruleset;
         let owned = self.kernel.read_owned().await.unwrap();
-        assert_eq!(owned.tables, Some(self.kernel.fingerprint(&ruleset)));
+        assert_eq!(owned.tables, Some(self.fingerprint(&ruleset)));
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
+    }
+
+    /// Returns the fingerprint of compiled routes on this host, whose rules also keep the marks of removed services.
+    fn fingerprint(&self, compiled: &Ruleset) -> arctic_host::kernel::Fingerprint {
+        let highest_mark = self.status.borrow().ruleset.highest_mark;
+        self.kernel.fingerprint(&Ruleset { has_labels: true, highest_mark, ..compiled.clone() })
     }
 
     fn set(&self, desired: &Desired) {
@@ -455,7 +462,7 @@ async fn routes_exist_before_rules_and_rules_before_captures() {
 
 // accepts: 001-71, 001-80
 #[tokio::test(start_paused = true)]
-async fn a_resync_without_change_writes_only_the_two_tables() {
+async fn a_resync_only_compares_the_tables_and_new_engines_rewrite_them() {
     let first = at_revision(1, vec![]);
     let mut running = Running::start(first.clone(), Duration::from_millis(40), true);
     running.in_sync(&first).await;
@@ -463,7 +470,11 @@ async fn a_resync_without_change_writes_only_the_two_tables() {
     let passes = running.status.borrow().firewall.passes;
     running.wait("three passes", |s| s.firewall.passes >= passes + 3).await;
     let operations = running.kernel.take_operations();
-    assert!(operations.len() >= 3 && operations.iter().all(|o| *o == Operation::ReplaceTables), "{operations:?}");
+    assert!(operations.iter().all(|o| *o == Operation::FeedLiveness), "{operations:?}");
+
+    running.engines.send_replace(EngineState::Ready(listening()));
+    running.wait("another pass", |s| s.firewall.passes > passes + 3).await;
+    assert!(running.kernel.take_operations().contains(&Operation::ReplaceTables));
 }
 
 #[tokio::test(start_paused = true)]
@@ -532,7 +543,7 @@ async fn drift_is_repaired_and_counted() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn resync_repairs_a_missed_change_and_liveness_refresh_restores_lost_tables() {
+async fn resync_repairs_a_missed_change_and_lost_tables_are_restored() {
     let first = at_revision(1, vec![outgoing(10, "10.1.0.0/16")]);
     let mut running = Running::start(first.clone(), Duration::from_millis(200), true);
     running.in_sync(&first).await;
@@ -553,7 +564,7 @@ async fn only_base_tables_are_installed_until_the_engines_start() {
     running.wait("the failure", |s| s.tproxy.failure.as_deref() == Some("port 61000/tcp is taken")).await;
     let no_listener = compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).ruleset;
     let owned = running.kernel.read_owned().await.unwrap();
-    assert_eq!(owned.tables, Some(running.kernel.fingerprint(&no_listener)));
+    assert_eq!(owned.tables, Some(running.fingerprint(&no_listener)));
     assert!(owned.policy.is_empty(), "nothing is marked, so no policy routing is needed");
     for reconciler in [Reconciler::Firewall, Reconciler::Tproxy] {
         let (status, reason, _) = running.reason(10, reconciler).unwrap();
@@ -599,15 +610,10 @@ async fn a_family_without_a_listener_needs_no_policy() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn liveness_is_refreshed_only_while_something_is_captured() {
+async fn liveness_is_refreshed_even_without_routes() {
     let first = at_revision(1, vec![]);
     let mut running = Running::new(first.clone());
     running.in_sync(&first).await;
-    sleep(Duration::from_millis(100)).await;
-    assert!(!running.kernel.take_operations().contains(&Operation::FeedLiveness));
-    let second = at_revision(2, vec![outgoing(10, "10.1.0.0/16")]);
-    running.set(&second);
-    running.in_sync(&second).await;
     running.kernel.expire_liveness();
     timeout(Duration::from_secs(5), async {
         while !running.kernel.alive() {

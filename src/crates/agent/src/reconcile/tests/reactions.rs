@@ -48,8 +48,11 @@ async fn edits_of_tables_and_policy_are_repaired_at_once() {
     let edits: [fn(&FakeKernel); 3] =
         [FakeKernel::foreign_edit, FakeKernel::foreign_flush, FakeKernel::foreign_policy_flush];
     for (repairs, edit) in (1..).zip(edits) {
+        let intact = running.kernel.read_owned().await;
         edit(&running.kernel);
-        assert_within(AT_ONCE, &mut running, "the repair", |s| s.firewall.drift_repairs == repairs).await;
+        sleep(AT_ONCE).await;
+        assert_eq!(running.kernel.read_owned().await, intact);
+        running.wait("the report", |s| s.firewall.drift_repairs == repairs).await;
     }
 }
 
@@ -61,7 +64,7 @@ async fn our_policy_rules_move_ahead_of_a_new_foreign_rule_at_once() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silently_deleted_tables_are_restored_at_the_next_liveness_refresh() {
+async fn tables_that_vanish_during_a_liveness_refresh_are_restored() {
     let mut running = settled(at_revision(1, vec![outgoing(10, "10.1.0.0/16")])).await;
     running.kernel.push_fault(Fault::Vanished);
     assert_within(LIVENESS_REFRESH + AT_ONCE, &mut running, "the repair", |s| s.firewall.drift_repairs == 1).await;

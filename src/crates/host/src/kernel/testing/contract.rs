@@ -18,8 +18,9 @@ pub async fn run(kernel: &dyn Kernel) {
     an_applied_ruleset_reads_back_unchanged(kernel).await;
     applying_is_idempotent(kernel).await;
     removing_is_idempotent(kernel).await;
-    liveness_needs_the_tables(kernel).await;
+    a_renewal_leaves_the_tables_unchanged(kernel).await;
     policy_is_set_exactly(kernel).await;
+    the_routing_lock_reports_changes_and_goes_with_the_tables(kernel).await;
     own_writes_cause_no_notifications(kernel).await;
     the_host_has_a_loopback(kernel).await;
     own_rules_are_not_reported_as_foreign(kernel).await;
@@ -217,6 +218,16 @@ async fn applying_is_idempotent(kernel: &dyn Kernel) {
     clear(kernel).await;
 }
 
+async fn the_routing_lock_reports_changes_and_goes_with_the_tables(kernel: &dyn Kernel) {
+    let guards = sample_rulesets()[5].captures[1..2].to_vec();
+    let lock = crate::kernel::RoutingLock::needed_by(&Ruleset { guards, ..Ruleset::default() }, &BTreeSet::new());
+    for _ in 0..2 {
+        assert_eq!(kernel.set_routing_lock(&lock).await, Ok(true));
+        assert_eq!(kernel.set_routing_lock(&lock).await, Ok(false));
+        clear(kernel).await;
+    }
+}
+
 async fn removing_is_idempotent(kernel: &dyn Kernel) {
     kernel.replace_tables(&Ruleset::default()).await.expect("the base state is accepted");
     for _ in 0..2 {
@@ -225,8 +236,7 @@ async fn removing_is_idempotent(kernel: &dyn Kernel) {
     }
 }
 
-async fn liveness_needs_the_tables(kernel: &dyn Kernel) {
-    assert!(kernel.feed_liveness().await.expect_err("there are no tables").is_missing());
+async fn a_renewal_leaves_the_tables_unchanged(kernel: &dyn Kernel) {
     let ruleset = sample_rulesets().remove(2);
     kernel.replace_tables(&ruleset).await.expect("the ruleset is accepted");
     for _ in 0..3 {

@@ -41,9 +41,12 @@ impl RoutingWatch {
     ) -> Result<HostRouting, KernelError> {
         lock(&self.towards).retain(|member, _| members.contains(member));
         let mut routes = self.routes().await?;
-        routes.retain(|route| !attached.contains(&route.network));
-        let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
-        let new_routes = routes.iter().filter(|route| !first.contains(route)).cloned().collect();
+        // A host may have hundreds of thousands of routes, and the data plane must not wait for them.
+        let new_routes = crate::store::allowed_to_block(|| {
+            routes.retain(|route| !attached.contains(&route.network));
+            let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
+            routes.iter().filter(|route| !first.contains(route)).cloned().collect()
+        });
         let proven = self.proven.borrow().clone();
         // Ignore administrators' addresses. A member that connects through an administrator's relay or service arrives from one.
         let borrowed: BTreeSet<IpAddr> =

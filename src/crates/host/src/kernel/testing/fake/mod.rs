@@ -1,5 +1,7 @@
 //! An in-memory kernel with the same methods and semantics as the real one, and with injectable faults.
 
+mod controls;
+
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
     Action, Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver,
@@ -87,6 +89,8 @@ struct State {
     one_mac: bool,
     settings: BTreeSet<HostSetting>,
     ports_opened: u32,
+    /// How long a reading of the other programs' policy rules takes.
+    read_delay: std::time::Duration,
 }
 
 /// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the nftables element that
@@ -236,9 +240,10 @@ impl FakeKernel {
         self.announce();
     }
 
-    /// Simulates another program deleting Arctic's policy rules and routes.
+    /// Simulates another program deleting Arctic's policy rules and routes, including the routing lock.
     pub fn foreign_policy_flush(&self) {
         self.state().policy.clear();
+        self.state().routing_lock = RoutingLock::default();
         self.announce();
     }
 
@@ -407,10 +412,7 @@ impl Kernel for FakeKernel {
             let attempted = "feeding the liveness element";
             self.fault(attempted)?;
             let mut state = self.state();
-            if state.tables.is_none() {
-                return Err(KernelError::from_errno(attempted, MISSING));
-            }
-            state.alive = true;
+            state.alive = state.tables.is_some();
             state.operations.push(Operation::FeedLiveness);
             Ok(())
         })
@@ -540,7 +542,13 @@ impl Kernel for FakeKernel {
 
     fn read_neighbours(&self) -> BoxFuture<'_, Result<Neighbours, KernelError>> {
         let neighbours = self.state().neighbours.clone();
-        Box::pin(async move { Ok(neighbours) })
+        let delay = self.state().read_delay;
+        Box::pin(async move {
+            if !delay.is_zero() {
+                tokio::time::sleep(delay).await;
+            }
+            Ok(neighbours)
+        })
     }
 
     fn read_host(&self) -> BoxFuture<'_, Result<HostFacts, KernelError>> {
