@@ -50,7 +50,7 @@
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
-//! | How does the host's firewall judge captured TCP? | `kernel/ruleset/forward.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
+//! | How does the host's firewall judge captured TCP? | `kernel/ruleset/tcp_arriving.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does a target peer's firewall judge TCP? | `firewall` of `arctic-dataplane` writes a probe to the TUN device, and `kernel/ruleset/delivery.rs` reports it. |
 //! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/diagnostics/probe` sends the probe of `test`. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |

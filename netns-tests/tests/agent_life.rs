@@ -117,7 +117,7 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
     let host = lab.host("london").unwrap();
     let agent = Agent::start(&host, AgentSettings::new(lab.scratch(), "london")).unwrap();
     let found = wait_for_table(&host, "chain prerouting").unwrap();
-    for text in ["hook prerouting priority 200", "hook output priority 200", "chain input", "fib daddr type"] {
+    for text in ["hook prerouting", "hook postrouting", "ct state", "fib daddr type"] {
         assert!(found.contains(text), "{text}: {found}");
     }
     assert!(!tables(&host).contains("tproxy"), "the tables contain only base chains and exclusions");
@@ -386,7 +386,7 @@ fn traffic_of_a_killed_agent_falls_back_and_a_restart_rebuilds_everything() {
             Ok(())
         });
     }
-    sites.london.sh("nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n 's/.*tproxy ip to.*handle //p')").unwrap();
+    sites.london.sh("nft delete rule inet arctic to_listener handle $(nft -a list chain inet arctic to_listener | sed -n 's/.*tproxy ip to.*handle //p')").unwrap();
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
     wait_until_seen_from(&sites.client, SERVER, topology::TOKYO_LAN);
     flows(&sites);

@@ -11,6 +11,10 @@ fn repairs(agent: &Agent) -> usize {
     agent.log().unwrap().lines().filter(|l| l.contains("\"event\":\"drift.repaired\"")).count()
 }
 
+/// Sorts the sets and chains of a listing, because nft lists one that was restored after the others.
+const IN_ORDER_OF_NAMES: &str =
+    r"awk '/^table/ { table = $3 } /^\t[a-z]/ { name = $2 } /^\t/ { print table, name, $0 }' | sort --stable -k1,2";
+
 /// Returns the host's nftables rules, policy routing and sysctls, without timers, interface indices and link-local
 /// addresses, which change by themselves.
 fn state(host: &Host, interface: &str) -> String {
@@ -19,7 +23,7 @@ fn state(host: &Host, interface: &str) -> String {
     let links = format!("ip -o -d link show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //; s/qdisc.*group/group/'");
     host.sh(&format!(
         "nft -s list ruleset | sed 's/ expires [0-9a-z]*//; /set vouched/,/^\t}}/{{/ [.] 0x/d}}; /set judged/,/^\t}}/{{/ [.] [0-9]/d}}' |
-           sed '/map clients/,/^\t}}/{{/ : [0-9a-f]*[.:]/d}}'
+           sed '/map clients/,/^\t}}/{{/ : [0-9a-f]*[.:]/d}}' | {IN_ORDER_OF_NAMES}
          for family in -4 -6; do ip $family rule | sort; for table in 610 611; do ip $family route show table $table; done; done
          {settings} {links}; ip -o address show dev {interface} 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80
          ip -o address show dev arctic-tun0 2>/dev/null | sed 's/^[0-9]*: //' | grep -v fe80; true"
@@ -30,20 +34,20 @@ fn state(host: &Host, interface: &str) -> String {
 /// Commands that damage the agent's kernel state.
 const EDITS: [&str; 18] = [
     // Delete single rules, found by their text.
-    "nft delete rule inet arctic output handle $(nft -a list chain inet arctic output | sed -n '/daddr 10.71.2.0/s/.*handle //p')",
-    "nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n '/tproxy ip6 to/s/.*handle //p' | head -1)",
+    "nft delete rule inet arctic routes_output handle $(nft -a list chain inet arctic routes_output | sed -n '/daddr 10.71.2.0/s/.*handle //p')",
+    "nft delete rule inet arctic to_listener handle $(nft -a list chain inet arctic to_listener | sed -n '/tproxy ip6 to/s/.*handle //p' | head -1)",
     "nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n '/not TCP/s/.*handle //p')",
     "nft delete rule inet arctic_iptun postrouting handle $(nft -a list chain inet arctic_iptun postrouting | sed -n '/masquerade/s/.*handle //p' | head -1)",
     // Add foreign rules, chains, sets and elements.
     "nft insert rule inet arctic prerouting accept",
     "nft add chain inet arctic more",
     "nft add set inet arctic_iptun more '{ type ipv4_addr; }'",
-    "nft add element inet arctic peers4 '{ 192.0.2.1 . 6 . 80 }'",
+    "nft add element inet arctic marks '{ 7 }'",
     // Flush, change or delete whole sets, chains and tables.
     "nft flush set inet arctic not_forwarded",
-    "nft flush set inet arctic_iptun dhcp",
+    "nft flush set inet arctic_iptun routed_to6",
     "nft chain inet arctic output '{ policy drop; }'",
-    "nft flush chain inet arctic input && nft delete chain inet arctic input",
+    "nft flush chain inet arctic postrouting && nft delete chain inet arctic postrouting",
     "nft delete table inet arctic_iptun",
     "nft flush ruleset",
     // Change the IPv4 and IPv6 policy rules and routes.

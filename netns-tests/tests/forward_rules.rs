@@ -149,7 +149,7 @@ fn clients_on_a_bridge_are_judged_and_carried_with_and_without_br_netfilter() {
             .sh(&format!("sysctl -ew net.bridge.bridge-nf-call-iptables={on} net.bridge.bridge-nf-call-ip6tables={on}"))
             .unwrap();
         eventually("the rules follow the setting", DEADLINE, || {
-            nft(&world, "list table inet arctic_iptun").matches("br_netfilter").count() == 2 * usize::from(on)
+            nft(&world, "list table inet arctic").matches("br_netfilter").count() == 2 * usize::from(on)
         });
         world.wait_until_carried(DEADLINE);
         for syn_cookies in [2, 1] {
@@ -428,8 +428,7 @@ fn an_open_connection_outlasts_the_loss_of_the_device_and_of_its_route() {
     require!(PRODUCT);
     let world = guarded("outlasting");
     let (london, open) = (&world.sites.london, long_open(&world.sites.client));
-    let judged =
-        || ["judged4", "judged6"].map(|set| nft(&world, &format!("list set inet arctic_iptun {set}"))).concat();
+    let judged = || ["judged4", "judged6"].map(|set| nft(&world, &format!("list set inet arctic {set}"))).concat();
     let assert_open = || {
         eventually("the verdicts have expired", DEADLINE, || !judged().contains("expires"));
         open.iter().for_each(|stream| echo(stream).unwrap());

@@ -205,7 +205,7 @@ fn the_tunnel_port_is_open_from_the_start_and_the_reconciler_logs_its_changes() 
         world.seen_from(SERVER, SHORT).is_ok_and(|ip| ip == CLIENT) && {
             let table = |host: &Host| host.sh("nft list table inet arctic_iptun").unwrap();
             let is_gone = !table(&world.sites.tokyo).contains("masquerade");
-            is_gone && !table(&world.sites.london).contains("mark set")
+            is_gone && !table(&world.sites.london).contains("10.71.2.0/24")
         }
     });
     let World { cluster: Cluster { tokyo: agent, london: _london, .. }, sites, .. } = world;

@@ -176,7 +176,9 @@ fn no_packet_without_a_socket_reaches_the_socket_expression_of_an_output_chain()
         sh("test -z \"$(nft list tables)\"");
         kernel.replace_tables(&contract::sample_rulesets()[5]).await.expect("the ruleset is accepted");
         for table in ["arctic", "arctic_iptun"] {
-            let rules = format!("nft list chain inet {table} output | grep -E 'socket (mark|transparent)'");
+            let rules = format!(
+                "nft list table inet {table} | sed -n '/chain .*\\(output\\|answers\\)/,/^$/p' | grep -E 'socket (mark|transparent)'"
+            );
             sh(&format!("{rules} && ! {rules} | grep -v 'skuid != [0-9]* socket'"));
         }
     });

@@ -265,7 +265,7 @@ fn is_suspended(world: &World) {
     world.clock.resume().unwrap();
     eventually("the license is suspended", DEADLINE, || world.state() == "suspended");
     let rules = || world.sites.london.sh("nft list ruleset").unwrap();
-    eventually("no rule captures traffic", DEADLINE, || !rules().contains("tproxy"));
+    eventually("no rule captures traffic", DEADLINE, || !rules().contains("svc_"));
     assert!(!rules().contains(SERVER_NET), "{}", rules());
     assert_eq!(world.seen_from(), CLIENT, "plain routing");
     let cut = flow.read(&mut [0]);

@@ -46,6 +46,7 @@ mod harness;
 mod history;
 mod https;
 mod images;
+mod installed_rules;
 mod iptun;
 mod kcp;
 mod kernel_contract;

@@ -511,7 +511,7 @@ fn datagrams_stay_captured_while_the_host_has_only_a_device_that_is_not_ready() 
     let mut has_captured_only_tcp = false;
     wait("the agent has a new device", DEADLINE, || {
         socket.send_to(b"secret", at(SERVER, DNS))?;
-        has_captured_only_tcp |= london.sh("nft list table inet arctic_iptun")?.contains("capture only TCP");
+        has_captured_only_tcp |= !london.sh("nft list table inet arctic_iptun")?.contains("svc_");
         london.ip("link show arctic-tun0").map(drop)
     });
     world.wait_until_carried(DEADLINE);

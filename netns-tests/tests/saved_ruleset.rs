@@ -8,6 +8,7 @@ use arctic::os::LinuxKernel;
 use arctic_host::kernel::{
     Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
     testing::contract::{on_sample_host, sample_rulesets},
+    testing::gateways::{failing_closed, source},
 };
 use std::collections::BTreeSet;
 
@@ -26,8 +27,14 @@ fn samples() -> Vec<Ruleset> {
 
     let delivery = Some(DeliverySupport { can_log: true, can_rewrite: true });
     let proxied = |ruleset| {
-        let mut proxied =
-            Ruleset { has_tftp_helper: true, has_labels: true, can_count: true, delivery, ..on_sample_host(ruleset) };
+        let mut proxied = Ruleset {
+            has_tftp_helper: true,
+            has_labels: true,
+            can_count: true,
+            is_target: true,
+            delivery,
+            ..on_sample_host(ruleset)
+        };
         proxied.exceptions.defaults.insert((service, 3));
         let by_port =
             Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
@@ -38,12 +45,13 @@ fn samples() -> Vec<Ruleset> {
     let as_packets = |ruleset| Ruleset {
         entry: TcpEntry::Input,
         tcp_as_packets: [service].into(),
-        has_had_tcp_packets: true,
         has_flowtable: true,
         ..proxied(ruleset)
     };
     let only_tcp = Ruleset { entry: TcpEntry::ForwardOnlyTcp, ..proxied(with_ports.clone()) };
-    let mut samples = vec![only_tcp];
+    let without_labels = Ruleset { has_labels: false, ..proxied(with_ports.clone()) };
+    let several_networks = failing_closed(source(&["10.2.0.0/24", "10.4.0.0/16", "fd02::/64", "fd04::/48"]));
+    let mut samples = vec![only_tcp, without_labels, several_networks];
     for ruleset in [1, 3, 10, 11].map(|n| rulesets[n].clone()).into_iter().chain([with_ports]) {
         samples.extend([proxied(ruleset.clone()), as_packets(ruleset)]);
     }
@@ -94,7 +102,7 @@ fn the_samples_have_every_kind_of_condition_and_action() {
         rule.matches
             .iter()
             .map(|m| ("Match", format!("{m:?}")))
-            .chain([("Action", format!("{:?}", rule.action))])
+            .chain(rule.actions().iter().chain([&rule.action]).map(|action| ("Action", format!("{action:?}"))))
             .collect::<Vec<_>>()
     });
     let name = |text: &str| text.split(|c: char| !c.is_alphanumeric()).next().unwrap().to_owned();

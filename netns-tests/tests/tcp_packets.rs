@@ -363,11 +363,10 @@ fn a_connection_does_not_go_on_in_clear_after_the_last_route_of_its_host() {
     cli.ok(&["services", "delete", SERVICE, "--yes", "--wait"]).unwrap();
     eventually("the route is gone", DEADLINE, || !sites.branch.routes(1).unwrap());
     let segments = format!("tcp dport {ECHO_PORT} tcp flags & psh != 0");
-    count(gateway, "arrived", "prerouting", &segments);
     let chain = format!("chain c {{ type filter hook postrouting priority 10; {segments} counter; }}");
     gateway.sh(&format!("nft 'table inet left {{ {chain}; }}'")).unwrap();
     stream.write_all(b"secret").unwrap();
-    eventually("the client has retransmitted", DEADLINE, || counted(gateway, "arrived") > 1);
+    assert_eq!(stream.read(&mut [0]).unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
     assert_eq!(counted(gateway, "left"), 0);
 }
 

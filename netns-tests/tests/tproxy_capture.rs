@@ -431,6 +431,26 @@ fn traffic_with_foreign_fwmarks_is_not_captured() {
     }
 }
 
+/// The rulesets of this file are those for a kernel without conntrack labels.
+#[test]
+fn without_labels_connections_stay_captured_while_a_firewall_overwrites_their_marks() {
+    let lab = Lab::new();
+    lab.apply(&["10.2.0.0/24", "fd02::/64"]);
+    assert!(!lab.router.sh("nft list ruleset").contains("ct label"));
+
+    let mut flows = vec![];
+    for hook in ["prerouting", "input", "output", "postrouting"] {
+        let chain = format!("type filter hook {hook} priority 300; meta mark set 0x10; ct mark set 0x10");
+        lab.router.sh(&format!("nft 'table inet others {{ chain {hook} {{ {chain}; }}; }}'"));
+        lab.feed_liveness();
+
+        for ip in SERVER {
+            flows.push((lab.client.run(move || connect(at(ip, PORT), None, DEADLINE)).expect("connected"), "captured"));
+        }
+        assert_still_served(&mut flows, hook);
+    }
+}
+
 #[test]
 fn untracked_traffic_is_not_captured() {
     let lab = Lab::new();
@@ -498,7 +518,7 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
     };
     let edits = [
         "nft flush chain inet arctic prerouting",
-        "nft delete chain inet arctic input",
+        "nft delete chain inet arctic postrouting",
         "nft add rule inet arctic_iptun output accept",
     ];
     for edit in edits {

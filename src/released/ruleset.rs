@@ -68,7 +68,7 @@ impl Ruleset {
     }
     #[inline]
     pub fn program_in(&self, entry: TcpEntry, shape: Shape) -> [Table; 2] {
-        own::Ruleset { entry, ..self.own() }.program_shaped(shape)
+        own::Ruleset { entry, ..self.own() }.program_in(shape)
     }
     #[inline]
     pub fn adapted(&self, _adaptation: &Adaptation) -> [Table; 2] {

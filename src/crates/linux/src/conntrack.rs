@@ -4,7 +4,7 @@ use super::netlink::{
     Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, Netlink, Writer, attribute,
 };
 use arctic_core::wire::ip;
-use arctic_host::kernel::{FlowFilter, KernelError, MarkMask, NewMark, OpenFlow, PACKETS_LABEL, TrackedFlow};
+use arctic_host::kernel::{FlowFilter, KernelError, Label, MarkMask, NewMark, OpenFlow, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::net::{IpAddr, SocketAddr};
 
@@ -69,14 +69,15 @@ pub struct Entry {
 /// Returns the selected entries of all protocols other than TCP, and of TCP that is carried as packets.
 pub fn list_packet_flows(mask: Option<MarkMask>, is_selected: fn(&Entry) -> bool) -> Result<Vec<Entry>, KernelError> {
     let selected = |message: &Message| {
-        parse_entry(message, mask).filter(|e| (e.protocol != ip::TCP || has_packets_label(message)) && is_selected(e))
+        parse_entry(message, mask)
+            .filter(|e| (e.protocol != ip::TCP || has_label(message, Label::Packets)) && is_selected(e))
     };
     Ok(list(&open()?, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
 
-fn has_packets_label(message: &Message) -> bool {
+fn has_label(message: &Message, label: Label) -> bool {
     let labels = message.payload.get(HEADER_BYTES..).and_then(|entry| attribute(entry, LABELS));
-    labels.is_some_and(|labels| labels.iter().zip(PACKETS_LABEL).any(|(has, wanted)| has & wanted != 0))
+    labels.is_some_and(|labels| labels.iter().zip(label.bitmap()).any(|(has, wanted)| has & wanted != 0))
 }
 
 /// Deletes an entry, unless it has expired.
@@ -149,11 +150,12 @@ fn parse_from_client(message: &Message) -> Option<OpenFlow> {
     })
 }
 
-/// Returns the selected entries, except those of closed TCP connections.
+/// Returns the selected entries, except those of closed TCP connections and those that the rules know as carried by their label.
 pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<Vec<OpenFlow>, KernelError> {
     let selected = |message: &Message| {
         let is_closed = tcp_info(message, TCP_STATE).is_some_and(|state| TCP_CLOSED.contains(&state));
-        parse_from_client(message).filter(|open| !is_closed && is_selected(&open.flow))
+        let is_carried = has_label(message, Label::Carried) && status(message) & STATUS_OFFLOADED == 0;
+        parse_from_client(message).filter(|open| !is_closed && !is_carried && is_selected(&open.flow))
     };
     Ok(list(netlink, |message| selected(message).is_some())?.iter().filter_map(selected).collect())
 }
@@ -246,7 +248,7 @@ impl MarkReader {
     pub fn lacks_packets_label(&mut self, server: SocketAddr, client: SocketAddr) -> Result<bool, KernelError> {
         match self.find(server, client) {
             Err(e) if e.is_missing() => Ok(false),
-            found => Ok(found?.iter().any(|entry| parse(entry).is_some() && !has_packets_label(entry))),
+            found => Ok(found?.iter().any(|entry| parse(entry).is_some() && !has_label(entry, Label::Packets))),
         }
     }
 

@@ -91,6 +91,7 @@ use tokio::sync::watch;
 pub struct LinuxKernel {
     sockets: Arc<Mutex<Sockets>>,
     sysctls: Arc<Mutex<sysctl::Sysctls>>,
+    liveness: Arc<Mutex<nft::Liveness>>,
     /// A separate socket for the host's routes. A large table takes seconds to read, and must not hold up the requests on
     /// `sockets`.
     host_routes: Arc<Mutex<Rtnl>>,
@@ -143,6 +144,7 @@ impl LinuxKernel {
         Ok(Self {
             sockets,
             sysctls: Arc::default(),
+            liveness: Arc::new(Mutex::new(nft::Liveness::open()?)),
             host_routes,
             foreign_rules: Arc::new(Mutex::new(Netlink::open(NETLINK_NETFILTER)?)),
             main_table,
@@ -189,22 +191,27 @@ fn failed(attempted: impl Into<String>, e: &io::Error) -> KernelError {
 impl Kernel for LinuxKernel {
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>> {
         let ruleset = ruleset.clone();
+        let liveness = self.liveness.clone();
         self.run("replacing the nftables tables", move |s| {
             s.lacks.retry_if_incomplete();
             s.delivery_support.retry_if_incomplete();
-            s.tables.replace(&s.netfilter, ruleset.program())
+            s.tables.replace(&s.netfilter, ruleset.program())?;
+            lock(&liveness).follow(s.tables.tables());
+            Ok(())
         })
     }
 
     fn feed_liveness(&self) -> BoxFuture<'_, Result<(), KernelError>> {
-        self.run("refreshing the agent's liveness element in nftables", |s| s.tables.feed_liveness(&s.netfilter))
+        run_with(self.liveness.clone(), nft::RENEWING, |liveness| liveness.renew())
     }
 
     fn remove_tables(&self) -> BoxFuture<'_, Result<(), KernelError>> {
         Box::pin(async {
             // Remove the routing lock first, because without the tables it would stop exempt traffic too.
             let unlocked = self.set_routing_lock(&RoutingLock::default()).await;
-            let removed = self.run("removing the nftables tables", |s| {
+            let liveness = self.liveness.clone();
+            let removed = self.run("removing the nftables tables", move |s| {
+                lock(&liveness).follow(None);
                 tun::remove_parked(&s.route);
                 s.tables.remove(&s.netfilter)
             });

@@ -47,9 +47,6 @@ impl FirewallObserver for LinuxKernel {
                 BuildHasherDefault::<DefaultHasher>::default().hash_one((changes, legacy_iptables::layouts()));
             let mut counts = Counts::new();
             for table in [TABLE_TCP, TABLE_TUNNEL] {
-                if nft::read_handle(&s.netfilter, table)? == 0 {
-                    continue;
-                }
                 for (name, packets) in nft::read_counters(&s.netfilter, table)? {
                     *counts.entry(name).or_default() += packets;
                 }

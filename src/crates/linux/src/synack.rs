@@ -4,7 +4,7 @@
 
 use super::{netlink::Netlink, nflog, nft, sockets};
 use arctic_core::wire::ip::{self, ICMP, ICMP_V6, TCP, UDP, checksum};
-use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, Ruleset, VOUCHING_PRIORITY};
+use arctic_host::kernel::{ANSWERS_GROUP, MarkMask, VOUCHING_PRIORITY};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 use std::{
@@ -102,8 +102,7 @@ impl SynAckQueue {
     /// Opens the sockets that receive and forward intercepted SYN-ACKs, in the network namespace of the calling thread.
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
-        let handing_over = Ruleset { engine_answers: true, ..Ruleset::default() };
-        nft::check(&netlink, &handing_over.program()).map_err(io::Error::other)?;
+        nft::check_handing_over(&netlink).map_err(io::Error::other)?;
         nflog::bind(&netlink, ANSWERS_GROUP)?;
         Ok(Self {
             // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns

@@ -388,6 +388,8 @@ mod tests {
             bridged: Family::BOTH.into_iter().filter(|_| rng.below(3) == 0).collect(),
             lacks: Expression::ALL.into_iter().filter(|_| rng.below(12) == 0).collect(),
             engine_answers: listener(rng),
+            has_labels: listener(rng),
+            can_count: true,
             ..Ruleset::default()..Ruleset::default()
         }
     }
@@ -439,7 +441,7 @@ mod tests {
             connection_mark: Some(0),
             transparent_socket: false,
         };
-        classify(&ruleset.program_shaped(shape), &packet, host)
+        classify(&ruleset.program_in(shape), &packet, host)
     }
 
     proptest! {

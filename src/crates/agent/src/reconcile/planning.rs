@@ -161,8 +161,7 @@ fn describe_host(compiled: &mut Compiled, observed: &Observed, previous: &Previo
 
     let marks = ruleset.captures.iter().map(|capture| capture.mark);
     ruleset.highest_mark = marks.fold(previous.ruleset.map_or(0, |old| old.highest_mark), u32::max);
-    ruleset.has_had_tcp_packets =
-        previous.ruleset.is_some_and(|old| old.has_had_tcp_packets) || !ruleset.tcp_as_packets.is_empty();
+    ruleset.is_target = tcp_entry::is_target(compiled);
     if ruleset.tunnel.is_none() && compiled.forwarding.ip_tunnel {
         ruleset.lost_device = previous.tunnel.lost(None, &observed.tunnel);
     }

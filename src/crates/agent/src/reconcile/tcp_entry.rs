@@ -28,9 +28,13 @@ pub(super) fn device(host: &HostFacts, tunnel: &TunnelState, was_ready: bool) ->
     }
 }
 
+pub(super) fn is_target(compiled: &Compiled) -> bool {
+    compiled.forwarding.services.keys().any(|id| !compiled.outgoing.contains(id))
+}
+
 /// Returns whether this host is the target of a service, and its firewall judges what it delivers.
 pub(super) fn is_judging_target(compiled: &Compiled) -> bool {
-    compiled.forwarding.asks_firewall && compiled.forwarding.services.keys().any(|id| !compiled.outgoing.contains(id))
+    compiled.forwarding.asks_firewall && is_target(compiled)
 }
 
 /// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the tunnel carries no datagrams.

@@ -187,19 +187,15 @@ impl Exceptions {
         matching.all(|capture| capture.interface.is_none() && self.yields(capture, scope))
     }
 
-    /// Returns the routes that still capture the traffic of a socket that is bound to an interface. Returns `None` if no route
-    /// yields to the host's own routing, because such sockets then need no special rules.
-    pub(super) fn for_bound_sockets<'a>(&self, captures: &'a [Capture]) -> Option<Vec<&'a Capture>> {
-        let kept =
-            captures.iter().filter(|capture| capture.interface.is_none() && !self.yields(capture, Scope::Defaults));
-        (!self.defaults.is_empty()).then(|| kept.collect())
+    /// Returns whether a route yields to the host's own routing, which includes the sockets that are bound to an interface.
+    pub(super) fn yields_to_host(&self, capture: &Capture) -> bool {
+        self.yields(capture, Scope::Defaults)
     }
 }
 
 /// Compiles routes together with their exceptions, and with those for the host's own networks.
 pub(super) struct Routes<'a> {
     pub ruleset: &'a Ruleset,
-    pub exceptions: &'a Exceptions,
     /// The rules to apply last, to a packet that matches an exception or a local network and that no route has captured.
     pub last: Vec<Rule>,
 }
@@ -215,11 +211,12 @@ impl Routes<'_> {
         let captures = Vec::from_iter(captures);
         let own = OwnNetworks { networks: &self.ruleset.own_networks, last: self.last.clone() };
         let mut all = own.compile(prefix, captures.iter().copied(), take_of, shape);
-        if captures.is_empty() || self.exceptions.list.is_empty() {
+        if captures.is_empty() || self.ruleset.exceptions.list.is_empty() {
             return all;
         }
         let mut by_scope = BTreeMap::<_, Vec<_>>::new();
-        self.exceptions
+        self.ruleset
+            .exceptions
             .list
             .iter()
             .for_each(|exception| by_scope.entry(Scope::of(exception)).or_default().push(exception));
@@ -242,7 +239,7 @@ impl Routes<'_> {
             let kept = captures
                 .iter()
                 .copied()
-                .filter(|c| c.interface.is_none() && !self.exceptions.yields(c, scope) && may_match(c));
+                .filter(|c| c.interface.is_none() && !self.ruleset.exceptions.yields(c, scope) && may_match(c));
             let mut inner = own.compile(&format!("{name}_"), kept, take_of, shape);
             inner.rules.extend(self.last.iter().cloned());
             inner.rules.push(Rule::new([], Action::Accept, "leave an exception to plain routing"));

@@ -7,14 +7,12 @@
 //! (`testing/classify.rs`).
 
 mod captures;
-pub mod compat;
 mod exceptions;
 mod flows;
 mod host_routing;
 mod interface;
 mod lines;
 mod mark;
-mod midstream;
 mod neighbours;
 mod observation;
 mod own;
@@ -40,8 +38,8 @@ pub use routing_lock::{
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR, LOCAL_CLIENT_LABEL,
-    PACKETS_LABEL, PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR, PROBED_CLIENT_OFFSET,
+    REINJECTED_PRIORITY, RENEWING_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
@@ -55,7 +53,9 @@ pub use policy::{
     POLICY_LAST_RESORT, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting,
     PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
 };
-pub use program::{Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Match, Origin, Rule, Set, Table};
+pub use program::{
+    Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
+};
 pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
     Tunnel, VOUCHED_FOR, VOUCHING_PRIORITY,

@@ -7,6 +7,7 @@ use super::{
     captures::{Captured, Shape, Take, compile},
     program::{Action, Chain, Covers, Elements, Jump, Key, Match, Rule, Set},
 };
+use arctic_core::routing::overlap;
 use ipnet::IpNet;
 use std::{
     cmp::Reverse,
@@ -36,7 +37,8 @@ impl OwnNetworks<'_> {
         }
         // If one local network contains another, the smaller one decides.
         let mut by_length = BTreeMap::<_, Vec<IpNet>>::new();
-        for network in self.networks {
+        let is_covered = |own: &&IpNet| captures.iter().any(|c| c.dest.is_none_or(|dest| overlap(dest, **own)));
+        for network in self.networks.iter().filter(is_covered) {
             let family = Family::of(network.addr());
             by_length.entry((Reverse(network.prefix_len()), family)).or_default().push(*network);
         }

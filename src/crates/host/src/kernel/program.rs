@@ -1,8 +1,9 @@
 //! nftables tables, chains and rules as plain data, which `os::nft` encodes and `classify` interprets.
 
-use super::{Family, PeerSocket};
+use super::{Expression, Family, PeerSocket, sets};
 use ipnet::IpNet;
 use std::{
+    collections::{BTreeMap, BTreeSet},
     fmt,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
@@ -16,34 +17,33 @@ pub struct Table {
 }
 
 impl Table {
-    /// Puts rules at the beginning of a chain, if the table has that chain.
-    pub(crate) fn prepend(&mut self, chain: &str, rules: impl IntoIterator<Item = Rule>) {
-        if let Some(chain) = self.chains.iter_mut().find(|found| found.name == chain) {
-            chain.rules.splice(..0, rules);
-        }
-    }
+    /// Returns the names of the base chains in these hooks, and of all chains to which they lead.
+    pub fn chains_reached_from(&self, hooks: &[Hook]) -> BTreeSet<String> {
+        let mut unvisited = BTreeMap::new();
+        unvisited.extend(self.chains.iter().map(|chain| (&chain.name, chain)));
+        let hooked = self.chains.iter().filter(|chain| chain.base.is_some_and(|base| hooks.contains(&base.hook)));
+        let mut pending = Vec::from_iter(hooked.map(|chain| &chain.name));
 
-    /// Moves each run of rules that begin with the same rare condition from a base chain into a chain of its own. Most packets
-    /// then fail that condition once instead of once for each rule, and all get the same verdict as before.
-    pub(crate) fn group_rare_rules(&mut self) {
-        let condition = |rule: &Rule| match rule.matches.first() {
-            Some(first @ (Match::EnteredBy(_) | Match::LeavesBy(_) | Match::Answering)) => Some(first.clone()),
-            _ => None,
-        };
-        let mut groups = vec![];
-        for chain in self.chains.iter_mut().filter(|chain| chain.base.is_some_and(|base| base.kind != ChainKind::Nat)) {
-            let rules = std::mem::take(&mut chain.rules);
-            for run in rules.chunk_by(|a, b| condition(a).is_some() && condition(a) == condition(b)) {
-                let Some(shared) = condition(&run[0]).filter(|_| run.len() > 1) else {
-                    chain.rules.extend_from_slice(run);
-                    continue;
-                };
-                let name = format!("{}_part{}", chain.name, chain.rules.len() + 1);
-                chain.rules.push(Rule::new([shared], Action::Jump(name.clone()), "apply the rules for such packets"));
-                groups.push(Chain::regular(&name, run.to_vec()));
+        let mut reached = BTreeSet::new();
+        while let Some(name) = pending.pop() {
+            let Some(chain) = unvisited.remove(name) else { continue };
+            reached.insert(name.clone());
+            for action in chain.rules.iter().flat_map(Rule::actions) {
+                match action {
+                    Action::Jump(next) | Action::Goto(next) => pending.push(next),
+                    Action::JumpBy { map, .. } => pending.extend(self.jumps_of(map).iter().map(|jump| &jump.chain)),
+                    _ => {}
+                }
             }
         }
-        self.chains.extend(groups);
+        reached
+    }
+
+    fn jumps_of(&self, map: &str) -> &[Jump] {
+        match self.sets.iter().find(|set| set.name == map) {
+            Some(Set { elements: Elements::Jumps { jumps, .. }, .. }) => jumps,
+            _ => &[],
+        }
     }
 }
 
@@ -68,7 +68,13 @@ pub enum Elements {
     NotForwarded,
     PeersV4(Vec<PeerSocket>),
     PeersV6(Vec<PeerSocket>),
-    Ports(Vec<u16>),
+    Interfaces(Vec<String>),
+    /// Networks in ascending order, of which no two overlap.
+    Networks(Family, Vec<IpNet>),
+    /// The clients' connections that have recently passed the forward chains. Only [`Action::NoteJudged`] adds them.
+    Judged(Family),
+    /// A map from the aliases of remote clients to their real addresses, which only [`Action::LearnClient`] fills.
+    Clients(Family),
     /// The nftables set of the conntrack marks that captured connections have.
     Marks(Vec<u32>),
     /// The nftables set of destinations for which captured clients get their SYN-ACK immediately, without waiting for
@@ -182,6 +188,70 @@ impl Rule {
     pub fn new<const N: usize>(matches: [Match; N], action: Action, comment: &str) -> Self {
         Self { matches: matches.into(), action, comment: comment.to_owned() }
     }
+
+    pub fn actions(&self) -> &[Action] {
+        match &self.action {
+            Action::Sequence(actions) => actions,
+            only => std::slice::from_ref(only),
+        }
+    }
+
+    pub(super) fn needs(&self, expression: Expression) -> bool {
+        let has_action = |is_wanted: fn(&Action) -> bool| self.actions().iter().any(is_wanted);
+        match expression {
+            Expression::Socket => {
+                self.matches.iter().any(|m| matches!(m, Match::TransparentSocket | Match::SocketMark { .. }))
+            }
+            Expression::Tproxy => has_action(|action| matches!(action, Action::Tproxy(_))),
+            Expression::Masquerade => has_action(|action| *action == Action::Masquerade),
+            Expression::SourceNat => has_action(|action| {
+                matches!(action, Action::KeepSource(_) | Action::TranslateTo(_) | Action::MasqueradeLocally(_))
+            }),
+        }
+    }
+
+    /// Returns the names of the sets and maps that the rule uses.
+    pub(super) fn sets(&self) -> impl Iterator<Item = &str> {
+        let read = self.matches.iter().filter_map(|condition| match condition {
+            Match::SourceIn(_, set) | Match::DestIn(_, set) | Match::EnteredByAnyOf(set) => Some(set.as_str()),
+            Match::DestNotForwarded | Match::DestForwarded => Some(sets::NOT_FORWARDED),
+            Match::Captured { .. } | Match::NotCaptured { .. } => Some(sets::MARKS),
+            Match::Alive | Match::NotAlive => Some(sets::LIVENESS),
+            Match::PeerSocket(family) => Some(sets::peers(*family)),
+            Match::Judged(family) => Some(sets::judged(*family)),
+            Match::NotVouched(family) => Some(sets::vouched(*family)),
+            _ => None,
+        });
+        let of_actions = self.actions().iter().filter_map(|action| match action {
+            Action::JumpBy { map, .. } => Some(map.as_str()),
+            Action::RenewLiveness => Some(sets::LIVENESS),
+            Action::NoteJudged(family) => Some(sets::judged(*family)),
+            Action::Vouch(family) => Some(sets::vouched(*family)),
+            Action::LearnClient(family) | Action::SetSource(family, Origin::Announcement) => {
+                Some(sets::clients(*family))
+            }
+            _ => None,
+        });
+        read.chain(of_actions)
+    }
+}
+
+/// A conntrack label of Arctic, with the number that nft shows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Label {
+    /// The proxy or the IP tunnel carries the flow.
+    Carried = 96,
+    /// The TCP connection is carried as packets.
+    Packets = 97,
+    /// Version 0.5.0 has connected a client on this host to the proxy.
+    EarlierLocalClient = 98,
+}
+
+impl Label {
+    /// Returns the bitmap of all 128 labels in which only this one is set.
+    pub const fn bitmap(self) -> [u8; 16] {
+        (1u128 << self as u8).to_le_bytes()
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -191,6 +261,10 @@ pub enum Match {
     ProtocolIsNot(u8),
     /// The packet's fwmark satisfies `mark & mask == value`.
     Mark {
+        value: u32,
+        mask: u32,
+    },
+    MarkIsNot {
         value: u32,
         mask: u32,
     },
@@ -213,6 +287,10 @@ pub enum Match {
     SourceOutside(IpNet),
     /// The source is not an address of this host, as in the packets that the proxy sends for a server or a client.
     SourceNotLocal,
+    SourceLocal,
+    /// The source lies in one of the networks of the named set.
+    SourceIn(Family, String),
+    DestIn(Family, String),
     Dest(IpNet),
     SourcePort(u16),
     /// The user with this ID has created the packet's socket.
@@ -224,8 +302,6 @@ pub enum Match {
     DestPortFrom(u16),
     /// Matches a packet whose destination port is at most the given number.
     DestPortTo(u16),
-    /// Matches a packet whose destination port is in the named nftables set of the rule's table.
-    DestPortIn(&'static str),
     /// Matches a packet whose destination is an address of this host, a broadcast address or a multicast address.
     DestNotForwarded,
     /// Matches a packet that `DestNotForwarded` does not match, which is a unicast packet for another host.
@@ -233,6 +309,8 @@ pub enum Match {
     /// The packet goes to an API port or data port of a known peer, according to the nftables set for this address family.
     PeerSocket(Family),
     EnteredBy(String),
+    /// The packet arrived on an interface of the named set.
+    EnteredByAnyOf(String),
     EnteredByBridge,
     /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
@@ -259,20 +337,15 @@ pub enum Match {
     LongerThan(u32),
     /// The TCP segment has the PSH flag.
     Pushed,
-    /// No segment of this connection has recently reached [`Action::NoteJudged`].
-    NotJudged(Family),
-    /// The opposite of `NotJudged`, for a segment of that address family.
+    /// A segment of this connection has recently reached [`Action::NoteJudged`].
     Judged(Family),
-    /// The packet's connection has the conntrack label of TCP that is carried as packets.
-    Labelled,
-    /// The packet's connection has the conntrack label of a client on this host that is connected to the proxy.
-    OfLocalClient,
+    Label(Label),
+    NoLabel(Label),
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
-    /// The TCP segment lacks the SYN flag.
-    NoSyn,
+    Opening,
     /// The packet is a SYN-ACK, which has SYN and ACK set and RST and FIN clear.
     Answering,
     /// Matches a SYN-ACK to a captured client that must wait for Arctic's TCP proxy, because the server that the client
@@ -280,12 +353,12 @@ pub enum Match {
     NotVouched(Family),
     /// Matches a packet whose sending socket has the given priority (`SO_PRIORITY`).
     Priority(u32),
-    /// Matches a packet whose connection was not captured when it was opened, which shows in a conntrack mark that
-    /// identifies no service.
+    PriorityIsNot(u32),
+    /// The mark of the packet's connection is not in the set `marks`.
     NotCaptured {
         mask: u32,
     },
-    /// The packet's connection was captured when it was opened.
+    /// The mark of the packet's connection is in the set `marks`, so Arctic carries that connection.
     Captured {
         mask: u32,
     },
@@ -294,12 +367,10 @@ pub enum Match {
     Untracked,
     /// Conntrack cannot assign the packet to any connection.
     Invalid,
-    /// Matches a packet whose fwmark identifies it as captured TCP of any service.
-    MarkOfService {
-        mask: u32,
-    },
     /// Conntrack has seen both directions of the packet's connection.
     Established,
+    /// The packet is new, related, invalid or untracked.
+    NotEstablished,
     /// The packet is an ICMP error about a tracked connection, or opens one that a conntrack helper expects.
     Related,
     /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply
@@ -324,15 +395,20 @@ pub enum Origin {
     Connection,
 }
 
-/// The action of an nftables rule. Every action ends the chain, except `MarkConnection`, `Untrack`, `SetPriority`, `Count`,
-/// `NoteJudged` and the jumps.
+/// The action of an nftables rule. A verdict, NAT, and an action that is said to accept or drop the packet end the rule.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Accept,
     Drop,
     /// Runs another chain of the table. If that returns or ends without a verdict, the next rule follows.
     Jump(String),
+    /// Continues in another chain of the table, which takes the place of this one.
+    Goto(String),
     Return,
+    /// Several actions in their order, of which none is a sequence.
+    Sequence(Vec<Action>),
+    /// Resets the timeout of both liveness elements. The packet must be IPv4.
+    RenewLiveness,
     /// Exempts the packet from connection tracking.
     Untrack,
     SetPriority(u32),
@@ -342,45 +418,32 @@ pub enum Action {
     NoteJudged(Family),
     /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
     FollowTftp,
-    /// Gives the connection the label that [`Match::Labelled`] tests, and continues with the next rule.
-    Label,
-    /// Like `Label`, for [`Match::OfLocalClient`].
-    LabelLocalClient,
+    Label(Label),
     /// Applies destination NAT.
     TranslateTo(IpAddr),
-    /// Like `Intercept`, for a packet that has no tracked connection.
-    Redirect {
-        to: SocketAddr,
+    /// Sets the packet's fwmark to `mark & !mask | value`.
+    Mark {
         value: u32,
         mask: u32,
     },
-    /// Sets the packet's fwmark to `mark & !mask | value`.
+    /// Like `Mark`, and accepts the packet.
     SetMark {
         value: u32,
         mask: u32,
     },
-    /// Sets the masked bits of both the fwmark and the connection mark, so that the connection's later packets can be
-    /// distinguished from uncaptured packets.
-    Capture {
-        value: u32,
-        mask: u32,
-    },
-    /// Sets the masked bits of only the connection mark, and continues with the next rule.
+    /// Sets the masked bits of the connection mark. For a packet without a tracked connection, it skips the rest of the rule.
     MarkConnection {
         value: u32,
         mask: u32,
     },
-    /// Redirects the packet to the transparent listener of Arctic's TCP proxy with TProxy, and then sets its fwmark and
-    /// connection mark. If nothing is listening, the packet is not marked and continues with the next rule.
-    Intercept {
-        to: SocketAddr,
-        value: u32,
-        mask: u32,
-    },
-    /// Gives the packet a source address of this host. An input chain has no outgoing interface to take it from, and uses the
-    /// packet's destination unless that is a broadcast or anycast address. There the rule must have a [`Match::Source`]. The
-    /// source port is randomized in an input chain, and also if that match names a network within `onward_network`.
+    /// Gives the packet to its transparent socket, or else to this listener. Without either, it skips the rest of the rule.
+    Tproxy(SocketAddr),
+    /// Gives the packet the address of its outgoing interface. If the rule's [`Match::Source`] names a network within
+    /// `onward_network`, the packet also gets a random port.
     Masquerade,
+    /// Gives a packet for this host its destination as its source, unless that is a broadcast or anycast address. The port is
+    /// random, or an NTP or SIP server would see its own address and port.
+    MasqueradeLocally(Family),
     /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from masquerading it.
     KeepSource(Family),
     /// Passes a copy of the packet, with its connection mark, to the process that listens on this nflog group, and
@@ -394,9 +457,9 @@ pub enum Action {
     },
     /// Notes in the map `sets::clients` that the packet's destination is the alias of its source, and drops the packet.
     LearnClient(Family),
-    /// Replaces the packet's source without NAT, so that conntrack does not notice.
+    /// Replaces the packet's source without NAT, so that conntrack does not notice, and accepts the packet.
     SetSource(Family, Origin),
-    /// Replaces the packet's destination with the source of its connection's first packet.
+    /// Replaces the packet's destination with the source of its connection's first packet, and accepts the packet.
     ReturnToOpener(Family),
     /// Adds the source of a SYN-ACK to the nftables set `Elements::Vouched`, so that the kernel sends later SYN-ACKs
     /// for that destination without waiting for Arctic's TCP proxy.
@@ -407,4 +470,10 @@ pub enum Action {
         map: String,
         key: Key,
     },
+}
+
+impl Action {
+    pub(super) fn goto(chain: &str) -> Self {
+        Self::Goto(chain.to_owned())
+    }
 }

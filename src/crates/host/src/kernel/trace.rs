@@ -5,7 +5,10 @@
 
 use super::{
     Action, Chain, ChainKind, Counts, Family, ForeignChain, Hook, LOOPBACK, Leg, MarkMask, Match, Rule, Table,
-    ruleset::{PRIORITY_BEFORE_SRCNAT, PRIORITY_TCP, UNNAMED_DISTANCE},
+    ruleset::{
+        TRACED_PRIORITY,
+        priority::{self, UNNAMED_DISTANCE},
+    },
 };
 use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP};
 use std::{collections::BTreeSet, net::SocketAddr};
@@ -103,26 +106,25 @@ impl Trace {
 
     /// Leads the segments that follow the probe's SYN the way of a real connection's, which have a socket. The first request
     /// passes the forward chains with the fwmark of the service `number`, and a bridge's ACK goes straight to the input chains.
-    /// Arctic's rules would give both to the listener, so the agent's own mark keeps those rules off.
+    /// Arctic's rules would give both to the listener, so a packet priority keeps those rules off.
     pub fn forwarding_request(mut self, client: SocketAddr, mask: MarkMask, number: u32) -> Self {
         let probe = [Match::Protocol(TCP), Match::Source(client.ip().into()), Match::SourcePort(client.port())];
         let request = and(&probe, [Match::Pushed, Match::EnteredFromOutside]);
         let bridged_ack = and(&probe, [Match::NotOpening, Match::EnteredByBridge]);
-        for (name, priority, of_request, of_ack) in [
-            ("hide", PRIORITY_TCP - 1, mask.own(), mask.own()),
-            ("steer", PRIORITY_TCP + 2, mask.tunnel(number), mask.established()),
-        ] {
-            let mark = |matches: &[Match], value, comment: &str| Rule {
-                matches: matches.to_vec(),
-                action: Action::SetMark { value, mask: mask.bits() },
-                comment: comment.to_owned(),
-            };
-            let rules = vec![
-                mark(&request, of_request, "forward the first request"),
-                mark(&bridged_ack, of_ack, "keep the ACK from a bridge on this host"),
-            ];
-            self.steering.push(Chain::base(name, ChainKind::Filter, Hook::Prerouting, priority, rules));
-        }
+        let steer = |matches, value, comment: &str| Rule {
+            matches,
+            action: Action::Sequence(vec![
+                Action::SetPriority(TRACED_PRIORITY),
+                Action::SetMark { value, mask: mask.bits() },
+            ]),
+            comment: comment.to_owned(),
+        };
+
+        let rules = vec![
+            steer(request, mask.tunnel(number), "forward the first request"),
+            steer(bridged_ack, mask.established(), "keep the ACK from a bridge on this host"),
+        ];
+        self.steering.push(Chain::base("steer", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_CAPTURE, rules));
         self
     }
 
@@ -185,7 +187,7 @@ impl Trace {
     /// Returns the priorities at which the probe is counted, in their order.
     fn priorities(&self, hook: Hook) -> Vec<i32> {
         let last =
-            if matches!(hook, Hook::Input | Hook::Postrouting) { PRIORITY_BEFORE_SRCNAT + 1 } else { i32::MAX - 2 };
+            if matches!(hook, Hook::Input | Hook::Postrouting) { priority::DELIVERED - 1 } else { priority::LAST - 1 };
         let foreign = self.chains.iter().filter(|chain| chain.hook == hook).map(|chain| chain.priority);
         let around = foreign.flat_map(|priority| [priority, priority.saturating_add(1)]).chain(AROUND_DSTNAT);
         let all = around.filter(|priority| *priority < last).chain([PRIORITY_FIRST, last]);

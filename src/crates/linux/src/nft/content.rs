@@ -1,8 +1,8 @@
 //! Reads and fingerprints the contents of Arctic's nftables tables, so that they can be compared with what was written.
 
 use super::{
-    Batch, DELRULE, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM, GETTABLE,
-    NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
+    Batch, DELRULE, DELSETELEM, DELTABLE, FAMILY_ALL, FAMILY_INET, GETCHAIN, GETGEN, GETRULE, GETSET, GETSETELEM,
+    GETTABLE, NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
 };
 use crate::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute, attributes, messages, text};
 use arctic_host::kernel::{Family, Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
@@ -34,11 +34,27 @@ pub fn expected(tables: &[Table]) -> Fingerprint {
 pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
     let mut listed = vec![];
     for table in [TABLE_TCP, TABLE_TUNNEL] {
-        for kind in [GETTABLE, GETCHAIN, GETRULE, GETSET] {
-            let found = dump(netlink, kind, FAMILY_INET, |w| w.string(1, table))?;
-            listed.extend(found.into_iter().filter(|message| belongs(message, table)));
-        }
+        listed.extend(list_table(netlink, table)?);
+        listed.extend(list_in(netlink, table, GETRULE)?);
     }
+    Ok((!listed.is_empty()).then(|| fingerprint(&listed)))
+}
+
+fn list_in(netlink: &Netlink, table: &str, kind: u16) -> Result<Vec<Message>, KernelError> {
+    let mut listed = dump(netlink, kind, FAMILY_INET, |w| w.string(1, table))?;
+    listed.retain(|message| belongs(message, table));
+    Ok(listed)
+}
+
+/// Lists a table with its chains, sets and lasting elements, but without its rules.
+pub(super) fn list_table(netlink: &Netlink, table: &str) -> Result<Vec<Message>, KernelError> {
+    let mut listed = list_in(netlink, table, GETTABLE)?;
+    if listed.is_empty() {
+        return Ok(listed);
+    }
+    listed.extend(list_in(netlink, table, GETCHAIN)?);
+    listed.extend(list_in(netlink, table, GETSET)?);
+
     let mut elements = vec![];
     for set in listed.iter().filter(|message| message.kind & 0xff == NEWSET && !is_expiring(message)) {
         let named =
@@ -46,7 +62,7 @@ pub fn read(netlink: &Netlink) -> Result<Option<Fingerprint>, KernelError> {
         elements.extend(dump(netlink, GETSETELEM, FAMILY_INET, named)?);
     }
     listed.extend(elements);
-    Ok((!listed.is_empty()).then(|| fingerprint(&listed)))
+    Ok(listed)
 }
 
 /// Computes the hash (fingerprint) of nftables tables from netlink messages. The messages that create the tables and
@@ -129,10 +145,11 @@ pub(super) fn dump(
     })
 }
 
-/// Returns whether a netlink notification is about one of Arctic's nftables tables.
+/// Returns whether a netlink notification is about one of Arctic's nftables tables. Elements that expire do not count.
 pub fn concerns_us(message: &Message) -> bool {
     let ours = |name: &[u8]| [TABLE_TCP, TABLE_TUNNEL].contains(&text(name).as_str());
-    message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours)
+    let is_renewal = [NEWSETELEM, DELSETELEM].contains(&(message.kind & 0xff)) && is_expiring(message);
+    message.kind >> 8 == SUBSYSTEM && field(message, 1).is_some_and(ours) && !is_renewal
 }
 
 /// Returns whether a netlink notification is about a table, chain or rule of another program. Set elements do not count, because

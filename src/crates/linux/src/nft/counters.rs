@@ -1,7 +1,7 @@
 //! Reads named counters, and owns the temporary tables that count a probe.
 
 use super::{
-    Batch, FAMILY_INET, GETOBJ, GETTABLE, NEWTABLE, OBJECT_COUNTER, add_table,
+    Batch, FAMILY_INET, GETOBJ, NEWTABLE, OBJECT_COUNTER, add_table,
     content::{dump, field},
     remove_table,
 };
@@ -41,13 +41,6 @@ pub fn read_counters(netlink: &Netlink, table: &str) -> Result<Counts, KernelErr
         Some((text(field(message, 2)?), u64::from_be_bytes(packets.try_into().ok()?)))
     };
     Ok(listed.iter().filter_map(counter).collect())
-}
-
-/// Returns a table's handle, or 0 if it does not exist.
-pub fn read_handle(netlink: &Netlink, table: &str) -> Result<u64, KernelError> {
-    let listed = dump(netlink, GETTABLE, FAMILY_INET, |_| {})?;
-    let found = listed.iter().find(|message| field(message, 1).is_some_and(|name| text(name) == table));
-    Ok(found.and_then(|message| field(message, 4)?.try_into().ok()).map_or(0, u64::from_be_bytes))
 }
 
 /// A table that exists until this value is dropped.

@@ -3,7 +3,7 @@
 use super::{
     NFPROTO_IPV4, NFPROTO_IPV6,
     comment::comment,
-    expression::{jump_verdict, padded_name},
+    expression::{NFT_JUMP, chain_verdict, padded_name},
 };
 use crate::netlink::Writer;
 use arctic_core::wire::ip::octets;
@@ -17,6 +17,7 @@ const SET_MAP: u32 = 0x8;
 const SET_TIMEOUT: u32 = 0x10;
 const SET_DYNAMIC: u32 = 0x20;
 const SET_CONCAT: u32 = 0x80;
+const ELEMENT_INTERVAL_END: u32 = 0x1;
 const DATA_VERDICT: u32 = 0xffff_ff00;
 /// The data type numbers that the `nft` command uses. A concatenation uses 6 bits for each type.
 const TYPE_NFPROTO: u32 = 2;
@@ -47,14 +48,14 @@ pub struct SetShape {
 
 impl SetShape {
     /// Returns the shape of the map from aliases to the addresses of their clients, which only the rules fill.
-    pub fn of_clients(family: Family) -> Self {
+    fn of_clients(family: Family) -> Self {
         let (key_type, key_bytes) = address_type(family);
         let (flags, timeout_ms) = (SET_MAP | SET_TIMEOUT | SET_DYNAMIC, ANNOUNCED_FOR.as_secs() * 1000);
         Self { key_type, key_bytes, flags, timeout_ms, ..Self::default() }
     }
 
     /// Returns the shape of the set of recently judged connections, whose key has the address and port of each end.
-    pub fn of_judged(family: Family) -> Self {
+    fn of_judged(family: Family) -> Self {
         let (address, bytes) = address_type(family);
         let end = (address << 6) | TYPE_INET_SERVICE;
         let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, JUDGED_FOR.as_millis() as u64);
@@ -72,7 +73,13 @@ impl SetShape {
             Elements::Marks(_) => Self { host_order: true, ..plain(TYPE_MARK, 4) },
             Elements::PeersV4(_) => plain(socket(TYPE_IPV4), 12),
             Elements::PeersV6(_) => plain(socket(TYPE_IPV6), 24),
-            Elements::Ports(_) => plain(TYPE_INET_SERVICE, 2),
+            Elements::Interfaces(_) => Self { host_order: true, ..plain(TYPE_INTERFACE_NAME, INTERFACE_NAME_BYTES) },
+            Elements::Networks(family, _) => {
+                let (key_type, bytes) = address_type(*family);
+                Self { flags: SET_INTERVAL, ..plain(key_type, bytes) }
+            }
+            Elements::Judged(family) => Self::of_judged(*family),
+            Elements::Clients(family) => Self::of_clients(*family),
             Elements::Vouched(family) => {
                 let (address, bytes) = address_type(*family);
                 let key = plain((((address << 6) | TYPE_INET_SERVICE) << 6) | TYPE_MARK, bytes + 8);
@@ -149,6 +156,8 @@ pub struct Element {
     /// The chain to which a map element jumps. It is empty for an element of a plain set.
     chain: String,
     userdata: Vec<u8>,
+    /// Whether the key is the first value after an interval.
+    ends_interval: bool,
 }
 
 impl Element {
@@ -162,13 +171,34 @@ impl Element {
             }
             Elements::PeersV4(peers) | Elements::PeersV6(peers) => keys(peers.iter().map(socket_key).collect()),
             Elements::Marks(marks) => keys(marks.iter().map(|mark| mark.to_ne_bytes().to_vec()).collect()),
-            Elements::Ports(ports) => keys(ports.iter().map(|p| p.to_be_bytes().to_vec()).collect()),
-            Elements::Vouched(_) => vec![],
+            Elements::Interfaces(names) => keys(names.iter().map(|name| padded_name(name)).collect()),
+            Elements::Networks(_, networks) => Self::of_intervals(networks),
+            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) => vec![],
             Elements::Jumps { jumps, .. } => {
                 let intervals = has_intervals(jumps);
                 jumps.iter().map(|jump| Self::of_jump(jump, intervals)).collect()
             }
         }
+    }
+
+    /// Returns the bounds of the intervals that sorted networks cover. One that reaches the family's last address has no end.
+    fn of_intervals(networks: &[IpNet]) -> Vec<Self> {
+        let mut bounds: Vec<Self> = vec![];
+        for network in networks {
+            let start = octets(network.network());
+            let continues_last = bounds.pop_if(|end| end.key == start).is_some();
+            if !continues_last {
+                bounds.push(Self { key: start, ..Self::default() });
+            }
+
+            let mut end = octets(network.broadcast());
+            if let Some(carry) = end.iter().rposition(|byte| *byte != u8::MAX) {
+                end[carry] += 1;
+                end[carry + 1..].fill(0);
+                bounds.push(Self { key: end, ends_interval: true, ..Self::default() });
+            }
+        }
+        bounds
     }
 
     fn of_jump(jump: &Jump, intervals: bool) -> Self {
@@ -194,7 +224,10 @@ impl Element {
     pub fn write(&self, w: &mut Writer) {
         w.nested(1, |w| w.bytes(1, &self.key));
         if !self.chain.is_empty() {
-            w.nested(2, |w| jump_verdict(w, &self.chain));
+            w.nested(2, |w| chain_verdict(w, NFT_JUMP, &self.chain));
+        }
+        if self.ends_interval {
+            w.be32(3, ELEMENT_INTERVAL_END);
         }
         if !self.userdata.is_empty() {
             w.bytes(6, &self.userdata);

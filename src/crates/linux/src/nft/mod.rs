@@ -12,21 +12,26 @@ mod expression;
 mod firewall_check;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+mod liveness;
+mod rewrite;
 mod support;
 mod written;
 
 #[allow(deprecated)]
 pub use compat::{Duplicator, Repeater};
 pub use content::{changes_foreign_rules, concerns_us, expected, is_deletion_of_our_table};
-pub use counters::{TraceTable, read_counters, read_handle};
+pub use counters::{TraceTable, read_counters};
 pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};
-pub use support::{can_count, delivery_support, has_connection_labels, has_flowtable, has_tftp_helper, lacks};
+pub use liveness::{Liveness, RENEWING};
+pub use support::{
+    can_count, check_handing_over, delivery_support, has_connection_labels, has_flowtable, has_tftp_helper, lacks,
+};
 pub use written::Written;
 
 use super::failed;
 use super::netlink::{NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REQUEST, Netlink, Writer};
 use arctic_host::kernel::{
-    Action, Base, Chain, ChainKind, Elements, Family, Hook, KernelError, Set, TABLE_TCP, TABLE_TUNNEL, Table, sets,
+    Action, Base, Chain, ChainKind, Hook, KernelError, Rule, Set, TABLE_TCP, TABLE_TUNNEL, Table,
 };
 use comment::comment;
 use content::generation;
@@ -43,17 +48,20 @@ const GETTABLE: u16 = 1;
 const DELTABLE: u16 = 2;
 const NEWCHAIN: u16 = 3;
 const GETCHAIN: u16 = 4;
+const DELCHAIN: u16 = 5;
 const NEWRULE: u16 = 6;
 const GETRULE: u16 = 7;
 const DELRULE: u16 = 8;
 const NEWSET: u16 = 9;
 const GETSET: u16 = 10;
+const DELSET: u16 = 11;
 const NEWSETELEM: u16 = 12;
 const GETSETELEM: u16 = 13;
 const DELSETELEM: u16 = 14;
 const GETGEN: u16 = 16;
 const NEWOBJ: u16 = 18;
 const GETOBJ: u16 = 19;
+const DELOBJ: u16 = 20;
 const OBJECT_COUNTER: u32 = 1;
 const OBJECT_CT_HELPER: u32 = 3;
 const TFTP_HELPER: &str = "tftp";
@@ -123,28 +131,6 @@ impl Batch {
     }
 }
 
-/// Replaces both of Arctic's nftables tables in one transaction.
-fn replace(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
-    replacing(tables).commit(netlink, "replacing tables arctic and arctic_iptun")
-}
-
-/// Checks whether the kernel would accept the replacement of Arctic's nftables tables (`replace`), without changing
-/// anything.
-pub fn check(netlink: &Netlink, tables: &[Table]) -> Result<(), KernelError> {
-    replacing(tables).send(netlink, "checking tables arctic and arctic_iptun")
-}
-
-fn replacing(tables: &[Table]) -> Batch {
-    let mut batch = Batch::new();
-    for table in tables {
-        remove_table(&mut batch, table.name);
-        add_table(&mut batch, table);
-    }
-    // The last message creates a table that already exists, only to request the batch's acknowledgement.
-    batch.add(NEWTABLE, NLM_F_CREATE | NLM_F_ACK, "the end of the batch", |w| w.string(1, TABLE_TCP));
-    batch
-}
-
 /// Removes both of Arctic's nftables tables, and also succeeds if they do not exist.
 fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     let mut batch = Batch::new();
@@ -152,20 +138,6 @@ fn remove(netlink: &Netlink) -> Result<(), KernelError> {
     batch.add(NEWTABLE, NLM_F_CREATE, TABLE_TUNNEL, |w| w.string(1, TABLE_TUNNEL));
     batch.add(DELTABLE, NLM_F_ACK, TABLE_TUNNEL, |w| w.string(1, TABLE_TUNNEL));
     batch.commit(netlink, "removing tables arctic and arctic_iptun")
-}
-
-/// Resets the timeout of the liveness elements, which tell the nftables rules that the agent is running. Adding an
-/// existing element does not reset its timer, so each is deleted and added again in one transaction. The first message
-/// ensures that there is an element to delete.
-fn feed_liveness(netlink: &Netlink) -> Result<(), KernelError> {
-    let mut batch = Batch::new();
-    let set = Set::new(sets::LIVENESS, Elements::Liveness);
-    for (table, last) in [(TABLE_TCP, 0), (TABLE_TUNNEL, NLM_F_ACK)] {
-        add_elements(&mut batch, NEWSETELEM, NLM_F_CREATE, table, &set);
-        add_elements(&mut batch, DELSETELEM, 0, table, &set);
-        add_elements(&mut batch, NEWSETELEM, NLM_F_CREATE | last, table, &set);
-    }
-    batch.commit(netlink, "refreshing the agent's liveness element in nftables")
 }
 
 /// Adds netlink messages to the batch that delete an nftables table whether or not it exists.
@@ -177,8 +149,7 @@ fn remove_table(batch: &mut Batch, name: &str) {
 fn add_table(batch: &mut Batch, table: &Table) {
     let name = table.name;
     batch.add(NEWTABLE, NLM_F_CREATE, name, |w| w.string(1, name));
-    let actions = || table.chains.iter().flat_map(|chain| &chain.rules).map(|rule| &rule.action);
-    let has_action = |wanted| actions().any(|action| *action == wanted);
+    let actions = || table.chains.iter().flat_map(|chain| &chain.rules).flat_map(Rule::actions);
     let counters =
         actions().filter_map(|action| if let Action::Count(counter) = action { Some(counter) } else { None });
     for counter in BTreeSet::from_iter(counters) {
@@ -189,7 +160,7 @@ fn add_table(batch: &mut Batch, table: &Table) {
             w.nested(4, |_| {});
         });
     }
-    if has_action(Action::FollowTftp) {
+    if actions().any(|action| *action == Action::FollowTftp) {
         batch.add(NEWOBJ, NLM_F_CREATE, "the conntrack helper for TFTP", |w| {
             w.string(1, name);
             w.string(2, TFTP_HELPER);
@@ -200,12 +171,8 @@ fn add_table(batch: &mut Batch, table: &Table) {
             });
         });
     }
-    let learned = Family::BOTH.into_iter().filter(|family| has_action(Action::LearnClient(*family)));
-    let learned = learned.map(|family| (sets::clients(family), SetShape::of_clients(family)));
-    let judged = Family::BOTH.into_iter().filter(|family| has_action(Action::NoteJudged(*family)));
-    let judged = judged.map(|family| (sets::judged(family), SetShape::of_judged(family)));
-    let declared = table.sets.iter().map(|set| (set.name.as_str(), SetShape::of(&set.elements)));
-    for (id, (set, shape)) in (1..).zip(declared.chain(learned).chain(judged)) {
+    for (id, Set { name: set, elements }) in (1..).zip(&table.sets) {
+        let shape = SetShape::of(elements);
         batch.add(NEWSET, NLM_F_CREATE, format!("set {name} {set}"), |w| shape.write(w, name, set, id));
     }
     for chain in &table.chains {
@@ -215,14 +182,17 @@ fn add_table(batch: &mut Batch, table: &Table) {
     for set in &table.sets {
         add_elements(batch, NEWSETELEM, NLM_F_CREATE, name, set);
     }
+    let in_output = table.chains_reached_from(&[Hook::Output]);
     for chain in &table.chains {
         for (n, rule) in (1..).zip(&chain.rules) {
             let subject = format!("rule {n} of chain {name} {} ({})", chain.name, rule.comment);
             batch.add(NEWRULE, NLM_F_CREATE | NLM_F_APPEND, subject, |w| {
                 w.string(1, name);
                 w.string(2, &chain.name);
-                w.nested(4, |w| w.bytes.extend(expressions(rule, chain.base.map(|base| base.hook))));
-                w.bytes(7, &comment(&rule.comment));
+                w.nested(4, |w| w.bytes.extend(expressions(rule, in_output.contains(&chain.name))));
+                if !rule.comment.is_empty() {
+                    w.bytes(7, &comment(&rule.comment));
+                }
             });
         }
     }

@@ -4,8 +4,8 @@ use super::{Batch, DELTABLE, add_table};
 use crate::netlink::{NLM_F_ACK, Netlink};
 use arctic_core::wire::ip::TCP;
 use arctic_host::kernel::{
-    Action, Base, Chain, ChainKind, DeliverySupport, Expression, Family, Hook, KernelError, Match, Origin, Rule, Table,
-    VERDICTS_GROUP,
+    ANSWERS_GROUP, Action, Base, Chain, ChainKind, DeliverySupport, Expression, Family, Hook, KernelError, Label,
+    Match, Origin, Rule, Table, VERDICTS_GROUP,
 };
 use std::collections::BTreeSet;
 
@@ -35,7 +35,7 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
         Expression::Socket => Rule::new([Match::TransparentSocket], Action::Accept, ""),
         Expression::Tproxy => {
             let to = (std::net::Ipv4Addr::LOCALHOST, 1).into();
-            Rule::new([Match::Protocol(TCP)], Action::Intercept { to, value: 0, mask: 0 }, "")
+            Rule::new([Match::Protocol(TCP)], Action::Tproxy(to), "")
         }
         Expression::Masquerade => Rule::new([], Action::Masquerade, ""),
         Expression::SourceNat => Rule::new([Match::Family(Family::V4)], Action::KeepSource(Family::V4), ""),
@@ -52,7 +52,7 @@ pub fn has_tftp_helper(netlink: &Netlink) -> bool {
 }
 
 pub fn has_connection_labels(netlink: &Netlink) -> Result<bool, KernelError> {
-    match accepts(netlink, vec![Rule::new([Match::Labelled], Action::Label, "")]) {
+    match accepts(netlink, vec![Rule::new([Match::Label(Label::Carried)], Action::Label(Label::Carried), "")]) {
         Err(e) if e.errno == Some(libc::EOPNOTSUPP) => Ok(false),
         known => known,
     }
@@ -69,6 +69,12 @@ pub fn delivery_support(netlink: &Netlink) -> Result<DeliverySupport, KernelErro
     })
 }
 
+/// Fails if no rule can pass SYN-ACKs to the proxy. The kernel only validates the rule, so this commits no transaction.
+pub fn check_handing_over(netlink: &Netlink) -> Result<(), KernelError> {
+    let rules = vec![Rule::new([Match::TransparentSocket], Action::HandOver { group: ANSWERS_GROUP }, "")];
+    trial_of(rules).send(netlink, "checking whether nftables can pass SYN-ACKs to the proxy")
+}
+
 pub fn can_count(netlink: &Netlink) -> Result<bool, KernelError> {
     accepts(netlink, vec![Rule::new([], Action::Count("probe".to_owned()), "")])
 }
@@ -83,12 +89,16 @@ pub fn has_flowtable(netlink: &Netlink) -> Result<bool, KernelError> {
     Ok(!listed.is_empty())
 }
 
-fn accepts(netlink: &Netlink, rules: Vec<Rule>) -> Result<bool, KernelError> {
+fn trial_of(rules: Vec<Rule>) -> Batch {
     let (name, chain) = (TABLE, Chain { name: "probe".to_owned(), base: None, rules });
     let mut batch = Batch::new();
     add_table(&mut batch, &Table { name, sets: vec![], chains: vec![chain] });
     batch.add(DELTABLE, NLM_F_ACK, name, |w| w.string(1, name));
-    match batch.commit(netlink, "checking which nftables expressions the kernel supports") {
+    batch
+}
+
+fn accepts(netlink: &Netlink, rules: Vec<Rule>) -> Result<bool, KernelError> {
+    match trial_of(rules).commit(netlink, "checking which nftables expressions the kernel supports") {
         Err(e) if e.is_missing() => Ok(false),
         done => done.map(|()| true),
     }

@@ -3,7 +3,7 @@
 //! nf_tables counts the commits of all programs. If the count shows only this agent's commits, the tables need not be
 //! read again.
 
-use super::{content, generation};
+use super::{content, generation, rewrite::rewrite};
 use crate::netlink::Netlink;
 use arctic_host::kernel::{Fingerprint, KernelError, Table};
 
@@ -21,7 +21,7 @@ pub struct Written {
 impl Written {
     pub fn replace(&mut self, netlink: &Netlink, tables: [Table; 2]) -> Result<(), KernelError> {
         let before = generation(netlink)?;
-        super::replace(netlink, &tables)?;
+        rewrite(netlink, &tables)?;
         if self.tables.as_ref() != Some(&tables) {
             self.tables = Some(tables);
             self.reads_as = None;
@@ -33,13 +33,11 @@ impl Written {
 
     /// Restores Arctic's nftables tables as they were last written, and returns whether that succeeded.
     pub fn put_back(&self, netlink: &Netlink) -> bool {
-        self.tables.as_ref().is_some_and(|tables| super::replace(netlink, tables).is_ok())
+        self.tables.as_ref().is_some_and(|tables| rewrite(netlink, tables).is_ok())
     }
 
-    pub fn feed_liveness(&mut self, netlink: &Netlink) -> Result<(), KernelError> {
-        super::feed_liveness(netlink)?;
-        self.generation = following(self.generation);
-        Ok(())
+    pub fn tables(&self) -> Option<&[Table; 2]> {
+        self.tables.as_ref()
     }
 
     pub fn remove(&mut self, netlink: &Netlink) -> Result<(), KernelError> {

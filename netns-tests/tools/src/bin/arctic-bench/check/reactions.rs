@@ -135,14 +135,14 @@ pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
     // This lists all the kernel state that the edits below change.
     let state = || {
         sites.london.sh("nft list tables | sort && nft -s list chain inet arctic output && \
-            nft -s list chain inet arctic input && \
+            nft -s list chain inet arctic postrouting && \
             for family in -4 -6; do ip $family rule | sort; ip $family route show table 610; done")
     };
     let before = state()?;
     for edit in [
         "nft flush ruleset",
         "nft flush chain inet arctic output",
-        "nft add rule inet arctic input drop",
+        "nft add rule inet arctic postrouting drop",
         "nft delete table inet arctic_iptun",
         "ip rule del pref 10000",
         "ip -6 rule del pref 10000",

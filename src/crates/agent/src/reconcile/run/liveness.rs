@@ -83,8 +83,10 @@ impl Liveness {
 
 impl Shared {
     async fn renew(&self, kernel: &dyn Kernel) {
+        // The tables that an earlier process has left on a host without routes have no such element.
         if self.is_needed.load(Relaxed)
             && let Err(e) = kernel.feed_liveness().await
+            && !e.is_missing()
         {
             log!(warn, Reconciler::Firewall, "cannot renew the liveness element, so the tables are rewritten", error = %e);
             self.lapses.send_replace(());

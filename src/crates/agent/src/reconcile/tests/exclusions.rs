@@ -2,6 +2,10 @@
 
 use super::*;
 
+fn tunnel() -> Option<arctic_host::kernel::Tunnel> {
+    Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 })
+}
+
 #[test]
 fn exclusions_win_over_every_route() {
     let service = service(
@@ -50,14 +54,16 @@ fn exclusions_win_over_every_route() {
         let packet = Packet { protocol, dest_port, ..captured.clone() };
         assert!(!matches!(verdict(&packet), Verdict::Captured { .. }), "{packet:?}");
     }
+    let with_tunnel = Ruleset { tunnel: tunnel(), ..compiled(&desired).ruleset }.program();
     for neighbour_discovery in 133..=137 {
+        let verdict = |p: &Packet| classify(&with_tunnel, p, &host);
         let packet = Packet { protocol: 58, dest_port: neighbour_discovery, ..packet("2001:db8::1", "2001:db8::9") };
         assert!(matches!(verdict(&packet), Verdict::Excluded(_)), "{packet:?}");
         assert!(matches!(verdict(&entered(packet.clone())), Verdict::Excluded(_)), "{packet:?}");
     }
     let (opening, connection_mark) = (false, Some(MarkMask::default().service(1)));
     let later = Packet { opening, connection_mark, ..captured.clone() };
-    assert!(matches!(verdict(&later), Verdict::Captured { .. }), "a later packet of a captured connection");
+    assert_eq!(verdict(&later), Verdict::Diverted, "a later packet of a captured connection");
     let established = Packet { transparent_socket: true, ..entered(captured.clone()) };
     assert_eq!(verdict(&Packet { opening: false, reply: true, ..established.clone() }), Verdict::Diverted);
     assert!(matches!(verdict(&established), Verdict::Captured { .. }), "a new connection that matches an old socket");
@@ -89,8 +95,9 @@ fn an_exclusion_has_a_rule_only_if_a_route_covers_it() {
         (net("2001:db8::/32"), None, &[loopback, link_local, multicast, discovery]),
     ] {
         let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
-        let [_, tunnel] = compiled(&desired(vec![service])).ruleset.program();
-        let comments = tunnel.chains[0].rules.iter().map(|rule| rule.comment.as_str());
+        let [_, table] = Ruleset { tunnel: tunnel(), ..compiled(&desired(vec![service])).ruleset }.program();
+        let capture = table.chains.iter().find(|chain| chain.name == "capture").unwrap();
+        let comments = capture.rules.iter().map(|rule| rule.comment.as_str());
         let found: Vec<_> = comments.filter(|what| of_v4.contains(what) || *what == discovery).collect();
         assert_eq!(found, expected, "{source:?} to {dest:?}");
     }

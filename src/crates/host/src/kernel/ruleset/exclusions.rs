@@ -1,103 +1,100 @@
-//! The rules for traffic that is never captured (dataplane.md §8).
+//! The rules for traffic that is never captured (dataplane.md §8). An exclusion gets a rule only if some route covers it.
 
-use super::{PRIORITY_TUNNEL, PeerSocket, Ruleset, sets};
-use crate::kernel::{Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule};
-use arctic_core::{model::special_networks, wire::ip::UDP};
+use super::{
+    PeerSocket, Ruleset,
+    draft::{accept, rules},
+    marks::IS_TCP,
+};
+use crate::kernel::{Family, Match, Rule};
+use arctic_core::{model::special_networks, routing::overlap, wire::ip::UDP};
 use ipnet::IpNet;
 
-const DHCP_CLIENT_PORTS: [u16; 2] = [68, 546];
+/// Ports below this number are reserved for servers (RFC 6335 §6).
+pub(super) const FIRST_USER_PORT: u16 = 1024;
+/// The lowest ephemeral port that Linux, Windows and macOS assign to clients.
+pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32_768;
+/// NFS clients connect to this port from a privileged one, so their segments must not be taken for a server's.
+pub(super) const NOT_TO_NFS: Match = Match::DestPortIsNot(2049);
+
+pub(super) const OWN_PACKETS: &str = "do not capture packets that the agent sends";
+pub(super) const PLAIN_REPLIES: &str = "do not capture replies on a connection that was not captured";
 
 impl Ruleset {
-    /// Returns the nftables rules for traffic that is never captured, whatever the routes say (dataplane.md §8). Every
-    /// rule costs time for every packet, so an exempt destination gets a rule only if some route would otherwise
-    /// capture it.
+    /// Returns the exclusions that apply to every protocol.
     pub(super) fn exclusions(&self) -> Vec<Rule> {
-        let own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
-        let mut rules = vec![
-            Rule::new([own], Action::Accept, "do not capture packets that the agent sends"),
-            Rule::new(
-                [Match::DestNotForwarded],
-                Action::Accept,
-                "do not capture packets to local, broadcast or multicast addresses",
-            ),
-        ];
-        for (special, what) in special_networks() {
-            if self.routed_destinations().any(|net| net.contains(&special) || special.contains(&net)) {
-                rules.push(Rule::new(
-                    [Match::Dest(special)],
-                    Action::Accept,
-                    &format!("do not capture packets to {what} addresses"),
-                ));
-            }
-        }
-        for family in Family::BOTH {
-            if self.routed_destinations().any(|net| Family::of(net.addr()) == family && self.has_peer_in(net)) {
-                rules.push(Rule::new(
-                    [Match::PeerSocket(family)],
-                    Action::Accept,
-                    "do not capture packets to the API port or a data port of a peer",
-                ));
-            }
-        }
-        rules
+        let special = special_networks().filter(|(network, _)| self.covers(*network));
+        let has_peers = |family: &Family| {
+            self.routed_destinations().any(|net| Family::of(net.addr()) == *family && self.has_peer_in(net))
+        };
+
+        rules![
+            accept([self.has_mark(self.mask.own())], OWN_PACKETS),
+            accept([Match::DestNotForwarded], "do not capture packets to local, broadcast or multicast addresses"),
+            special
+                .map(|(net, what)| accept([Match::Dest(net)], &format!("do not capture packets to {what} addresses"))),
+            Family::BOTH.into_iter().filter(has_peers).map(|family| {
+                accept([Match::PeerSocket(family)], "do not capture packets to the API port or a data port of a peer")
+            }),
+        ]
     }
 
-    pub(super) fn routed_destinations(&self) -> impl Iterator<Item = IpNet> {
-        self.captures
-            .iter()
-            .chain(&self.guards)
-            .flat_map(|c| c.families().map(|family| c.dest.unwrap_or(family.everything())))
+    /// A route that covers one of this host's links must not break neighbour discovery on it.
+    pub(super) fn exclude_neighbour_discovery(&self) -> Option<Rule> {
+        let is_covered = self.covers(Family::V6.everything());
+        is_covered.then(|| accept([Match::NeighbourDiscovery], "do not capture IPv6 neighbour discovery"))
+    }
+
+    /// Returns the rules for the host's own DHCP client, which must be able to renew the lease of an uplink. Relays and servers
+    /// send from the ports 67 and 547, so their packets are captured like any others.
+    pub(super) fn exclude_dhcp_client(&self) -> Vec<Rule> {
+        let exclude = |family| {
+            let [client, server] = if family == Family::V4 { [68, 67] } else { [546, 547] };
+            let request =
+                [Match::Protocol(UDP), Match::SourcePort(client), Match::DestPort(server), Match::SourceLocal];
+            accept(request, "do not capture the DHCP client of this host")
+        };
+        Family::BOTH.into_iter().filter(|family| self.covers(family.everything())).map(exclude).collect()
+    }
+
+    pub(super) fn covers(&self, network: IpNet) -> bool {
+        self.routed_destinations().any(|routed| overlap(routed, network))
+    }
+
+    fn routed_destinations(&self) -> impl Iterator<Item = IpNet> {
+        let routes = self.captures.iter().chain(&self.guards);
+        routes.flat_map(|route| route.families().map(|family| route.dest.unwrap_or(family.everything())))
     }
 
     fn has_peer_in(&self, net: IpNet) -> bool {
         let first = PeerSocket { ip: net.network(), protocol: 0, port: 0 };
         self.peers.range(first..).next().is_some_and(|peer| net.contains(&peer.ip))
     }
+}
 
-    /// Returns the rules that exempt the agent's own packets from capture by their socket's mark, which works even if
-    /// other software has overwritten the packet's fwmark.
-    pub(super) fn own_socket(&self) -> Vec<Rule> {
-        if self.lacks.contains(&Expression::Socket) {
-            return vec![];
-        }
-        let (value, mask) = (self.mask.own(), self.mask.bits());
-        let own = Match::SocketMark { value, mask };
-        // The fail-closed rules run after routing, where the socket cannot be read, so its mark is copied to the connection here.
-        let remember = Rule::new(
-            [Match::ConnectionMark { value: 0, mask }, own.clone()],
-            Action::MarkConnection { value, mask },
-            "mark a connection of the agent whose fwmark was overwritten",
-        );
-        let accept = Rule::new(
-            [own],
-            Action::Accept,
-            "do not capture packets that the agent sends, even if their fwmark was overwritten",
-        );
-        (!self.guards.is_empty()).then_some(remember).into_iter().chain([accept]).collect()
-    }
+pub(super) fn unless_alive() -> Rule {
+    accept([Match::NotAlive], "do not capture new traffic while the agent is not running")
+}
 
-    /// Returns the chain that exempts the host's own DHCP client, which must be able to renew the lease of an uplink
-    /// whatever the routes say. It gives that client's packets the agent's fwmark. Relays and servers send from the ports
-    /// 67 and 547, so their packets are captured like any others.
-    pub(super) fn own_dhcp_client(&self) -> Option<Chain> {
-        self.routed_destinations().next()?;
-        let other = |is_other| Rule::new([is_other], Action::Accept, "skip packets that are not from a DHCP client");
-        let mut rules = vec![other(Match::ProtocolIsNot(UDP))];
-        for port in DHCP_CLIENT_PORTS {
-            rules.push(other(Match::SourcePortBelow(port)));
-            rules.push(Rule::new(
-                [Match::SourcePortBelow(port + 1), Match::DestPortIn(sets::DHCP)],
-                Action::SetMark { value: self.mask.own(), mask: self.mask.bits() },
-                "do not capture the DHCP client of this host",
-            ));
-        }
-        Some(Chain::base("dhcp_client", ChainKind::Filter, Hook::Output, PRIORITY_TUNNEL - 1, rules))
-    }
+/// Returns the conditions for a segment whose connection is unknown, and of whose ports only the source is below `port`.
+pub(super) fn first_seen_from_below(port: u16) -> Vec<Match> {
+    vec![IS_TCP, Match::FirstSeen, Match::NotOpening, Match::SourcePortBelow(port), Match::DestPortFrom(port)]
+}
 
-    /// Returns the rule that exempts reply packets from capture, unless Arctic carries their flow. The exception is
-    /// needed because conntrack treats the client's packets as replies if it first saw the flow in a server's packet.
-    pub(super) fn plain_reply(&self) -> Rule {
-        let plain = Match::ConnectionMarkIsNot { value: self.mask.carried(), mask: self.mask.bits() };
-        Rule::new([Match::Reply, plain], Action::Accept, "do not capture replies on a connection that was not captured")
-    }
+/// Returns the rules for the segments of connections that Arctic does not carry.
+///
+/// Conntrack first sees a connection in midstream after `conntrack -F` or a gateway's failover, or with asymmetric routing. Only
+/// the ports then show whether a segment is a reply. If it is none, the routes apply, and the listener resets the connection.
+pub(super) fn plain_tcp() -> Vec<Rule> {
+    let from_server = "do not capture midstream segments whose ports suggest a reply from a server";
+    rules![
+        accept(
+            [Match::Established, Match::NotOpening],
+            "do not capture an established connection that began without being captured",
+        ),
+        accept([Match::Reply], PLAIN_REPLIES),
+        accept([Match::Untracked], "do not capture packets that are exempt from connection tracking"),
+        accept([Match::Answering], "do not capture a SYN-ACK whose SYN took another path"),
+        accept(first_seen_from_below(FIRST_EPHEMERAL_PORT), from_server),
+        accept([first_seen_from_below(FIRST_USER_PORT), vec![NOT_TO_NFS]].concat(), from_server),
+    ]
 }

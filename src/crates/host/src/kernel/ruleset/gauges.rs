@@ -4,11 +4,8 @@
 //! that Arctic needs anyway, and only its own traffic reaches them.
 
 use super::{Ruleset, TcpEntry};
-use crate::kernel::{Action, Chain, ChainKind, Counts, Hook, Leg, Match, Rule, Table};
+use crate::kernel::{Action, Counts, Hook, Leg, Match, Rule};
 use arctic_core::wire::ip::{TCP, UDP};
-
-/// The last priority before Arctic reports its probes and source NAT changes the packet.
-pub(in crate::kernel) const PRIORITY_BEFORE_SRCNAT: i32 = super::PRIORITY_SRCNAT - super::UNNAMED_DISTANCE - 4;
 
 /// A place in Arctic's chains at which packets are counted. The chain selects the packets that are described here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,38 +121,4 @@ fn count(name: &str, protocol: u8, conditions: &[Match]) -> Rule {
 
 fn counter(name: &str, protocol: u8) -> String {
     format!("{name}_{}", if protocol == TCP { "tcp" } else { "udp" })
-}
-
-impl Ruleset {
-    /// Adds a base chain for each place to the table `arctic`.
-    pub(super) fn add_gauges(&self, table: &mut Table, entry: TcpEntry) {
-        let mut places = vec![];
-        let tunnelled = Match::Mark { value: self.mask.tunnel_bit(), mask: self.mask.tunnel_bit() };
-        if !self.captures.is_empty() {
-            for marked in [tunnelled, Match::MarkOfService { mask: self.mask.bits() }] {
-                places.push((Place::Captured, Hook::Prerouting, i32::MAX, vec![marked, Match::EnteredFromOutside]));
-            }
-            let answer = vec![Match::Answering, Match::SourceNotLocal];
-            if self.device_for_tcp(entry).is_none() {
-                places.push((Place::Answered, Hook::Output, super::PRIORITY_TCP - 1, answer));
-            }
-        }
-        if let Some(tunnel) = &self.tunnel {
-            let entered = || vec![Match::EnteredBy(tunnel.device.clone())];
-            let leaves = vec![Match::LeavesBy(tunnel.device.clone())];
-            places.extend([
-                (Place::IntoTunnel, Hook::Postrouting, PRIORITY_BEFORE_SRCNAT, leaves),
-                (Place::Arriving, Hook::Prerouting, -349, entered()),
-                (Place::FromTunnel, Hook::Prerouting, i32::MAX, entered()),
-                (Place::Delivered, Hook::Postrouting, PRIORITY_BEFORE_SRCNAT, entered()),
-                (Place::Delivered, Hook::Input, PRIORITY_BEFORE_SRCNAT, entered()),
-            ]);
-        }
-
-        for (number, (place, hook, priority, conditions)) in places.into_iter().enumerate() {
-            let mut rules = rules_at(self, place);
-            rules.iter_mut().for_each(|rule| rule.matches.extend_from_slice(&conditions));
-            table.chains.push(Chain::base(&format!("count{number}"), ChainKind::Filter, hook, priority, rules));
-        }
-    }
 }

@@ -3,81 +3,63 @@
 //! Those packets get the agent's fwmark, which exempts them from fail-closed routes too. That leaks nothing, because their
 //! content passed all rules before it entered the line.
 
-use super::{PRIORITY_TCP, Ruleset};
+use super::{
+    Capture, Ruleset,
+    draft::{Draft, goto, rule, rules},
+    fail_closed::at_dead_end,
+    priority::BEFORE_CAPTURE,
+};
 use crate::kernel::{
-    Action, Capture, Chain, ChainKind, DEAD_END, Family, Hook, Match, OuterPackets, Rule, Shape, Table,
+    Action, ChainKind, Family, Hook, Match, OuterPackets, Rule, Shape,
     captures::{Take, compile},
-    routing_lock::exempt_mark,
 };
 use arctic_core::wire::ip::UDP;
 
-/// Precedes every chain that captures.
-const PRIORITY_BEFORE_CAPTURE: i32 = PRIORITY_TCP - 2;
-const OUTER: &str = "outer_packets";
-
 impl Ruleset {
-    /// Adds the chains that mark outer packets to the table `arctic_iptun`. They exist even without a route, so that a line's
-    /// open flows already have their connection mark when a route is added.
-    pub(super) fn exempt_outer_packets(&self, [tcp, table]: [&mut Table; 2], outer: &[OuterPackets], shape: Shape) {
-        if outer.is_empty() {
+    /// These chains exist even without a route, so that a line's open flows have their connection mark when a route is added.
+    pub(super) fn write_outer_packets(&self, table: &mut Draft, shape: Shape) {
+        if self.outer_packets.is_empty() {
             return;
         }
-        let (own, mask) = (self.mask.own(), self.mask.bits());
-        let rules = |selected: &[Vec<Match>], also: Option<Match>, action: Action, comment: &str| {
-            let rule = |matches: &Vec<Match>| Rule {
-                matches: also.iter().chain(matches).cloned().collect(),
-                action: action.clone(),
-                comment: comment.to_owned(),
-            };
-            Vec::from_iter(selected.iter().map(rule))
-        };
-        let jumps =
-            |selected, also| rules(selected, also, Action::Jump(OUTER.to_owned()), "exempt an outer packet of a line");
-        let of_kind = |is_forwarded| {
-            let is_wanted = |packets: &&_| matches!(packets, OuterPackets::Translated { .. }) == is_forwarded;
-            Vec::from_iter(outer.iter().filter(is_wanted).map(conditions))
-        };
-        let (forwarded, sent) = (of_kind(true), of_kind(false));
+
+        let dispatch = |conditions| goto(conditions, "outer_packets");
+        let forwarded = self.outer_packets.iter().filter(|outer| is_forwarded(outer)).map(conditions);
+        let sent = self.outer_packets.iter().filter(|outer| !is_forwarded(outer)).map(conditions);
         // Only a packet that the routing lock has stopped is routed again, because that forgets the interface of its tunnel.
-        let locked =
-            jumps(if self.guards.is_empty() { &[] } else { &sent }, Some(Match::LeavesBy(DEAD_END.to_owned())));
-        let chains = [
-            Chain::base("outer_locked", ChainKind::Route, Hook::Output, PRIORITY_BEFORE_CAPTURE - 1, locked),
-            Chain::base("outer_output", ChainKind::Filter, Hook::Output, PRIORITY_BEFORE_CAPTURE, jumps(&sent, None)),
-            Chain::base("outer", ChainKind::Filter, Hook::Prerouting, PRIORITY_BEFORE_CAPTURE, jumps(&forwarded, None)),
-        ];
-        table.chains.extend(chains.into_iter().filter(|chain| !chain.rules.is_empty()));
+        let locked = sent.clone().filter(|_| !self.guards.is_empty()).map(|sent| [vec![at_dead_end()], sent].concat());
 
-        // A narrower route keeps its traffic, because the line may be a tunnel that is meant to run through Arctic.
-        let inactive = self.guards.iter().filter(|guard| self.captures.iter().all(|c| c.service != guard.service));
-        let narrow = |capture: &&Capture| capture.interface.is_none() && !capture.is_for_everything();
-        let mut marking = vec![];
-        for (prefix, routes) in [
-            ("outer_routed_", Vec::from_iter(self.captures.iter().filter(narrow))),
-            ("outer_guarded_", Vec::from_iter(inactive.filter(narrow))),
-        ] {
-            let kept = compile(prefix, routes, &|_, _| Some(Take { matches: vec![], action: Action::Accept }), shape);
-            marking.extend(kept.rules);
-            table.chains.extend(kept.chains);
-            table.sets.extend(kept.maps);
-        }
-        // No policy rule matches this connection mark. It keeps the agent from taking the flow for a leak.
-        let noted = Action::MarkConnection { value: self.mask.tunnel_bit(), mask };
-        marking.extend([
-            Rule::new([], noted, "note that the flow belongs to a line"),
-            Rule::new([], Action::SetMark { value: own, mask }, "do not capture the outer packets of a line"),
-        ]);
-        table.chains.push(Chain::regular(OUTER, marking));
-
-        // The routing lock honours the agent's fwmark only in the host's own packets.
-        let (marked, exempt) = (Match::Mark { value: own, mask }, Action::SetMark { value: exempt_mark(self), mask });
-        let comment = "fail closed: allow the outer packets of a line";
-        table.prepend("lock_prerouting", rules(&forwarded, Some(marked), exempt, comment));
-        for table in [tcp, table] {
-            let noted = Match::ConnectionMark { value: self.mask.tunnel_bit(), mask };
-            table.prepend("guard", rules(&forwarded, Some(noted), Action::Accept, comment));
-        }
+        table.base("outer", ChainKind::Filter, Hook::Prerouting, BEFORE_CAPTURE, rules![forwarded.map(dispatch)]);
+        table.base("outer_locked", ChainKind::Route, Hook::Output, BEFORE_CAPTURE - 1, rules![locked.map(dispatch)]);
+        table.base("outer_output", ChainKind::Filter, Hook::Output, BEFORE_CAPTURE, rules![sent.map(dispatch)]);
+        let marking = self.mark_outer_packets(table, shape);
+        table.chain("outer_packets", marking);
     }
+
+    /// Returns the conditions for each kind of outer packet that this host forwards, together with `also`.
+    pub(super) fn forwarded_outer_packets(&self, also: &Match) -> impl Iterator<Item = Vec<Match>> {
+        let forwarded = self.outer_packets.iter().filter(|outer| is_forwarded(outer));
+        forwarded.map(|outer| [vec![also.clone()], conditions(outer)].concat())
+    }
+
+    fn mark_outer_packets(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        // A narrower route keeps its traffic, because the line may be a tunnel that is meant to run through Arctic.
+        let routed = self.captures.iter().filter(|capture| capture.is_narrow());
+        let is_inactive = |guard: &Capture| self.captures.iter().all(|capture| capture.service != guard.service);
+        let guarded = self.guards.iter().filter(|guard| guard.is_narrow() && is_inactive(guard));
+        let keep = |_: &_, _| Some(Take { matches: vec![], action: Action::Accept });
+
+        rules![
+            table.include(compile("outer_routed_", routed, &keep, shape)),
+            table.include(compile("outer_guarded_", guarded, &keep, shape)),
+            // No policy rule matches this connection mark. It keeps the agent from taking the flow for a leak.
+            rule([], [self.mark_connection(self.mask.tunnel_bit())], "note that the flow belongs to a line"),
+            rule([], [self.accept_with_mark(self.mask.own())], "do not capture the outer packets of a line"),
+        ]
+    }
+}
+
+fn is_forwarded(packets: &OuterPackets) -> bool {
+    matches!(packets, OuterPackets::Translated { .. })
 }
 
 fn conditions(packets: &OuterPackets) -> Vec<Match> {

@@ -1,171 +1,220 @@
-//! The table `arctic_iptun`, which routes packets into the IP tunnel and translates those that come out of it.
+//! The chains that route the packets of other protocols into the IP tunnel, and translate those that come out of it.
 
 use super::{
-    PRIORITY_SRCNAT, PRIORITY_TUNNEL, Ruleset, TABLE_TUNNEL, TcpEntry, Tunnel, UNNAMED_DISTANCE, forward, not_alive,
+    Capture, Ruleset, TcpEntry, dispatch,
+    draft::{Draft, accept, goto, in_both_families, jump, rule, rules},
+    exclusions::{OWN_PACKETS, PLAIN_REPLIES, unless_alive},
+    gauges::Place,
+    marks::{AS_PACKETS, IS_TCP, to_loopback},
+    priority,
 };
 use crate::kernel::{
-    Action, Chain, ChainKind, Expression, Family, Hook, Match, Rule, Shape, Table, alias_network, captures::Captured,
-    exceptions::Routes, onward_network,
+    Action, ChainKind, Family, Hook, Match, Rule, Shape, alias_network,
+    captures::{Take, compile},
+    exceptions::Routes,
+    onward_network,
 };
-use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP, TFTP_PORT, UDP};
+use arctic_core::{
+    model::Ports,
+    wire::ip::{TFTP_PORT, UDP},
+};
 
 impl Ruleset {
-    pub(super) fn tunnel_table(&self, shape: Shape) -> Table {
-        let &Self { entry, ref exceptions, has_tftp_helper, .. } = self;
-        let mut exempt = self.tunnel.iter().flat_map(out_of_the_tunnel).collect::<Vec<_>>();
-        let from_tunnel = exempt.len();
-        exempt.push(Rule::new([Match::Protocol(TCP)], Action::Accept, "leave TCP to the rules of the proxy"));
-        exempt.extend(self.exclusions());
-        if self.routed_destinations().any(|net| net.addr().is_ipv6()) {
-            // A route that covers one of this host's links must not break neighbour discovery on it.
-            exempt.push(Rule::new(
-                [Match::NeighbourDiscovery],
-                Action::Accept,
-                "do not capture IPv6 neighbour discovery",
-            ));
-        }
-        exempt.push(self.plain_reply());
-        let (mut marking, mut output) = (exempt.clone(), exempt[from_tunnel..].to_vec());
-        let for_tcp = self.tcp_device();
-        if for_tcp.is_some() {
-            marking[from_tunnel] = self.restore_erased_mark();
-            // An ICMP error about a forwarded SYN must reach the client, even if the firewall gives it the connection's mark.
-            output.insert(1, self.undo_restored_mark());
-        }
-        let (mut postrouting, mut keeping, mut input) = (vec![], vec![], vec![]);
-        let mut marks = Captured::default();
-        if self.tunnel.is_some() || !self.guards.is_empty() {
-            output.extend(self.own_socket());
-        }
-        if let Some(tunnel) = &self.tunnel {
-            for family in Family::BOTH.into_iter().filter(|_| for_tcp.is_some()) {
-                let delivered = Match::SourceOutside(onward_network(family));
-                marking.splice(..0, self.undo_restored_tunnel_mark(tunnel, &delivered));
-            }
-            marking.splice(..0, self.carry_from(tunnel));
-            marking.splice(..0, has_tftp_helper.then(|| follow_tftp(tunnel)));
-            marking.extend(self.divert_errors());
-            marking.splice(..0, for_tcp.map(|_| forward::admit_new_tcp()));
-            if entry == TcpEntry::ForwardOnlyTcp {
-                let other = Rule::new([Match::ProtocolIsNot(TCP)], Action::Accept, "capture only TCP");
-                marking.push(other.clone());
-                output.push(other);
-            }
-            marking.push(not_alive());
-            output.push(not_alive());
-            let own = Routes { ruleset: self, exceptions, last: vec![] };
-            marks = own.compile("mark_", &self.captures, &|capture, family| self.mark_tunnel(capture, family), shape);
-            // Both chains have the same rules, except that a locally generated packet has no input interface.
-            output.extend(marks.rules.clone());
-            marking.append(&mut marks.by_interface);
-            marking.append(&mut marks.rules);
-            if for_tcp.is_some() && !self.bridged.is_empty() {
-                let mut ended = self.ended();
-                ended.matches.push(Match::Established);
-                marking.push(ended);
-            }
-            let (entered, leaves) = (Match::EnteredBy(tunnel.device.clone()), Match::LeavesBy(tunnel.device.clone()));
-            // NAT chains see only the first packet of a flow, so marking the flow there adds no cost to later packets.
-            let carried = Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() };
-            let mut carry = Rule::new([leaves.clone()], carried, "mark the connection as carried by the IP tunnel");
-            carry.matches.extend(for_tcp.map(|_| Match::ProtocolIsNot(TCP)));
-            keeping.push(carry);
-            for family in Family::BOTH {
-                // The source port is random because the kernel deletes these conntrack entries with the tunnel's device, while
-                // the next peer still sends to their ports. If ports were preserved, a client could then take over the port of
-                // another and receive its datagrams.
-                postrouting.push(Rule::new(
-                    [entered.clone(), leaves.clone(), Match::Source(onward_network(family))],
-                    Action::Masquerade,
-                    "give packets that continue to another peer a source address of this host and a random port",
-                ));
-                // Masquerade only packets from an alias address. Replies and kept addresses stay as they are.
-                let matches = [entered.clone(), Match::Source(alias_network(family))];
-                postrouting.push(Rule::new(
-                    matches,
-                    Action::Masquerade,
-                    "give packets from the IP tunnel a source address of this host",
-                ));
-                // Another program's rule that masquerades all outgoing traffic would replace the client's address, and the packet
-                // would no longer match its route. Mapping the address to itself first prevents that.
-                let matches = [leaves.clone(), Match::SourceOutside(onward_network(family))];
-                keeping.push(Rule::new(
-                    matches,
-                    Action::KeepSource(family),
-                    "keep the client address on packets into the IP tunnel, whatever other NAT rules say",
-                ));
-                input.push(Rule::new(
-                    [entered.clone(), Match::Source(alias_network(family)), Match::Protocol(UDP)],
-                    Action::Masquerade,
-                    "let a server on this host see its own address instead of an alias",
-                ));
-            }
-        }
-        let mut chains = vec![
-            Chain::base("prerouting", ChainKind::Filter, Hook::Prerouting, PRIORITY_TUNNEL, marking),
-            Chain::base("output", ChainKind::Route, Hook::Output, PRIORITY_TUNNEL, output),
-        ];
-        let nat = [
-            ("input", Hook::Input, PRIORITY_SRCNAT - UNNAMED_DISTANCE, input, Expression::SourceNat),
-            ("source", Hook::Postrouting, PRIORITY_SRCNAT - 1, keeping, Expression::SourceNat),
-            ("postrouting", Hook::Postrouting, PRIORITY_SRCNAT, postrouting, Expression::Masquerade),
-        ];
-        for (name, hook, priority, rules, _) in nat.into_iter().filter(|(.., needed)| !self.lacks.contains(needed)) {
-            chains.push(Chain::base(name, ChainKind::Nat, hook, priority, rules));
-        }
-        chains.extend(self.own_dhcp_client());
-        chains.extend(for_tcp.into_iter().flat_map(|tunnel| self.forwarding_chains(tunnel)));
-        chains.extend(for_tcp.map(|tunnel| self.repair_saved_marks(tunnel)));
-        chains.extend(marks.chains);
-        let judges_tcp =
-            for_tcp.is_some() || !self.guards.is_empty() || self.captures.iter().any(|c| !c.ports.is_any());
-        let mut sets = self.sets(if judges_tcp { &[TCP, UDP] } else { &[UDP] });
-        sets.extend(marks.maps);
-        self.guarded(Table { name: TABLE_TUNNEL, sets, chains }, exempt, shape)
+    pub(super) fn write_tunnel(&self, table: &mut Draft, shape: Shape) {
+        let is_open = self.tunnel.is_some() && self.entry != TcpEntry::ForwardOnlyTcp;
+        let routed = if is_open { dispatch::conditions(table, "routed", &self.captures) } else { vec![] };
+        // These chains follow those for TCP, because they have the last say on a target peer's probes and rejections.
+        let after_tcp = priority::CAPTURE + 1;
+
+        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
+        table.chain("from_tunnel", self.leaving_tunnel());
+        table.chain("errors", self.errors());
+        let capture = self.capture_datagrams(table, shape);
+        table.chain("capture", capture);
+        let counting = self.count(Place::Captured, &[Match::Protocol(UDP), Match::SourceNotLocal]);
+        table.chain("captured", rules![counting, accept([], "")]);
+        let related = self.related_routes(table, shape);
+        table.chain("related_routes", related);
+
+        let renewal = rules![self.is_source().then(|| self.renew_liveness(Action::Drop))];
+        table.base("first_output", ChainKind::Filter, Hook::Output, priority::EARLIEST + 1, renewal);
+        table.base("output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
+        table.chain(
+            "capture_output",
+            rules![accept([self.has_own_socket()], OWN_PACKETS), self.exclude_dhcp_client(), goto([], "capture")],
+        );
     }
 
-    /// Returns the rules that mark a flow as carried if its packets leave the tunnel with their real source, so that the
-    /// routes apply to both of its directions. A NAT chain would miss a flow that began by plain routing.
-    pub(super) fn carry_from(&self, tunnel: &Tunnel) -> [Rule; 2] {
-        Family::BOTH.map(|family| {
-            Rule::new(
-                [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(alias_network(family))],
-                Action::MarkConnection { value: self.mask.carried(), mask: self.mask.bits() },
-                "mark a flow that comes out of the IP tunnel with its real source as carried",
+    pub(super) fn write_nat(&self, table: &mut Draft) {
+        let in_input = priority::SRCNAT - priority::UNNAMED_DISTANCE;
+        table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
+        table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
+        table.base("input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
+    }
+
+    fn tunnel_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
+        let Some(leaves) = self.leaves_tunnel() else { return vec![] };
+        let from_tunnel = jump([leaves], "from_tunnel");
+
+        rules![
+            // Only a target peer has rules for the TCP that comes out of the tunnel.
+            if self.is_target { [from_tunnel, leave_tcp()] } else { [leave_tcp(), from_tunnel] },
+            jump([Match::Related], "errors"),
+            routed.iter().map(|routed| goto([routed.clone()], "capture")),
+        ]
+    }
+
+    /// Returns the rules for a packet from the device. Only one that continues through another service returns, to find its route.
+    fn leaving_tunnel(&self) -> Vec<Rule> {
+        let tftp = [Match::Protocol(UDP), Match::DestPort(TFTP_PORT)];
+        let deliver = |family| {
+            accept(
+                [Match::SourceOutside(onward_network(family))],
+                "do not capture packets from the IP tunnel, unless they continue through another service",
             )
-        })
+        };
+
+        rules![
+            self.is_target.then(|| rules![self.count(Place::FromTunnel, &[]), self.route_onward_probes(), leave_tcp()]),
+            self.has_tftp_helper.then(|| rule(tftp, [Action::FollowTftp], "let a TFTP server reply from another port")),
+            self.receive_from_tunnel(),
+            self.routed_families().map(deliver),
+        ]
     }
 
-    /// Returns the rules that deliver ICMP errors to the proxy's connections from a client's address, whose path MTU
-    /// discovery needs them.
-    fn divert_errors(&self) -> Vec<Rule> {
-        let mask = self.mask.bits();
-        let rule = |protocol| {
-            let carried = Match::ConnectionMark { value: self.mask.carried(), mask };
-            Rule::new(
-                [Match::Protocol(protocol), carried, Match::TransparentSocket],
-                Action::SetMark { value: self.mask.established(), mask },
+    /// Returns the rules that every protocol needs when it comes out of the tunnel. The routes apply to both directions of a flow
+    /// that has its real source, even if it began by plain routing.
+    pub(super) fn receive_from_tunnel(&self) -> Vec<Rule> {
+        let unmark = |restored| rule([restored], [self.mark(0)], "remove an fwmark that a firewall has restored");
+        let carry = |family| {
+            rule(
+                [Match::SourceOutside(alias_network(family))],
+                self.carry(),
+                "note that the IP tunnel carries this flow",
+            )
+        };
+        rules![self.tunnel_marks().map(unmark), in_both_families(carry)]
+    }
+
+    /// The proxy's sockets need these errors for path MTU discovery.
+    fn errors(&self) -> Vec<Rule> {
+        let deliver = |sign| {
+            rule(
+                [sign, Match::TransparentSocket],
+                [self.accept_with_mark(self.mask.established())],
                 "deliver an ICMP error to the transparent socket that it is about",
             )
         };
-        [ICMP, ICMP_V6].into_iter().filter(|_| self.tcp_lacks().is_none()).map(rule).collect()
+        rules![self.signs_of_carrying().map(deliver)]
+    }
+
+    fn capture_datagrams(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        let routes = Routes { ruleset: self, last: vec![] };
+        let routes = routes.compile("mark_", &self.captures, &|capture, _| Some(self.take_datagram(capture)), shape);
+        let has_ports = self.captures.iter().any(|capture| !capture.ports.is_any());
+
+        rules![
+            accept(self.is_plain_reply(), PLAIN_REPLIES),
+            self.exclusions(),
+            self.exclude_neighbour_discovery(),
+            unless_alive(),
+            table.include(routes),
+            has_ports.then(|| self.signs_of_carrying().map(|sign| goto([Match::Related, sign], "related_routes"))),
+        ]
+    }
+
+    /// Returns the routes with ports, for the ICMP errors about their flows. Such an error matches no port, but quotes the payload
+    /// of the packet that caused it.
+    fn related_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        let with_ports = self.captures.iter().filter(|capture| !capture.ports.is_any());
+        let widened = Vec::from_iter(with_ports.map(|capture| Capture { ports: Ports::ANY, ..capture.clone() }));
+        table.include(compile("related_", &widened, &|capture, _| Some(self.take_datagram(capture)), shape))
+    }
+
+    fn take_datagram(&self, capture: &Capture) -> Take {
+        let action = Action::Sequence(vec![self.mark(self.mask.tunnel(capture.mark)), Action::goto("captured")]);
+        Take { matches: vec![], action: capture.unless_blocked(action) }
+    }
+
+    fn tunnel_output(&self, routed: &[Match]) -> Vec<Rule> {
+        let [is_marked, by_service] = self.has_service_mark();
+        let of_source = rules![
+            leave_tcp(),
+            rule(
+                [Match::Related, Match::Reply, is_marked, by_service],
+                [self.accept_with_mark(self.mask.own())],
+                "route an ICMP error about a captured connection to its client",
+            ),
+            routed.iter().map(|routed| goto([routed.clone()], "capture_output")),
+        ];
+        rules![self.return_rejections(), self.is_source().then_some(of_source)]
+    }
+
+    /// Returns the rules that map a captured flow's source to itself. Another program might masquerade it otherwise, and it would
+    /// no longer match its route.
+    fn keep_sources(&self) -> Vec<Rule> {
+        let keep = |matches: &[Match], family| {
+            rule(matches, [Action::KeepSource(family)], "keep the client's address, whatever other NAT rules say")
+        };
+        let into_tunnel =
+            |family| Some(keep(&[self.enters_tunnel()?, Match::SourceOutside(onward_network(family))], family));
+        let to_proxy = |family| {
+            keep(&[Match::Family(family), to_loopback(), IS_TCP, self.is_marked(), Match::DestForwarded], family)
+        };
+
+        rules![
+            self.count_unjudged_deliveries(),
+            self.routed_families().map(into_tunnel),
+            self.proxied_families().map(to_proxy)
+        ]
+    }
+
+    /// In the delivery mode `output`, only the NAT chains follow the firewall. They see the first packet of each flow.
+    fn count_unjudged_deliveries(&self) -> Option<Vec<Rule>> {
+        let leaves = self.leaves_tunnel().filter(|_| self.is_target && self.delivery.is_none())?;
+        Some(self.count(Place::Delivered, &[leaves]))
+    }
+
+    /// A host that is no target has these rules too, because a new service's first packet may arrive before its rules, and NAT
+    /// is decided once for a flow.
+    fn masquerade(&self) -> Vec<Rule> {
+        let Some((leaves, enters)) = self.leaves_tunnel().zip(self.enters_tunnel()) else { return vec![] };
+        // The port is random because the kernel deletes these conntrack entries with the device, while the next peer still sends
+        // to their ports. A client could otherwise take over the port of another and receive its datagrams.
+        let onward = |family| {
+            rule(
+                [leaves.clone(), enters.clone(), Match::Source(onward_network(family))],
+                [Action::Masquerade],
+                "give packets that continue to another peer a source address of this host and a random port",
+            )
+        };
+        let delivered = |family| {
+            let from_alias = [leaves.clone(), Match::Source(alias_network(family))];
+            rule(from_alias, [Action::Masquerade], "give packets from the IP tunnel a source address of this host")
+        };
+
+        rules![self.routed_families().map(onward), in_both_families(delivered)]
+    }
+
+    fn masquerade_locally(&self) -> Vec<Rule> {
+        let Some(leaves) = self.leaves_tunnel() else { return vec![] };
+        let translate = |family: Family, kind: &[Match]| {
+            let matches = [&[leaves.clone(), Match::Source(alias_network(family))], kind].concat();
+            rule(
+                matches,
+                [Action::MasqueradeLocally(family)],
+                "let a server on this host see its own address instead of an alias",
+            )
+        };
+
+        rules![
+            self.count_unjudged_deliveries(),
+            in_both_families(|family| translate(family, &[Match::Protocol(UDP)])),
+            self.has_tcp_packets().then(|| in_both_families(|family| translate(family, &[IS_TCP, AS_PACKETS]))),
+        ]
     }
 }
 
-/// Returns the rules that prevent the capture of packets that come out of the IP tunnel. The exception is a packet that
-/// this peer must forward through another service. The tunnel gives such a packet a source address in `onward_network`.
-fn out_of_the_tunnel(tunnel: &Tunnel) -> [Rule; 2] {
-    Family::BOTH.map(|family| {
-        let matches = [Match::EnteredBy(tunnel.device.clone()), Match::SourceOutside(onward_network(family))];
-        Rule::new(
-            matches,
-            Action::Accept,
-            "do not capture packets from the IP tunnel, unless they continue through another service",
-        )
-    })
-}
-
-fn follow_tftp(tunnel: &Tunnel) -> Rule {
-    let matches = [Match::Protocol(UDP), Match::DestPort(TFTP_PORT), Match::EnteredBy(tunnel.device.clone())];
-    Rule::new(matches, Action::FollowTftp, "let a TFTP server reply from another port")
+fn leave_tcp() -> Rule {
+    accept([IS_TCP], "leave TCP to the rules of the proxy")
 }

@@ -1,11 +1,14 @@
-//! An interpreter that evaluates the nftables tables for one packet, for the fake kernel and for tests.
+//! An interpreter that follows one packet through the nftables tables, for the fake kernel and for tests.
 
 use crate::kernel::{
-    Action, Chain, Covers, Elements, Family, HostView, Jump, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Rule,
-    TABLE_TCP, TABLE_TUNNEL, Table,
+    Action, Chain, ChainKind, Covers, Elements, Family, Hook, HostView, Jump, Key, LOOPBACK, Label, MarkMask, Match,
+    NEIGHBOUR_DISCOVERY, Rule, Table, sets,
 };
 use arctic_core::wire::ip::{ICMP_V6, TCP};
 use std::net::IpAddr;
+
+const DEVICE: &str = "arctic-tun0";
+const UPLINK: &str = "uplink";
 
 /// How a packet reaches the nftables tables.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,7 +46,7 @@ pub enum Verdict {
         mark: u32,
         comment: String,
     },
-    /// The packet is delivered to its transparent socket.
+    /// The packet belongs to a captured connection, and is delivered to the proxy.
     Diverted,
     /// The verdict that a test packet is exempt from capture, with the comment of the nftables rule that accepted it.
     Excluded(String),
@@ -52,185 +55,341 @@ pub enum Verdict {
     Plain,
 }
 
-/// Returns what Arctic's nftables tables do with a test packet. A packet from the network is evaluated in the
-/// prerouting chains and a locally generated packet in the output chains. A packet that is not captured is then checked
-/// against the fail-closed chains.
+/// What has happened to a packet on its way through a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Journey {
+    pub verdict: Verdict,
+    /// Whether the packet has left by plain routing.
+    pub is_in_clear: bool,
+    pub rules_passed: usize,
+}
+
+/// What other programs do to a packet, and what its connection has seen before.
+#[derive(Debug, Clone, Default)]
+pub struct Circumstances {
+    pub labels: Vec<Label>,
+    /// A firewall overwrites both marks with this value in every hook.
+    pub overwritten_mark: Option<u32>,
+    pub lacks_policy_rules: bool,
+}
+
+/// Returns what Arctic's nftables tables do with a test packet on an undisturbed host.
 pub fn classify(tables: &[Table], packet: &Packet, host: &HostView) -> Verdict {
-    let hook = match packet.arrival {
-        Arrival::Entered { .. } => "prerouting",
-        Arrival::Local => "output",
+    follow(tables, packet, host, &Circumstances::default()).verdict
+}
+
+/// Leads a packet through the base chains of each hook, and routes it by its fwmark as Arctic's policy rules do.
+pub fn follow(tables: &[Table], packet: &Packet, host: &HostView, circumstances: &Circumstances) -> Journey {
+    let mut walk = Walk {
+        tables,
+        host,
+        original: packet,
+        circumstances,
+        mark: packet.mark,
+        connection_mark: packet.connection_mark,
+        labels: circumstances.labels.clone(),
+        priority: 0,
+        leaves_by: None,
+        mask: MarkMask::default(),
+        route: None,
+        exclusion: None,
+        rules_passed: 0,
     };
-    let run = |name| {
-        let table = tables.iter().find(|t| t.name == name)?;
-        Some(run_chain(table, chain(table, hook)?, packet, host, None).unwrap_or(Verdict::Plain))
+
+    let is_local = packet.arrival == Arrival::Local;
+    let mut passes = walk.pass(if is_local { Hook::Output } else { Hook::Prerouting });
+    let verdict = walk.verdict();
+
+    walk.leaves_by = Some(walk.interface());
+    let hooks = match walk.leaves_by {
+        _ if is_local => &[Hook::Postrouting][..],
+        Some(LOOPBACK) => &[Hook::Input],
+        _ => &[Hook::Forward, Hook::Postrouting],
     };
-    let verdict = match run(TABLE_TCP) {
-        Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark, comment },
-        Some(first @ (Verdict::Dropped | Verdict::Diverted)) if packet.protocol == TCP => first,
-        first if packet.protocol == TCP => match run(TABLE_TUNNEL) {
-            Some(Verdict::Captured { mark, comment }) => Verdict::Captured { mark: forwarded(tables, mark), comment },
-            Some(second @ (Verdict::Plain | Verdict::Dropped)) => second,
-            _ => first.unwrap_or(Verdict::Plain),
-        },
-        _ => run(TABLE_TUNNEL).unwrap_or(Verdict::Plain),
+    passes = passes && hooks.iter().all(|hook| walk.pass(*hook));
+
+    let verdict = match verdict {
+        Verdict::Captured { comment, .. } if packet.protocol == TCP => Verdict::Captured { mark: walk.mark, comment },
+        Verdict::Captured { .. } => verdict,
+        _ if !passes => Verdict::Dropped,
+        other => other,
     };
-    let guard = |table: &Table| run_chain(table, chain(table, "guard")?, packet, host, None);
-    let leaves = matches!(verdict, Verdict::Plain | Verdict::Excluded(_));
-    if leaves && tables.iter().any(|table| guard(table) == Some(Verdict::Dropped)) { Verdict::Dropped } else { verdict }
+    Journey { verdict, is_in_clear: passes && walk.leaves_by == Some(UPLINK), rules_passed: walk.rules_passed }
 }
 
-/// Returns the fwmark with which a TCP segment enters the tunnel's device.
-fn forwarded(tables: &[Table], mark: u32) -> u32 {
-    match tables.iter().find_map(|table| chain(table, "judged")?.rules.last()) {
-        Some(Rule { action: Action::SetMark { value, mask }, .. }) => mark & !mask | value,
-        _ => mark,
-    }
+/// Where the evaluation goes on after an action.
+#[derive(PartialEq, Eq, Clone, Copy)]
+enum Next {
+    Action,
+    Rule,
+    Caller,
+    Accepted,
+    Dropped,
 }
 
-fn chain<'a>(table: &'a Table, name: &str) -> Option<&'a Chain> {
-    table.chains.iter().find(|c| c.name == name)
+struct Walk<'a> {
+    tables: &'a [Table],
+    host: &'a HostView,
+    original: &'a Packet,
+    circumstances: &'a Circumstances,
+    mark: u32,
+    connection_mark: Option<u32>,
+    labels: Vec<Label>,
+    priority: u32,
+    leaves_by: Option<&'static str>,
+    /// Arctic's bits of the fwmark, as the last rule that has set them shows.
+    mask: MarkMask,
+    /// The comment of the route that has given the packet its present fwmark.
+    route: Option<&'a str>,
+    exclusion: Option<&'a str>,
+    rules_passed: usize,
 }
 
-/// Returns the entry of a map that matches the packet.
-fn jump<'a>(table: &'a Table, map: &str, packet: &Packet) -> Option<&'a Jump> {
-    table.sets.iter().filter(|set| set.name == map).find_map(|set| match &set.elements {
-        Elements::Jumps { key, jumps } => jumps.iter().find(|jump| covers(*key, &jump.covers, packet)),
-        _ => None,
-    })
-}
-
-fn covers(key: Key, covers: &Covers, packet: &Packet) -> bool {
-    match (key, covers) {
-        (Key::Interface, Covers::Interface(name)) => {
-            matches!(&packet.arrival, Arrival::Entered { interface } if interface == name)
-        }
-        (Key::Source(..), Covers::Net(net)) => net.contains(&packet.source),
-        (Key::Dest(..), Covers::Net(net)) => net.contains(&packet.dest),
-        (Key::SourceAndDest(_), Covers::Nets(source, dest)) => {
-            source.contains(&packet.source) && dest.contains(&packet.dest)
-        }
-        _ => false,
-    }
-}
-
-/// Evaluates an nftables chain for a test packet, and returns `None` if the packet reaches its end. `route` is the
-/// comment of the map entry that jumped to the chain.
-fn run_chain(table: &Table, chain: &Chain, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
-    let matching = chain.rules.iter().filter(|rule| rule.matches.iter().all(|m| holds(table, m, packet, host)));
-    matching
-        .take_while(|rule| rule.action != Action::Return)
-        .find_map(|rule| run_rule(table, rule, packet, host, route))
-}
-
-fn run_rule(table: &Table, rule: &Rule, packet: &Packet, host: &HostView, route: Option<&str>) -> Option<Verdict> {
-    let comment = || route.unwrap_or(&rule.comment).to_owned();
-    let captured = |value, mask: u32| Verdict::Captured { mark: packet.mark & !mask | value, comment: comment() };
-    match &rule.action {
-        Action::Accept
-        | Action::TranslateTo(_)
-        | Action::Masquerade
-        | Action::KeepSource(_)
-        | Action::Vouch(_)
-        | Action::SetSource(..)
-        | Action::ReturnToOpener(_) => Some(Verdict::Excluded(rule.comment.clone())),
-        Action::MarkConnection { .. }
-        | Action::FollowTftp
-        | Action::Label
-        | Action::LabelLocalClient
-        | Action::Untrack
-        | Action::SetPriority(_)
-        | Action::Count(_)
-        | Action::NoteJudged(_)
-        | Action::Return => None,
-        Action::Jump(name) => run_chain(table, chain(table, name)?, packet, host, route),
-        Action::Drop | Action::HandOver { .. } | Action::Report { .. } | Action::LearnClient(_) => {
-            Some(Verdict::Dropped)
-        }
-        Action::SetMark { .. } if rule.matches.contains(&Match::TransparentSocket) => Some(Verdict::Diverted),
-        Action::SetMark { value, mask } | Action::Capture { value, mask } => Some(captured(*value, *mask)),
-        Action::Intercept { to, value, mask } | Action::Redirect { to, value, mask } => {
-            let listening = if to.is_ipv4() { host.listener_v4 } else { host.listener_v6 };
-            listening.then(|| captured(*value, *mask))
-        }
-        Action::JumpBy { map, .. } => {
-            let jump = jump(table, map, packet)?;
-            run_chain(table, chain(table, &jump.chain)?, packet, host, jump.comment.as_deref().or(route))
+impl<'a> Walk<'a> {
+    fn verdict(&self) -> Verdict {
+        match (self.route, self.exclusion) {
+            (Some(route), _) => Verdict::Captured { mark: self.mark, comment: route.to_owned() },
+            _ if self.mark & self.mask.bits() == self.mask.established() => Verdict::Diverted,
+            (None, Some(exclusion)) => Verdict::Excluded(exclusion.to_owned()),
+            (None, None) => Verdict::Plain,
         }
     }
-}
 
-fn captured(table: &Table, mark: u32) -> bool {
-    table.sets.iter().any(|set| matches!(&set.elements, Elements::Marks(marks) if marks.contains(&mark)))
-}
+    fn interface(&self) -> &'static str {
+        match self.verdict() {
+            _ if self.is_not_forwarded() => LOOPBACK,
+            _ if self.circumstances.lacks_policy_rules => UPLINK,
+            Verdict::Captured { mark, .. } if mark & self.mask.tunnel_bit() != 0 => DEVICE,
+            Verdict::Captured { .. } | Verdict::Diverted => LOOPBACK,
+            _ => UPLINK,
+        }
+    }
 
-fn holds(table: &Table, m: &Match, packet: &Packet, host: &HostView) -> bool {
-    use Elements::{PeersV4, PeersV6, Ports};
-    match m {
-        Match::Family(family) => Family::of(packet.dest) == *family,
-        Match::Protocol(p) => packet.protocol == *p,
-        Match::ProtocolIsNot(p) => packet.protocol != *p,
-        Match::Mark { value, mask } => packet.mark & mask == *value,
-        Match::Source(net) => net.contains(&packet.source),
-        Match::SourceOutside(net) => net.addr().is_ipv4() == packet.source.is_ipv4() && !net.contains(&packet.source),
-        Match::ConnectionMark { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask == *value),
-        Match::ConnectionMarkIsNot { value, mask } => packet.connection_mark.is_some_and(|mark| mark & mask != *value),
-        Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
-        // These packets come from clients, and conntrack has followed their connections from the start.
-        Match::SourcePortBelow(_) | Match::Invalid | Match::Related => false,
-        // These match only a probe, or the few later segments that pass the forward chains.
-        Match::DestTranslated
-        | Match::SourcePort(_)
-        | Match::SocketUser(_)
-        | Match::OpenedFromPort(_)
-        | Match::NotJudged(_) => false,
-        Match::Judged(_) => false,
-        Match::OriginalPackets(_) | Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
-        Match::MarkOfService { mask } => captured(table, packet.mark & mask),
-        Match::FirstSeen => packet.connection_mark.is_some() && packet.opening,
-        Match::Established => packet.connection_mark.is_some() && !packet.opening,
-        Match::DestPortIsNot(port) => packet.dest_port != *port,
-        Match::DestPortFrom(port) => packet.dest_port >= *port,
-        Match::DestPortTo(port) => packet.dest_port <= *port,
-        Match::SourceNotLocal => !host.not_forwarded.contains(&packet.source),
-        Match::Dest(net) => net.contains(&packet.dest),
-        Match::DestPort(port) => packet.dest_port == *port,
-        Match::DestPortIn(name) => table
-            .sets
-            .iter()
-            .any(|set| set.name == *name && matches!(&set.elements, Ports(ports) if ports.contains(&packet.dest_port))),
-        Match::DestNotForwarded => packet.dest.is_multicast() || host.not_forwarded.contains(&packet.dest),
-        Match::PeerSocket(family) => table.sets.iter().any(|set| match (&set.elements, family) {
-            (PeersV4(peers), Family::V4) | (PeersV6(peers), Family::V6) => {
-                peers.iter().any(|p| p.ip == packet.dest && p.protocol == packet.protocol && p.port == packet.dest_port)
+    /// Runs the base chains of a hook, and returns whether they accept the packet.
+    fn pass(&mut self, hook: Hook) -> bool {
+        const MANGLE: i32 = -150;
+        let mut chains = vec![(MANGLE, None)];
+        for table in self.tables {
+            for chain in &table.chains {
+                let base =
+                    chain.base.filter(|base| base.hook == hook && (base.kind != ChainKind::Nat || self.is_new()));
+                chains.extend(base.map(|base| (base.priority, Some((table, chain)))));
             }
-            _ => false,
-        }),
-        Match::EnteredBy(name) => matches!(&packet.arrival, Arrival::Entered { interface } if interface == name),
-        Match::EnteredByBridge => {
-            matches!(&packet.arrival, Arrival::Entered { interface } if host.bridges.contains(interface))
         }
-        Match::EnteredFromOutside => {
-            matches!(&packet.arrival, Arrival::Entered { interface } if interface != LOOPBACK)
+        chains.sort_unstable_by_key(|(priority, _)| *priority);
+
+        if hook == Hook::Forward {
+            self.priority = 0;
         }
-        // The output interface is known only after routing.
-        Match::LeavesBy(_) | Match::LeavesByBridge => false,
-        // The ICMPv6 type is stored in place of the destination port.
-        Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
-        // The chains that set the label are not evaluated.
-        Match::Labelled | Match::OfLocalClient => false,
-        Match::Reply => packet.reply,
-        Match::Original => !packet.reply,
-        Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),
-        Match::Unconfirmed => packet.connection_mark.is_some() && packet.opening,
-        Match::DestForwarded => !holds(table, &Match::DestNotForwarded, packet, host),
-        Match::NotOpening | Match::NoSyn => !packet.opening,
-        // These match only the listeners' SYN-ACKs, which come neither from a client nor from a local program.
-        Match::Answering | Match::NotVouched(_) | Match::Priority(_) => false,
-        Match::Captured { mask } => packet.connection_mark.is_some_and(|mark| captured(table, mark & mask)),
-        Match::NotCaptured { mask } => packet.connection_mark.is_some_and(|mark| !captured(table, mark & mask)),
-        Match::Untracked => packet.connection_mark.is_none(),
-        Match::TransparentSocket => packet.transparent_socket,
-        Match::Alive => host.alive,
-        Match::NotAlive => !host.alive,
+        chains.into_iter().all(|(_, chain)| match (chain, self.circumstances.overwritten_mark) {
+            (Some((table, chain)), _) => self.run_chain(table, chain, None) != Next::Dropped,
+            (None, Some(mark)) => {
+                self.mark = mark;
+                self.connection_mark = self.connection_mark.map(|_| mark);
+                true
+            }
+            (None, None) => true,
+        })
     }
+
+    /// `entry` is the comment of the map entry that has led to the chain.
+    fn run_chain(&mut self, table: &'a Table, chain: &'a Chain, entry: Option<&'a str>) -> Next {
+        for rule in &chain.rules {
+            self.rules_passed += 1;
+            if rule.matches.iter().all(|condition| self.holds(table, condition)) {
+                match self.run_rule(table, rule, entry) {
+                    Next::Action | Next::Rule => {}
+                    end => return end,
+                }
+            }
+        }
+        Next::Caller
+    }
+
+    fn run_rule(&mut self, table: &'a Table, rule: &'a Rule, entry: Option<&'a str>) -> Next {
+        if rule.comment.starts_with("do not capture") && self.leaves_by.is_none() {
+            self.exclusion = Some(&rule.comment);
+        }
+
+        let comment = entry.unwrap_or(&rule.comment);
+        let mut steps = rule.actions().iter().map(|action| self.act(table, action, comment));
+        steps.find(|next| *next != Next::Action).unwrap_or(Next::Rule)
+    }
+
+    fn act(&mut self, table: &'a Table, action: &'a Action, comment: &'a str) -> Next {
+        let chain = |name: &str| table.chains.iter().find(|chain| chain.name == name).expect("the chain exists");
+        let returned = |next| if next == Next::Caller { Next::Rule } else { next };
+
+        match action {
+            Action::Accept
+            | Action::TranslateTo(_)
+            | Action::Masquerade
+            | Action::MasqueradeLocally(_)
+            | Action::KeepSource(_)
+            | Action::SetSource(..)
+            | Action::ReturnToOpener(_) => return Next::Accepted,
+            Action::Drop | Action::HandOver { .. } | Action::Report { .. } | Action::LearnClient(_) => {
+                return Next::Dropped;
+            }
+            Action::Return => return Next::Caller,
+            Action::Goto(name) => return self.run_chain(table, chain(name), None),
+            Action::Jump(name) => return returned(self.run_chain(table, chain(name), None)),
+            Action::JumpBy { map, .. } => {
+                let Some(jump) = self.look_up(table, map) else { return Next::Rule };
+                return returned(self.run_chain(table, chain(&jump.chain), jump.comment.as_deref()));
+            }
+            Action::Tproxy(to) => {
+                let listens = if to.is_ipv4() { self.host.listener_v4 } else { self.host.listener_v6 };
+                if !listens || to.is_ipv4() != self.original.dest.is_ipv4() {
+                    return Next::Rule;
+                }
+            }
+            Action::Mark { value, mask } => self.set_mark(*value, *mask, comment),
+            Action::SetMark { value, mask } => {
+                self.set_mark(*value, *mask, comment);
+                return Next::Accepted;
+            }
+            Action::MarkConnection { value, mask } => match &mut self.connection_mark {
+                Some(mark) => *mark = *mark & !mask | value,
+                None => return Next::Rule,
+            },
+            Action::Label(label) => self.labels.push(*label),
+            Action::SetPriority(priority) => self.priority = *priority,
+            Action::Untrack => self.connection_mark = None,
+            Action::FollowTftp
+            | Action::Count(_)
+            | Action::NoteJudged(_)
+            | Action::Vouch(_)
+            | Action::RenewLiveness => {}
+            Action::Sequence(_) => unreachable!("sequences are not nested"),
+        }
+        Next::Action
+    }
+
+    fn set_mark(&mut self, value: u32, mask: u32, comment: &'a str) {
+        self.mark = self.mark & !mask | value;
+        if let Some(whole) = MarkMask::new(mask) {
+            self.mask = whole;
+            self.route = comment.starts_with("svc_").then_some(comment);
+        }
+    }
+
+    fn look_up(&self, table: &'a Table, map: &str) -> Option<&'a Jump> {
+        let Packet { source, dest, .. } = self.original;
+        let Elements::Jumps { key, jumps } = elements(table, map) else { panic!("{map} is no verdict map") };
+        jumps.iter().find(|jump| match (key, &jump.covers) {
+            (Key::Interface, Covers::Interface(name)) => self.entered_by() == Some(name),
+            (Key::Source(..), Covers::Net(net)) => net.contains(source),
+            (Key::Dest(..), Covers::Net(net)) => net.contains(dest),
+            (Key::SourceAndDest(_), Covers::Nets(from, to)) => from.contains(source) && to.contains(dest),
+            _ => false,
+        })
+    }
+
+    fn entered_by(&self) -> Option<&'a String> {
+        match &self.original.arrival {
+            Arrival::Entered { interface } => Some(interface),
+            Arrival::Local => None,
+        }
+    }
+
+    fn is_new(&self) -> bool {
+        self.connection_mark.is_some() && self.original.opening
+    }
+
+    fn is_not_forwarded(&self) -> bool {
+        self.original.dest.is_multicast() || self.host.not_forwarded.contains(&self.original.dest)
+    }
+
+    fn holds(&self, table: &Table, condition: &Match) -> bool {
+        let packet = self.original;
+        let is_tracked = self.connection_mark.is_some();
+        let is_tcp = packet.protocol == TCP;
+        let is_in = |set: &str, address: &IpAddr| matches!(elements(table, set), Elements::Networks(_, networks) if networks.iter().any(|net| net.contains(address)));
+        let is_listed =
+            |mark: u32| matches!(elements(table, sets::MARKS), Elements::Marks(marks) if marks.contains(&mark));
+
+        match condition {
+            Match::Family(family) => Family::of(packet.dest) == *family,
+            Match::Protocol(protocol) => packet.protocol == *protocol,
+            Match::ProtocolIsNot(protocol) => packet.protocol != *protocol,
+            Match::Source(net) => net.contains(&packet.source),
+            Match::SourceOutside(net) => {
+                net.addr().is_ipv4() == packet.source.is_ipv4() && !net.contains(&packet.source)
+            }
+            Match::SourceIn(_, set) => is_in(set, &packet.source),
+            Match::SourceLocal => self.host.not_forwarded.contains(&packet.source),
+            Match::SourceNotLocal => !self.host.not_forwarded.contains(&packet.source),
+            Match::Dest(net) => net.contains(&packet.dest),
+            Match::DestIn(_, set) => is_in(set, &packet.dest),
+            Match::DestNotForwarded => self.is_not_forwarded(),
+            Match::DestForwarded => !self.is_not_forwarded(),
+            Match::DestPort(port) => packet.dest_port == *port,
+            Match::DestPortIsNot(port) => packet.dest_port != *port,
+            Match::DestPortFrom(port) => packet.dest_port >= *port,
+            Match::DestPortTo(port) => packet.dest_port <= *port,
+            Match::PeerSocket(family) => match elements(table, sets::peers(*family)) {
+                Elements::PeersV4(peers) | Elements::PeersV6(peers) => peers
+                    .iter()
+                    .any(|p| p.ip == packet.dest && p.protocol == packet.protocol && p.port == packet.dest_port),
+                _ => false,
+            },
+            // The ICMPv6 type is stored in place of the destination port.
+            Match::NeighbourDiscovery => packet.protocol == ICMP_V6 && NEIGHBOUR_DISCOVERY.contains(&packet.dest_port),
+            Match::Opening => is_tcp && packet.opening,
+            Match::NotOpening => is_tcp && !packet.opening,
+
+            Match::EnteredBy(name) => self.entered_by() == Some(name),
+            Match::EnteredByAnyOf(set) => self.entered_by().is_some_and(
+                |name| matches!(elements(table, set), Elements::Interfaces(names) if names.contains(name)),
+            ),
+            Match::EnteredByBridge => self.entered_by().is_some_and(|name| self.host.bridges.contains(name)),
+            Match::EnteredFromOutside => self.entered_by().is_none_or(|name| name != LOOPBACK),
+            Match::LeavesBy(name) => self.leaves_by == Some(name),
+            Match::Mark { value, mask } => self.mark & mask == *value,
+            Match::MarkIsNot { value, mask } => self.mark & mask != *value,
+            Match::Priority(priority) => self.priority == *priority,
+            Match::PriorityIsNot(priority) => self.priority != *priority,
+            Match::SocketMark { value, mask } => packet.arrival == Arrival::Local && packet.mark & mask == *value,
+            Match::TransparentSocket => packet.transparent_socket,
+            Match::Alive => self.host.alive,
+            Match::NotAlive => !self.host.alive,
+
+            Match::ConnectionMark { value, mask } => self.connection_mark.is_some_and(|mark| mark & mask == *value),
+            Match::ConnectionMarkIsNot { value, mask } => {
+                self.connection_mark.is_some_and(|mark| mark & mask != *value)
+            }
+            Match::Captured { mask } => self.connection_mark.is_some_and(|mark| is_listed(mark & mask)),
+            Match::NotCaptured { mask } => self.connection_mark.is_some_and(|mark| !is_listed(mark & mask)),
+            Match::Label(label) => is_tracked && self.labels.contains(label),
+            Match::NoLabel(label) => is_tracked && !self.labels.contains(label),
+            Match::Reply => is_tracked && packet.reply,
+            Match::Original => is_tracked && !packet.reply,
+            Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),
+            Match::Untracked => !is_tracked,
+            Match::FirstSeen | Match::Unconfirmed => self.is_new(),
+            Match::Established => is_tracked && !packet.opening,
+            Match::NotEstablished => !is_tracked || packet.opening,
+
+            // A later packet comes from the middle of a long transfer, which the forward chains have recently accepted.
+            Match::OriginalPackets(range) => range.contains(if packet.opening { &1 } else { &1000 }),
+            Match::Judged(family) => Family::of(packet.dest) == *family,
+            Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
+            // A test packet is valid and routed, comes from an ephemeral port, and is neither an error nor a SYN-ACK.
+            Match::Invalid
+            | Match::LeavesByBridge
+            | Match::DestTranslated
+            | Match::SourcePort(_)
+            | Match::SourcePortBelow(_)
+            | Match::OpenedFromPort(_)
+            | Match::SocketUser(_)
+            | Match::Related
+            | Match::Answering
+            | Match::NotVouched(_) => false,
+        }
+    }
+}
+
+fn elements<'a>(table: &'a Table, name: &str) -> &'a Elements {
+    &table.sets.iter().find(|set| set.name == name).expect("the set exists").elements
 }

@@ -3,3 +3,5 @@
 pub mod classify;
 pub mod contract;
 pub mod fake;
+pub mod gateways;
+pub mod text;

@@ -1,7 +1,9 @@
 //! The expressions that look at how far a connection has got.
 
-use super::{CMP_EQ, CMP_GTE, CMP_LTE, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TCP_SYN, TRANSPORT_HEADER};
-use arctic_host::kernel::{Family, sets};
+use super::{
+    CMP_EQ, CMP_GTE, CMP_LTE, CMP_NEQ, CT_LABELS, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TRANSPORT_HEADER,
+};
+use arctic_host::kernel::{Family, Label, sets};
 use std::ops::RangeInclusive;
 
 const CMP_GT: u32 = 4;
@@ -52,15 +54,16 @@ impl Expressions {
         self.compare(CMP_EQ, &[TCP_PSH]);
     }
 
-    pub(super) fn no_syn(&mut self) {
-        self.load_tcp_flags();
-        self.mask(&[TCP_SYN], &[0]);
-        self.compare(CMP_EQ, &[0]);
+    /// Tests a label by comparing with that label or with zero, because every version of nft can print and read those forms.
+    pub(super) fn label(&mut self, label: Label, is_set: bool) {
+        self.connection(CT_LABELS, REG_1);
+        self.mask(&label.bitmap(), &[0; 16]);
+        self.compare(CMP_NEQ, &if is_set { [0; 16] } else { label.bitmap() });
     }
 
-    pub(super) fn look_up_judged(&mut self, family: Family, is_inverted: bool) {
+    pub(super) fn look_up_judged(&mut self, family: Family) {
         self.both_ends(family);
-        self.lookup(sets::judged(family), is_inverted);
+        self.lookup(sets::judged(family), false);
     }
 
     pub(super) fn note_judged(&mut self, family: Family) {

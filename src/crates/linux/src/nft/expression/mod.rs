@@ -10,8 +10,8 @@ use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HEL
 use crate::netlink::Writer;
 use arctic_core::wire::ip::{ICMP_V6, octets};
 use arctic_host::kernel::{
-    Action, Expression, Family, Hook, Key, LOCAL_CLIENT_LABEL, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin,
-    PACKETS_LABEL, PROBED_CLIENT_OFFSET, Rule, onward_network, sets,
+    Action, Expression, Family, Key, LOOPBACK, Match, NEIGHBOUR_DISCOVERY, Origin, PROBED_CLIENT_OFFSET, Rule,
+    onward_network, sets,
 };
 use ipnet::IpNet;
 use std::net::SocketAddr;
@@ -44,6 +44,7 @@ const CT_CONFIRMED: u32 = 0x08;
 const CT_INVALID: u32 = 0x01;
 const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
+const CT_ALL_BUT_ESTABLISHED: u32 = 0x4d;
 const CT_RELATED: u32 = 0x04;
 const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
@@ -61,6 +62,7 @@ const CMP_GTE: u32 = 5;
 const DYNSET_UPDATE: u32 = 1;
 const NF_DROP: u32 = 0;
 pub const NFT_JUMP: u32 = (-3i32).cast_unsigned();
+const NFT_GOTO: u32 = (-4i32).cast_unsigned();
 const NFT_RETURN: u32 = (-5i32).cast_unsigned();
 const SOURCE: Offsets = Offsets { v4: 12, v6: 8 };
 const DEST: Offsets = Offsets { v4: 16, v6: 24 };
@@ -81,10 +83,10 @@ pub fn padded_name(name: &str) -> Vec<u8> {
     padded
 }
 
-/// Writes the data of a map element that jumps to a chain.
-pub fn jump_verdict(w: &mut Writer, chain: &str) {
+/// Writes a verdict that leads to a chain.
+pub fn chain_verdict(w: &mut Writer, code: u32, chain: &str) {
     w.nested(2, |w| {
-        w.be32(1, NFT_JUMP);
+        w.be32(1, code);
         w.string(2, chain);
     });
 }
@@ -118,21 +120,14 @@ struct Expressions {
 }
 
 /// Encodes an nftables rule as the content of its netlink expression list attribute.
-pub fn expressions(rule: &Rule, hook: Option<Hook>) -> Vec<u8> {
-    let mut e = Expressions { needs_socket_check: hook == Some(Hook::Output), ..Expressions::default() };
+pub fn expressions(rule: &Rule, is_in_output: bool) -> Vec<u8> {
+    let mut e = Expressions { needs_socket_check: is_in_output, ..Expressions::default() };
     e.is_raw = saving::needs_raw_addresses(rule);
     for m in &rule.matches {
         e.add_match(m);
     }
     let source = rule.matches.iter().find_map(|m| if let Match::Source(net) = m { Some(net.addr()) } else { None });
-    if let (Action::Masquerade, Some(Hook::Input), Some(source)) = (&rule.action, hook, source) {
-        e.address_type(FIB_DEST);
-        e.compare(CMP_EQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
-        // The source becomes the destination address, so pick a random port, or an NTP or SIP server would see its own address
-        // and port.
-        e.source_nat(Family::of(source), DEST, NAT_RANDOM_PORT);
-    } else if rule.action == Action::Masquerade && source.is_some_and(|ip| onward_network(Family::of(ip)).contains(&ip))
-    {
+    if rule.action == Action::Masquerade && source.is_some_and(|ip| onward_network(Family::of(ip)).contains(&ip)) {
         e.expression(Expression::Masquerade.text(), |w| w.be32(1, NAT_RANDOM_PORT));
     } else {
         e.add_action(&rule.action);
@@ -164,6 +159,11 @@ impl Expressions {
             w.be32(2, 3 /* address type */);
             w.be32(3, of);
         });
+    }
+
+    fn local_address(&mut self, of: u32, op: u32) {
+        self.address_type(of);
+        self.compare(op, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
     }
 
     fn expression(&mut self, name: &str, body: impl FnOnce(&mut Writer)) {
@@ -385,10 +385,10 @@ impl Expressions {
                 self.meta(META_L4PROTO, REG_1);
                 self.compare(CMP_NEQ, &[*protocol]);
             }
-            Match::Mark { value, mask } => {
+            Match::Mark { value, mask } | Match::MarkIsNot { value, mask } => {
                 self.meta(META_MARK, REG_1);
                 self.mask(&mask.to_ne_bytes(), &[0; 4]);
-                self.compare(CMP_EQ, &value.to_ne_bytes());
+                self.compare(if matches!(m, Match::Mark { .. }) { CMP_EQ } else { CMP_NEQ }, &value.to_ne_bytes());
             }
             Match::SocketMark { value, mask } => {
                 self.socket(SOCKET_MARK);
@@ -399,9 +399,11 @@ impl Expressions {
             Match::ConnectionMarkIsNot { value, mask } => self.connection_mark(CMP_NEQ, *value, *mask),
             Match::Source(net) => self.network(*net, SOURCE, CMP_EQ),
             Match::SourceOutside(net) => self.network(*net, SOURCE, CMP_NEQ),
-            Match::SourceNotLocal => {
-                self.address_type(FIB_SOURCE);
-                self.compare(CMP_NEQ, &u32::from(libc::RTN_LOCAL).to_ne_bytes());
+            Match::SourceLocal => self.local_address(FIB_SOURCE, CMP_EQ),
+            Match::SourceNotLocal => self.local_address(FIB_SOURCE, CMP_NEQ),
+            Match::SourceIn(family, set) | Match::DestIn(family, set) => {
+                self.key_address(*family, if matches!(m, Match::SourceIn(..)) { SOURCE } else { DEST });
+                self.lookup(set, false);
             }
             Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
             Match::OpenedFromPort(port) => self.opened_from_port(*port),
@@ -410,10 +412,7 @@ impl Expressions {
             Match::LongerThan(bytes) => self.longer_than(*bytes),
             Match::DestTranslated => self.dest_translated(),
             Match::Pushed => self.pushed(),
-            Match::NoSyn => self.no_syn(),
-            Match::NotJudged(family) | Match::Judged(family) => {
-                self.look_up_judged(*family, matches!(m, Match::NotJudged(_)));
-            }
+            Match::Judged(family) => self.look_up_judged(*family),
             Match::SourcePort(port) => self.port(0, CMP_EQ, *port),
             Match::SocketUser(user) => {
                 self.meta(META_SKUID, REG_1);
@@ -424,8 +423,8 @@ impl Expressions {
             Match::DestPortIsNot(port) => self.port(2, CMP_NEQ, *port),
             Match::DestPortFrom(port) => self.port(2, CMP_GTE, *port),
             Match::DestPortTo(port) => self.port(2, CMP_LTE, *port),
-            Match::DestPortIn(set) => {
-                self.payload(REG_1, TRANSPORT_HEADER, 2, 2);
+            Match::EnteredByAnyOf(set) => {
+                self.meta(META_IIFNAME, REG_1);
                 self.lookup(set, false);
             }
             Match::DestNotForwarded | Match::DestForwarded => {
@@ -459,35 +458,29 @@ impl Expressions {
                 self.keep_leading_bits(family, net.prefix_len());
                 self.compare(CMP_EQ, &octets(net.network()));
             }
-            Match::Labelled | Match::OfLocalClient => {
-                self.connection(CT_LABELS, REG_1);
-                self.mask(if *m == Match::Labelled { &PACKETS_LABEL } else { &LOCAL_CLIENT_LABEL }, &[0; 16]);
-                self.compare(CMP_NEQ, &[0; 16]);
-            }
+            Match::Label(label) => self.label(*label, true),
+            Match::NoLabel(label) => self.label(*label, false),
             Match::Unconfirmed => {
                 self.connection(CT_STATUS, REG_1);
                 self.mask(&CT_CONFIRMED.to_ne_bytes(), &[0; 4]);
                 self.compare(CMP_EQ, &[0; 4]);
             }
+            Match::Opening => self.tcp_flags(CMP_EQ, TCP_SYN),
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
             Match::NotVouched(family) => {
                 self.answering_for(*family);
                 self.lookup(sets::vouched(*family), true);
             }
-            Match::Priority(priority) => {
+            Match::Priority(priority) | Match::PriorityIsNot(priority) => {
                 self.meta(META_PRIORITY, REG_1);
-                self.compare(CMP_EQ, &priority.to_ne_bytes());
+                self.compare(if matches!(m, Match::Priority(_)) { CMP_EQ } else { CMP_NEQ }, &priority.to_ne_bytes());
             }
             Match::Captured { mask } => self.captured(*mask, false),
             Match::NotCaptured { mask } => self.captured(*mask, true),
             Match::Untracked => self.connection_state(CT_UNTRACKED),
             Match::Invalid => self.connection_state(CT_INVALID),
-            Match::MarkOfService { mask } => {
-                self.meta(META_MARK, REG_1);
-                self.mask(&mask.to_ne_bytes(), &[0; 4]);
-                self.lookup(sets::MARKS, false);
-            }
+            Match::NotEstablished => self.connection_state(CT_ALL_BUT_ESTABLISHED),
             Match::Established => self.connection_state(CT_ESTABLISHED_OR_RELATED),
             Match::Related => self.connection_state(CT_RELATED),
             Match::FirstSeen => self.connection_state(CT_INVALID_OR_NEW),
@@ -529,11 +522,7 @@ impl Expressions {
         let [protocol, port] = self.key_address(family, DEST);
         self.meta(META_L4PROTO, protocol);
         self.payload(port, TRANSPORT_HEADER, 2, 2);
-        let set = match family {
-            Family::V4 => sets::PEERS_V4,
-            Family::V6 => sets::PEERS_V6,
-        };
-        self.lookup(set, false);
+        self.lookup(sets::peers(family), false);
     }
 
     /// Loads a SYN-ACK's source address, source port and connection mark into nftables registers. They form the lookup
@@ -572,14 +561,6 @@ impl Expressions {
         });
     }
 
-    /// Adds the nftables expressions that set the fwmark and the conntrack mark, and then accept the packet. The fwmark
-    /// is set first, because the kernel abandons the rule at the conntrack mark if the packet has no conntrack entry.
-    fn capture(&mut self, value: u32, mask: u32) {
-        self.set_mark(value, mask);
-        self.set_connection_mark(value, mask);
-        self.verdict(NF_ACCEPT);
-    }
-
     fn tproxy(&mut self, to: SocketAddr) {
         let family = Family::of(to.ip());
         self.family(family);
@@ -596,15 +577,18 @@ impl Expressions {
         match action {
             Action::Accept => self.verdict(NF_ACCEPT),
             Action::Drop => self.verdict(NF_DROP),
-            Action::Jump(chain) => self.expression("immediate", |w| {
+            Action::Sequence(actions) => actions.iter().for_each(|action| self.add_action(action)),
+            Action::RenewLiveness => self.renew_liveness(),
+            Action::Jump(chain) | Action::Goto(chain) => self.expression("immediate", |w| {
+                let code = if matches!(action, Action::Jump(_)) { NFT_JUMP } else { NFT_GOTO };
                 w.be32(1, REG_VERDICT);
-                w.nested(2, |w| jump_verdict(w, chain));
+                w.nested(2, |w| chain_verdict(w, code, chain));
             }),
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
             Action::NoteJudged(family) => self.note_judged(*family),
-            Action::Label | Action::LabelLocalClient => {
-                self.immediate(REG_1, if *action == Action::Label { &PACKETS_LABEL } else { &LOCAL_CLIENT_LABEL });
+            Action::Label(label) => {
+                self.immediate(REG_1, &label.bitmap());
                 self.write_connection(CT_LABELS);
             }
             Action::TranslateTo(address) => {
@@ -621,23 +605,13 @@ impl Expressions {
                     w.be32(3, REG_1);
                 });
             }
-            Action::Redirect { to, value, mask } => {
-                self.tproxy(*to);
-                self.set_mark(*value, *mask);
-                self.verdict(NF_ACCEPT);
-            }
+            Action::Tproxy(to) => self.tproxy(*to),
+            Action::Mark { value, mask } => self.set_mark(*value, *mask),
             Action::SetMark { value, mask } => {
                 self.set_mark(*value, *mask);
                 self.verdict(NF_ACCEPT);
             }
-            Action::Capture { value, mask } => {
-                self.capture(*value, *mask);
-            }
             Action::MarkConnection { value, mask } => self.set_connection_mark(*value, *mask),
-            Action::Intercept { to, value, mask } => {
-                self.tproxy(*to);
-                self.capture(*value, *mask);
-            }
             Action::HandOver { group } => {
                 self.connection(CT_MARK, REG_1);
                 self.write_mark();
@@ -655,9 +629,12 @@ impl Expressions {
             Action::Vouch(family) => {
                 self.answering_for(*family);
                 self.update_set(sets::vouched(*family), None);
-                self.verdict(NF_ACCEPT);
             }
             Action::Masquerade => self.expression(Expression::Masquerade.text(), |_| {}),
+            Action::MasqueradeLocally(family) => {
+                self.local_address(FIB_DEST, CMP_EQ);
+                self.source_nat(*family, DEST, NAT_RANDOM_PORT);
+            }
             Action::KeepSource(family) => self.source_nat(*family, SOURCE, 0),
             Action::JumpBy { map, key } => {
                 match *key {

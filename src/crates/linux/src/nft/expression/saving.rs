@@ -4,11 +4,11 @@
 //! leaves the host without any firewall after its next boot. `netns-tests/tests/saved_ruleset.rs` tries every kind of rule.
 
 use super::{
-    CMP_EQ, CMP_NEQ, Expressions, META_L4PROTO, META_NFPROTO, NETWORK_HEADER, Offsets, REG_1, TCP_FLAGS_OFFSET,
-    TRANSPORT_HEADER, nfproto,
+    CMP_EQ, CMP_NEQ, Expressions, META_L4PROTO, META_NFPROTO, NETWORK_HEADER, NFPROTO_IPV6, Offsets, REG_1,
+    TCP_FLAGS_OFFSET, TRANSPORT_HEADER, nfproto,
 };
 use arctic_core::wire::ip::{TCP, octets};
-use arctic_host::kernel::{Action, Family, Origin, Rule};
+use arctic_host::kernel::{Action, Family, Origin, Rule, sets};
 use ipnet::IpNet;
 
 /// Returns whether the rule copies raw bytes into an address. nft 1.1 accepts that only if the address is raw bytes too.
@@ -38,6 +38,16 @@ impl Expressions {
             (true, Family::V4) => self.compare(CMP_NEQ, &[nfproto(Family::V6)]),
             (true, Family::V6) => self.compare(CMP_NEQ, &[nfproto(Family::V4)]),
         }
+    }
+
+    /// Renews both elements for an IPv4 packet. The keys derive from its family, because nft cannot print a constant one.
+    pub(super) fn renew_liveness(&mut self) {
+        self.meta(META_NFPROTO, REG_1);
+        self.update_set(sets::LIVENESS, None);
+
+        self.meta(META_NFPROTO, REG_1);
+        self.mask(&[!NFPROTO_IPV6], &[NFPROTO_IPV6]);
+        self.update_set(sets::LIVENESS, None);
     }
 
     /// Compares a prefix of whole bytes without a mask, because nft 1.1 misprints a mask of raw bytes.

@@ -4,11 +4,11 @@ mod controls;
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
-    Action, Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver,
-    FlowFilter, ForeignRule, FramePort, Hints, HostFacts, HostRouting, HostSetting, HostView, Interface,
-    InterfaceChange, IpForwarding, Kernel, KernelError, Link, LogicalInterface, MACVLAN, Mac, MarkMask, Match,
-    Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned, PolicyChange, PolicyItem, PolicyRouting, RoutingLock,
-    Rule, Ruleset, Sample, SettingsChange, Table, Taken, TcpEntry, TrackedFlow,
+    Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver, FlowFilter,
+    ForeignRule, FramePort, Hints, HostFacts, HostRouting, HostSetting, HostView, Interface, InterfaceChange,
+    IpForwarding, Kernel, KernelError, Link, LogicalInterface, MACVLAN, Mac, MarkMask, Neighbours, NewMark, Obstacle,
+    OpenFlow, OuterPackets, Owned, PolicyChange, PolicyItem, PolicyRouting, RoutingLock, Ruleset, Sample,
+    SettingsChange, Table, Taken, TcpEntry, TrackedFlow,
 };
 use arctic_core::model::lock;
 use arctic_core::routing::{KernelRoute, NextHop};
@@ -365,20 +365,6 @@ impl FramePort for Silence {
     }
 }
 
-/// Returns the optional nftables expressions that a table needs.
-fn needs(table: &Table) -> BTreeSet<Expression> {
-    let rules = table.chains.iter().flat_map(|chain| chain.rules.iter().map(move |rule| (chain, rule)));
-    let by_match = |rule: &Rule| rule.matches.contains(&Match::TransparentSocket).then_some(Expression::Socket);
-    let by_action = |chain: &str, rule: &Rule| match rule.action {
-        Action::Intercept { .. } => Some(Expression::Tproxy),
-        Action::Masquerade if chain == "input" => Some(Expression::SourceNat),
-        Action::Masquerade => Some(Expression::Masquerade),
-        Action::KeepSource(_) => Some(Expression::SourceNat),
-        _ => None,
-    };
-    rules.flat_map(|(chain, rule)| [by_match(rule), by_action(&chain.name, rule)]).flatten().collect()
-}
-
 impl FakeKernel {
     pub fn set_uplinks(&self, uplinks: Vec<crate::kernel::UplinkFacts>) {
         self.state().uplinks = uplinks;
@@ -395,7 +381,8 @@ impl Kernel for FakeKernel {
             self.fault("replacing tables")?;
             let mut state = self.state();
             let tables = ruleset.program();
-            let needed = |expression: &Expression| tables.iter().any(|table| needs(table).contains(expression));
+            let rules = || tables.iter().flat_map(|table| &table.chains).flat_map(|chain| &chain.rules);
+            let needed = |expression: &Expression| rules().any(|rule| rule.needs(*expression));
             if let Some(lacking) = state.neighbours.lacks.iter().find(|expression| needed(expression)) {
                 let attempted = format!("replacing tables, at a rule with {}", lacking.text());
                 return Err(KernelError::from_errno(attempted, MISSING));

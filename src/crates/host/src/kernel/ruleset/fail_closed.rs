@@ -1,0 +1,188 @@
+//! The firewall lock of fail-closed routes, which needs no running agent (dataplane.md §7).
+//!
+//! Each table stops their traffic by itself. `arctic_iptun` judges a packet before routing, so that it cannot be offloaded, and
+//! gives an exempt one the fwmark that passes the routing lock. `arctic` drops what is about to leave all the same.
+
+use super::{
+    Capture, Ruleset, dispatch,
+    draft::{Draft, accept, discard, goto, in_both_families, rule, rules},
+    exclusions::{FIRST_EPHEMERAL_PORT, FIRST_USER_PORT, NOT_TO_NFS, PLAIN_REPLIES, first_seen_from_below},
+    marks::{from_loopback, to_loopback},
+    priority,
+};
+use crate::kernel::{
+    Action, ChainKind, DEAD_END, Family, Hook, Match, Rule, Shape, alias_network,
+    captures::{Take, compile},
+    onward_network,
+    own::OwnNetworks,
+    routing_lock::{RULE_PORTS, exempt_mark, locked_in_own_networks},
+};
+use arctic_core::{
+    model::{Ports, special_networks},
+    wire::ip::{ICMP, ICMP_V6},
+};
+
+impl Ruleset {
+    pub(super) fn write_guard(&self, table: &mut Draft, shape: Shape) {
+        let own = OwnNetworks { networks: &self.own_networks, last: vec![] };
+        let drops =
+            own.compile("guard_", &self.guards, &|_, _| Some(Take { matches: vec![], action: Action::Drop }), shape);
+        let of_line = self.has_connection_mark(self.mask.tunnel_bit());
+
+        let guard = rules![
+            accept([to_loopback()], "fail closed: allow traffic that goes to the proxy"),
+            accept(self.is_plain_reply(), PLAIN_REPLIES),
+            accept([self.has_connection_mark(self.mask.own())], "fail closed: allow the connections of the agent"),
+            self.forwarded_outer_packets(&of_line)
+                .map(|outer| accept(outer, "fail closed: allow the outer packets of a line")),
+            self.deliveries().map(|delivered| accept(delivered, "fail closed: allow what the IP tunnel delivers")),
+            self.exclusions(),
+            self.exclude_neighbour_discovery(),
+            self.exclude_dhcp_client(),
+            table.include(drops),
+        ];
+        table.chain("guard", guard);
+    }
+
+    pub(super) fn write_lock(&self, table: &mut Draft, shape: Shape) {
+        if self.guards.is_empty() {
+            return;
+        }
+
+        let reverse =
+            |guard: &Capture| Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, ..guard.clone() };
+        let reversed = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse));
+        let senders = dispatch::conditions(table, "locked", &reversed);
+        let senders = rules![senders.into_iter().map(|locked| goto([locked], "from_locked"))];
+        table.base("lock_senders", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_REVERSE_PATH, senders);
+        let from_locked = self.arriving_from_locked(table, &reversed, shape);
+        table.chain("from_locked", from_locked);
+        table.chain("lock_arriving", self.lock_arriving());
+
+        let guarded = dispatch::conditions(table, "guarded", &self.guards);
+        let dispatch = |chain| rules![guarded.iter().map(|guarded| goto([guarded.clone()], chain))];
+        // An unbound socket is routed before it has a source, so the routing lock stops it even for another source's route.
+        let output = rules![dispatch("lock_own"), goto([at_dead_end()], "lock_own")];
+        table.base("lock_prerouting", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
+        table.base("lock_output", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
+        table.chain("lock_own", self.lock_own());
+        let locked = self.locked(table, shape);
+        table.chain("locked", locked);
+        table.chain("lock_verdict", self.lock_verdict());
+    }
+
+    /// The host's input chains may accept any packet with one of Arctic's fwmarks, so this one must go before they see it.
+    pub(super) fn remove_exempt_mark(&self) -> Option<Rule> {
+        let comment = "remove the fwmark that has led a packet past the routing lock";
+        (!self.guards.is_empty()).then(|| rule([self.has_mark(exempt_mark(self))], [self.mark(0)], comment))
+    }
+
+    /// Returns the rules that give the exempt mark to packets from a locked network. Flow offloading looks up the route back to
+    /// the sender with the packet's fwmark, and would otherwise find the dead end.
+    fn arriving_from_locked(&self, table: &mut Draft, reversed: &[Capture], shape: Shape) -> Vec<Rule> {
+        let skip = |condition| accept([condition], "skip a packet whose way back is open");
+        let has_open_networks = locked_in_own_networks(self).is_empty();
+        let open_networks = self.own_networks.iter().filter(|net| has_open_networks && self.covers(**net));
+        let take = |_: &_, _| Some(Take { matches: vec![], action: Action::goto("lock_arriving") });
+
+        rules![
+            // With the exempt mark, a reply that has bypassed the tunnel could get its flow offloaded with the plain route.
+            self.signs_of_carrying().map(|sign| accept([sign], "skip a carried flow")),
+            skip(from_loopback()),
+            self.leaves_tunnel().map(skip),
+            open_networks.map(|net| skip(Match::Source(*net))),
+            in_both_families(|family| skip(Match::Dest(alias_network(family)))),
+            table.include(compile("from_locked_", reversed, &take, Shape { list_max_rules: 0, ..shape })),
+        ]
+    }
+
+    fn lock_arriving(&self) -> Vec<Rule> {
+        // Conntrack would take the server for the client, and the real client's segments would then be exempt as replies.
+        let from_server = |port| {
+            let matches = [first_seen_from_below(port), vec![NOT_TO_NFS]].concat();
+            discard(matches, "fail closed: do not let a server revive a connection that bypasses the route")
+        };
+        rules![[FIRST_USER_PORT, FIRST_EPHEMERAL_PORT].map(from_server), self.exempt([])]
+    }
+
+    fn lock_own(&self) -> Vec<Rule> {
+        let own = self.mask.own();
+        rules![
+            accept([self.has_mark(own)], "skip a packet of the agent"),
+            // The chain `guard` runs after routing, where the socket cannot be read.
+            rule(
+                [self.has_connection_mark(0), self.has_own_socket()],
+                [self.mark_connection(own)],
+                "mark a connection of the agent whose fwmark was overwritten",
+            ),
+            self.exempt([self.has_own_socket()]),
+            self.exclude_dhcp_client(),
+            goto([], "locked"),
+        ]
+    }
+
+    fn locked(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        // A policy rule cannot express every route exactly, so the routing lock also stops some packets that match none.
+        let has_ports = self.guards.iter().any(|guard| !guard.ports.is_any());
+        let without_port = [Match::DestPortFrom(RULE_PORTS.end() + 1), Match::Protocol(ICMP), Match::Protocol(ICMP_V6)];
+        let unmatched = rules![
+            self.exempt([at_dead_end()]),
+            has_ports.then(|| without_port.map(|condition| self.exempt([condition]))),
+        ];
+        let in_own = locked_in_own_networks(self).into_iter().map(|net| self.exempt([Match::Dest(net)]));
+        let own = OwnNetworks { networks: &self.own_networks, last: rules![unmatched.clone(), in_own] };
+        let judge = |_: &_, _| Some(Take { matches: vec![], action: Action::goto("lock_verdict") });
+
+        rules![
+            self.captured_marks().map(|captured| accept([captured], "skip a captured packet")),
+            accept([from_loopback()], "skip a packet that has a route"),
+            // The routing lock honours the agent's fwmark only in the host's own packets.
+            self.forwarded_outer_packets(&self.has_mark(self.mask.own())).map(|outer| self.exempt(outer)),
+            table.include(own.compile("locked_", &self.guards, &judge, shape)),
+            unmatched,
+        ]
+    }
+
+    /// Returns the rules for an uncaptured packet of a fail-closed route. They exempt the same packets as the chain `guard`.
+    fn lock_verdict(&self) -> Vec<Rule> {
+        // A new fwmark would make the kernel route these packets again, and forget the interface that their sender chose.
+        let special = special_networks().filter(|(net, _)| self.covers(*net));
+        let unrouted =
+            special.map(|(net, _)| accept([Match::Dest(net)], "skip a packet that the routing lock does not stop"));
+        let of_agent = self.has_connection_mark(self.mask.own());
+
+        rules![
+            unrouted,
+            self.exclude_neighbour_discovery(),
+            self.exempt([Match::DestNotForwarded]),
+            // A firewall that saves whole marks gives the agent's mark to the connections of its clients too.
+            discard([of_agent], "fail closed: discard a client's packet that only looks like one of the agent",),
+            self.exempt(self.is_plain_reply()),
+            self.guarded_families().map(|family| self.exempt([Match::PeerSocket(family)])),
+            self.deliveries().map(|delivered| self.exempt(delivered)),
+            discard([], "fail closed: discard a packet that was not captured"),
+        ]
+    }
+
+    /// Returns the conditions for a packet from the tunnel that does not continue through another service.
+    fn deliveries(&self) -> impl Iterator<Item = [Match; 2]> {
+        self.guarded_families()
+            .filter_map(|family| Some([self.leaves_tunnel()?, Match::SourceOutside(onward_network(family))]))
+    }
+
+    fn guarded_families(&self) -> impl Iterator<Item = Family> {
+        Family::BOTH.into_iter().filter(|family| self.guards.iter().any(|guard| guard.has_family(*family)))
+    }
+
+    fn exempt(&self, matches: impl Into<Vec<Match>>) -> Rule {
+        rule(
+            matches,
+            [self.accept_with_mark(exempt_mark(self))],
+            "fail closed: lead exempt traffic past the routing lock",
+        )
+    }
+}
+
+pub(super) fn at_dead_end() -> Match {
+    Match::LeavesBy(DEAD_END.to_owned())
+}

@@ -1,0 +1,181 @@
+//! How the rules mark a packet, and how they recognise a flow that Arctic carries.
+//!
+//! Such a flow has one of Arctic's connection marks. Many firewalls overwrite that mark, so the rules also *remember* the flow in
+//! a conntrack label. Either sign suffices, because a flow of an earlier release has only the mark. A kernel without labels
+//! remembers it in each packet's priority instead, for as long as that packet passes the chains of other programs.
+
+use super::{
+    LOOPBACK, Ruleset, VOUCHING_PRIORITY,
+    draft::{Draft, goto, rule, rules},
+    gauges::{self, Place},
+    priority,
+};
+use crate::kernel::{Action, ChainKind, Elements, Hook, Label, Match, Rule};
+use arctic_core::wire::ip::TCP;
+
+const REMEMBERED_PRIORITY: u32 = 0xa7c9_0000;
+
+pub(super) const IS_TCP: Match = Match::Protocol(TCP);
+pub(super) const IS_NOT_TCP: Match = Match::ProtocolIsNot(TCP);
+pub(super) const AS_PACKETS: Match = Match::Label(Label::Packets);
+
+pub(super) fn from_loopback() -> Match {
+    Match::EnteredBy(LOOPBACK.to_owned())
+}
+
+pub(super) fn to_loopback() -> Match {
+    Match::LeavesBy(LOOPBACK.to_owned())
+}
+
+impl Ruleset {
+    pub(super) fn leaves_tunnel(&self) -> Option<Match> {
+        self.tunnel.as_ref().map(|tunnel| Match::EnteredBy(tunnel.device.clone()))
+    }
+
+    pub(super) fn enters_tunnel(&self) -> Option<Match> {
+        self.tunnel.as_ref().map(|tunnel| Match::LeavesBy(tunnel.device.clone()))
+    }
+
+    pub(super) fn has_mark(&self, value: u32) -> Match {
+        Match::Mark { value, mask: self.mask.bits() }
+    }
+
+    pub(super) fn has_any_mark(&self) -> Match {
+        Match::MarkIsNot { value: 0, mask: self.mask.bits() }
+    }
+
+    /// Returns the conditions of which a captured packet meets one. Other programs may use the remaining fwmarks.
+    pub(super) fn captured_marks(&self) -> impl Iterator<Item = Match> {
+        let of_services = |(value, mask): (u32, u32)| Match::Mark { value, mask: mask & !self.mask.tunnel_bit() };
+        self.mark_blocks().into_iter().map(of_services).chain([self.has_mark(self.mask.established())])
+    }
+
+    /// Like [`Self::captured_marks`], for only the fwmarks that lead to the tunnel's device.
+    pub(super) fn tunnel_marks(&self) -> impl Iterator<Item = Match> {
+        self.mark_blocks().into_iter().map(|(value, mask)| Match::Mark { value: value | self.mask.tunnel_bit(), mask })
+    }
+
+    pub(super) fn mark(&self, value: u32) -> Action {
+        Action::Mark { value, mask: self.mask.bits() }
+    }
+
+    pub(super) fn accept_with_mark(&self, value: u32) -> Action {
+        Action::SetMark { value, mask: self.mask.bits() }
+    }
+
+    pub(super) fn add_tunnel_bit(&self) -> Action {
+        Action::Mark { value: self.mask.tunnel_bit(), mask: self.mask.tunnel_bit() }
+    }
+
+    /// No rule of another program can overwrite the mark of a socket.
+    pub(super) fn has_own_socket(&self) -> Match {
+        Match::SocketMark { value: self.mask.own(), mask: self.mask.bits() }
+    }
+
+    pub(super) fn has_connection_mark(&self, value: u32) -> Match {
+        Match::ConnectionMark { value, mask: self.mask.bits() }
+    }
+
+    pub(super) fn lacks_connection_mark(&self, value: u32) -> Match {
+        Match::ConnectionMarkIsNot { value, mask: self.mask.bits() }
+    }
+
+    pub(super) fn mark_connection(&self, value: u32) -> Action {
+        Action::MarkConnection { value, mask: self.mask.bits() }
+    }
+
+    /// Returns the connection marks of carried flows, including those whose service has gone.
+    pub(super) fn connection_marks(&self) -> Elements {
+        let numbers = (1..=self.highest_mark.max(self.last_mark())).filter(|number| self.owns_mark(*number));
+        Elements::Marks(numbers.map(|number| self.mask.service(number)).chain([self.mask.carried()]).collect())
+    }
+
+    pub(super) fn is_marked(&self) -> Match {
+        Match::Captured { mask: self.mask.bits() }
+    }
+
+    pub(super) fn is_unmarked(&self) -> Match {
+        Match::NotCaptured { mask: self.mask.bits() }
+    }
+
+    /// Returns the conditions for a connection that has its service's mark. Its original direction is surely the client's.
+    pub(super) fn has_service_mark(&self) -> [Match; 2] {
+        [self.is_marked(), self.lacks_connection_mark(self.mask.carried())]
+    }
+
+    pub(super) fn remember(&self) -> Action {
+        if self.has_labels { Action::Label(Label::Carried) } else { Action::SetPriority(REMEMBERED_PRIORITY) }
+    }
+
+    pub(super) fn is_remembered(&self) -> Match {
+        if self.has_labels { Match::Label(Label::Carried) } else { Match::Priority(REMEMBERED_PRIORITY) }
+    }
+
+    /// Returns the conditions of which the packet of a carried flow meets at least one.
+    pub(super) fn signs_of_carrying(&self) -> [Match; 2] {
+        [self.is_remembered(), self.is_marked()]
+    }
+
+    /// Returns the actions that make a flow a carried one, whichever of its directions conntrack saw first.
+    pub(super) fn carry(&self) -> [Action; 2] {
+        [self.mark_connection(self.mask.carried()), self.remember()]
+    }
+
+    /// Returns the conditions for a reply that no route applies to. The replies of a carried flow do not count, because they are
+    /// the client's packets if conntrack first saw the flow in one of the server's.
+    pub(super) fn is_plain_reply(&self) -> [Match; 3] {
+        let forgotten =
+            if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) };
+        [Match::Reply, self.lacks_connection_mark(self.mask.carried()), forgotten]
+    }
+
+    /// Writes the chains that restore an overwritten connection mark, which the agent and an earlier release read.
+    pub(super) fn write_mark_repair(&self, table: &mut Draft) {
+        if !self.is_source() {
+            return;
+        }
+
+        let vouching = (!self.has_labels).then_some(Match::Priority(VOUCHING_PRIORITY));
+        let signs = [self.is_remembered()].into_iter().chain(vouching);
+        let dispatch = rules![signs.map(|sign| goto([sign], "keep_mark"))];
+        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, dispatch.clone());
+        table.chain("keep_mark", self.keep_mark());
+
+        if !self.has_labels {
+            table.base("last_input", ChainKind::Filter, Hook::Input, priority::LAST, dispatch);
+            for hook in [Hook::Prerouting, Hook::Output, Hook::Postrouting] {
+                let noting = rules![rule(
+                    [self.is_marked(), Match::PriorityIsNot(VOUCHING_PRIORITY)],
+                    [self.remember()],
+                    "remember that the flow is carried, in case another program overwrites its mark",
+                )];
+                table.base(&format!("remember_{hook}"), ChainKind::Filter, hook, priority::AFTER_CONNTRACK, noting);
+            }
+        }
+    }
+
+    fn keep_mark(&self) -> Vec<Rule> {
+        rules![
+            rule(
+                [self.is_unmarked()],
+                [self.mark_connection(self.mask.carried())],
+                "restore a connection mark that another program has overwritten",
+            ),
+            self.enters_tunnel().map(|enters| self.count(Place::IntoTunnel, &[enters])),
+        ]
+    }
+
+    /// Returns the rules of the gauges at `place`, for the packets that meet `conditions`.
+    pub(super) fn count(&self, place: Place, conditions: &[Match]) -> Vec<Rule> {
+        let protocol_of = |matches: &[Match]| matches.iter().find(|found| matches!(found, Match::Protocol(_))).cloned();
+        let mut counting = gauges::rules_at(self, place);
+        counting.retain(|rule| protocol_of(conditions).is_none_or(|only| rule.matches.contains(&only)));
+
+        for rule in &mut counting {
+            let further =
+                Vec::from_iter(conditions.iter().filter(|condition| !rule.matches.contains(condition)).cloned());
+            rule.matches.extend(further);
+        }
+        counting
+    }
+}

@@ -1,0 +1,182 @@
+//! The chains that follow the routing decision (dataplane.md §7).
+//!
+//! Another program may delete Arctic's policy rules, or disable the tunnel's device. A captured packet would then take plain
+//! routing. These chains look at the interface that routing has chosen, so they need not know what went wrong.
+
+use super::{
+    Capture, Ruleset,
+    draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
+    marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, to_loopback},
+    priority,
+};
+use crate::kernel::{
+    Action, ChainKind, DEAD_END, Family, Hook, Match, Rule, Shape, alias_network,
+    captures::{Take, compile},
+};
+
+impl Ruleset {
+    pub(super) fn write_forward(&self, table: &mut Draft) {
+        let has_routes = !self.captures.is_empty();
+        let forward = rules![
+            (has_routes && self.has_flowtable).then(|| jump([Match::Reply], "replies")),
+            self.is_source().then(|| jump([self.has_any_mark()], "marked")),
+            self.dispatch_deliveries(),
+        ];
+
+        table.base("forward", ChainKind::Filter, Hook::Forward, priority::FIRST, forward);
+        table.chain("replies", self.forwarded_replies());
+        table.chain("marked", rules![self.captured_marks().map(|captured| goto([captured], "forwarded"))]);
+        table.chain("forwarded", self.forwarded());
+    }
+
+    /// Writes the chains. `guarded` has the conditions for the packets that a fail-closed route might match.
+    pub(super) fn write_postrouting(&self, table: &mut Draft, guarded: &[Match], shape: Shape) {
+        let into_tunnel = if self.is_source() { Action::goto("into_tunnel") } else { Action::Accept };
+        let postrouting = rules![
+            self.enters_tunnel().map(|enters| rule([enters], [into_tunnel], "")),
+            (self.is_source() || !self.guards.is_empty()).then(|| jump([self.has_any_mark()], "marked")),
+            // Conntrack still addresses a server's replies to the alias after the service and its policy rules have gone.
+            in_both_families(|family| stop_leak([Match::Dest(alias_network(family)), Match::DestForwarded])),
+            guarded.iter().map(|guarded| goto([guarded.clone()], "guard")),
+        ];
+
+        table.base("postrouting", ChainKind::Filter, Hook::Postrouting, priority::FIRST, postrouting);
+        table.chain("into_tunnel", self.entering_tunnel());
+        table.chain("marked", self.marked_leaving());
+        let misrouted = self.misrouted(table, shape);
+        table.chain("misrouted", misrouted);
+    }
+
+    /// The kernel would offload a carried flow with the plain route, if one of its replies arrived beside the tunnel.
+    fn forwarded_replies(&self) -> Vec<Rule> {
+        let by_tunnel = self.enters_tunnel().into_iter().chain(self.leaves_tunnel());
+        let bypassing = |sign| {
+            discard([sign, Match::Alive], "discard a reply that bypasses the IP tunnel although its flow is carried")
+        };
+
+        rules![
+            by_tunnel.map(|by| go_back([by], "skip a reply that uses the IP tunnel")),
+            (!self.bridged.is_empty())
+                .then(|| go_back([self.has_mark(self.mask.own())], "let a reply of the proxy cross a bridge")),
+            self.signs_of_carrying().map(bypassing),
+        ]
+    }
+
+    /// Returns the rules for a captured packet that is being forwarded.
+    fn forwarded(&self) -> Vec<Rule> {
+        let into_tunnel = |enters: Match| {
+            // The kernel looks up the route of an offloaded flow's replies with the fwmark of the request. For IPv6, that would
+            // lead the replies back into the tunnel.
+            let offloadable = [IS_NOT_TCP].into_iter().chain(self.has_tcp_packets().then_some(AS_PACKETS));
+            let unmark = |kind| {
+                let matches = [enters.clone(), Match::Family(Family::V6), kind];
+                rule(matches, [self.mark(0)], "remove the fwmark before the flow can be offloaded")
+            };
+            rules![
+                self.covers(Family::V6.everything()).then(|| offloadable.map(unmark)),
+                rule([enters.clone()], [self.remember(), Action::Return], "note that Arctic carries this flow"),
+            ]
+        };
+        // With br_netfilter, the routes also mark frames that only cross a bridge. The connection mark keeps the agent from taking
+        // their flow for a leak. No policy rule matches it, so a firewall may copy it to the fwmark.
+        let cross_bridge = |family: &Family| {
+            let bridged = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];
+            [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(0)]
+                .map(|action| rule(bridged.clone(), [action], "let a frame cross its bridge"))
+        };
+        // The routing lock's device may itself be a bridge.
+        let may_be_locked = !self.bridged.is_empty() && !self.guards.is_empty();
+
+        rules![
+            self.enters_tunnel().map(into_tunnel),
+            may_be_locked.then(|| stop_leak([Match::LeavesBy(DEAD_END.to_owned())])),
+            self.bridged.iter().map(cross_bridge),
+            stop_leak([]),
+        ]
+    }
+
+    fn entering_tunnel(&self) -> Vec<Rule> {
+        let [mark_connection, remember] = self.carry();
+        let to_alias = |family| accept([Match::Dest(alias_network(family))], "skip a reply to a remote client");
+        let note_verdict = |family| {
+            rule(
+                [Match::NotOpening],
+                [Action::NoteJudged(family)],
+                "remember that the forward chains accept this connection",
+            )
+        };
+        // Until now the segment has needed the tunnel bit, without which a reverse-path check would have dropped it.
+        let give_service_mark = |sign| {
+            let action = Action::SetMark { value: 0, mask: self.mask.tunnel_bit() };
+            rule([sign], [action], "give the segment the fwmark of its service")
+        };
+        let carry = |kind: Match| {
+            [
+                rule([kind.clone(), self.is_unmarked()], [mark_connection.clone()], ""),
+                rule([kind], [remember.clone(), Action::Accept], "note that the IP tunnel carries this flow"),
+            ]
+        };
+
+        rules![
+            self.is_target.then(|| in_both_families(to_alias)),
+            carry(IS_NOT_TCP),
+            self.has_tcp_packets().then(|| carry(AS_PACKETS)),
+            self.rejudges().then(|| self.proxied_families().map(note_verdict)),
+            self.signs_of_carrying().map(give_service_mark),
+            // The policy rules of last resort lead here.
+            discard([Match::SourceNotLocal], "discard TCP that no route captures"),
+        ]
+    }
+
+    /// Returns the rules for a marked packet that does not enter the tunnel.
+    fn marked_leaving(&self) -> Vec<Rule> {
+        let misrouted = rules![
+            // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
+            self.tunnel_marks().map(|captured| stop_leak([captured, to_loopback()])),
+            accept([to_loopback()], "skip a segment for the proxy"),
+            self.captured_marks().map(|captured| goto([captured], "misrouted")),
+        ];
+        rules![
+            accept([self.has_mark(self.mask.own())], "skip a packet of the agent"),
+            self.remove_exempt_mark(),
+            self.is_source().then_some(misrouted),
+        ]
+    }
+
+    /// Returns the rules for a captured packet of this host that leaves by an ordinary interface. That of a socket which is bound
+    /// to an interface does so despite its fwmark, and a route for everything allows that. No rule can tell its first packet from
+    /// a misrouted one.
+    fn misrouted(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        if self.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
+            return rules![stop_leak([])];
+        }
+
+        let narrow = self.captures.iter().filter(|capture| capture.is_narrow());
+        let unyielding = self.captures.iter().filter(|capture| {
+            capture.is_for_everything()
+                && !self.exceptions.yields_to_host(capture)
+                && !self.tcp_as_packets.contains(&capture.service)
+        });
+        let drop_all = |_: &_, _| Some(Take { matches: vec![], action: Action::Drop });
+        let drop_tcp = |_: &_, _| Some(Take { matches: vec![IS_TCP], action: Action::Drop });
+
+        rules![
+            stop_leak([Match::NotOpening]),
+            stop_leak([self.is_remembered()]),
+            stop_leak([self.has_connection_mark(self.mask.carried())]),
+            // The agent has reinjected this SYN.
+            stop_leak([Match::SourceNotLocal]),
+            table.include(compile("misrouted_", narrow, &drop_all, shape)),
+            table.include(compile("bound_", unyielding, &drop_tcp, shape)),
+            rule(
+                [],
+                [self.mark(0), self.mark_connection(0)],
+                "leave a socket that is bound to a line to plain routing"
+            ),
+        ]
+    }
+}
+
+fn stop_leak(matches: impl Into<Vec<Match>>) -> Rule {
+    discard(matches, "discard a captured packet instead of sending it unencrypted")
+}

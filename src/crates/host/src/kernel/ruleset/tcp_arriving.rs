@@ -1,0 +1,276 @@
+//! The chains for TCP in the hook prerouting (dataplane.md §7).
+//!
+//! ```text
+//! SYN            client ──forward──> the tunnel's device ──agent──> loopback ──TProxy──> listener
+//! later segments client ──input, as an established connection──> socket
+//! ```
+//!
+//! Conntrack records the connection on the SYN's first pass. The second pass is untracked, because after destination NAT
+//! conntrack would take it for another connection. A few later segments take the way of the SYN too.
+
+use super::{
+    Ruleset,
+    draft::{Draft, accept, discard, go_back, goto, jump, rule, rules},
+    exclusions::{plain_tcp, unless_alive},
+    gauges::Place,
+    marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, from_loopback},
+    priority,
+};
+use crate::kernel::{Action, ChainKind, Family, Hook, Match, Rule, Shape, exceptions::Routes};
+use std::{net::SocketAddr, time::Duration};
+
+/// How long a client's segments go straight to the proxy after one of them has passed the forward chains.
+pub const JUDGED_FOR: Duration = Duration::from_secs(1);
+/// The packet priority of a probe's segment that has no socket, and whose trace has already set its fwmark.
+pub const TRACED_PRIORITY: u32 = 0xa7cc_0000;
+/// The first request is taken to end within a client's initial window, which has ten segments after the handshake's two.
+const FIRST_PACKETS: u64 = 12;
+const FIRST_BYTES: u64 = 16 << 10;
+/// No segment without data is longer, even with IPv6 and SACK blocks. A shorter one with data ends a write, and has the PSH flag.
+const ACK_BYTES_MAX: u32 = 120;
+
+/// A SYN that reuses the ports of an old socket does not count, because it must reach the listener.
+const HAS_PROXY_SOCKET: [Match; 2] = [Match::NotOpening, Match::TransparentSocket];
+
+impl Ruleset {
+    /// Writes the chains. `routed` has the conditions for the packets that a route might match.
+    pub(super) fn write_arriving_tcp(&self, table: &mut Draft, routed: &[Match], shape: Shape) {
+        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, priority::CAPTURE, self.tcp_prerouting(routed));
+        table.chain("first_seen", self.first_seen());
+        table.chain("adopt", self.adopt());
+
+        table.chain("capture", self.capture_tcp());
+        table.chain("plain_tcp", plain_tcp());
+        table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
+        let routes = self.arriving_routes(table, shape);
+        table.chain("routes", routes);
+        table.chain("captured", self.captured());
+        table.chain("record_service", self.record_service());
+
+        table.chain("carried", self.carried());
+        table.chain("to_socket", rules![jump([], "skip_judged"), jump([], "exclusions"), goto([], "routes")]);
+        table.chain("skip_judged", self.skip_judged());
+        table.chain("to_listener", self.pass_to_listener());
+    }
+
+    fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
+        // A target peer has transparent sockets too, with which it connects from the addresses of clients.
+        let carried = match self.carries_tcp() {
+            true => rules![
+                goto([self.is_remembered()], "carried"),
+                rule([self.is_marked()], [self.remember(), Action::goto("carried")], ""),
+            ],
+            false => rules![goto(HAS_PROXY_SOCKET, "adopt")],
+        };
+
+        rules![
+            accept([IS_NOT_TCP], "leave packets that are not TCP to the rules of the IP tunnel"),
+            self.dispatch_packets(),
+            carried,
+            jump([Match::NotEstablished], "first_seen"),
+            routed.iter().map(|routed| goto([routed.clone()], "capture")),
+        ]
+    }
+
+    fn first_seen(&self) -> Vec<Rule> {
+        let reinjects = self.carries_tcp() && (self.tcp_device().is_some() || self.has_tcp_packets());
+        // Such a connection would be proxied to itself. Captured segments keep their destination, so they do not match.
+        let refuse = |to: SocketAddr| {
+            let address = if to.ip().is_unspecified() { Match::DestNotForwarded } else { Match::Dest(to.ip().into()) };
+            let dialled = [Match::Family(Family::of(to.ip())), address, IS_TCP, Match::DestPort(to.port())];
+            discard(dialled, "discard direct connections to the proxy listener")
+        };
+
+        rules![
+            reinjects.then(|| goto([Match::Untracked, from_loopback(), Match::DestForwarded], "to_listener")),
+            self.listeners().map(refuse),
+            self.carries_tcp().then(|| jump(HAS_PROXY_SOCKET, "adopt")),
+        ]
+    }
+
+    /// Returns the rules for a segment that has a transparent socket, although conntrack does not show it as carried.
+    fn adopt(&self) -> Vec<Rule> {
+        let established = self.mask.established();
+        rules![
+            rule([self.is_unmarked(), self.has_own_socket()], self.carry(), "note that the proxy has this connection"),
+            self.tcp_device().map(|_| {
+                rule(
+                    [Match::Unconfirmed, Match::EnteredFromOutside],
+                    [self.mark(established), Action::Return],
+                    "let the forward chains judge a connection that conntrack has lost",
+                )
+            }),
+            rule([], [self.accept_with_mark(established)], "deliver the segment to its transparent socket"),
+        ]
+    }
+
+    fn capture_tcp(&self) -> Vec<Rule> {
+        rules![
+            self.delivery
+                .and(self.leaves_tunnel())
+                .map(|probe| accept([probe], "do not capture the probes of the agent")),
+            // A connection of an earlier release has no label, so only its socket shows it once its mark is overwritten.
+            jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
+            jump([], "plain_tcp"),
+            jump([], "exclusions"),
+            goto([], "routes"),
+        ]
+    }
+
+    fn arriving_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
+        // The listener resets a connection that was carried as packets, once no route takes it.
+        let last = rules![self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener"))];
+        let routes = Routes { ruleset: self, last: last.clone() };
+        let take = |capture: &_, family| self.take_tcp(capture, family, "captured");
+
+        rules![table.include(routes.compile("intercept_", &self.captures, &take, shape)), last]
+    }
+
+    /// Returns the rules for a segment to which a route has just given the fwmark of its service.
+    fn captured(&self) -> Vec<Rule> {
+        let from_clients = match self.tcp_device() {
+            Some(_) => rules![
+                self.count(Place::Captured, &[IS_TCP, Match::EnteredFromOutside]),
+                rule(
+                    [Match::EnteredFromOutside],
+                    [self.add_tunnel_bit(), Action::goto("record_service")],
+                    "let the forward chains judge a client first",
+                ),
+            ],
+            None => rules![
+                self.bridged.iter().map(|family| {
+                    rule(
+                        [Match::Family(*family), Match::EnteredByBridge],
+                        [self.accept_with_mark(0)],
+                        "do not capture bridged frames, because the proxy cannot receive them",
+                    )
+                }),
+                self.must_forward_tcp().then(|| {
+                    discard([Match::EnteredFromOutside], "discard new connections while the tunnel's device is missing")
+                }),
+                self.count(Place::Captured, &[IS_TCP, Match::EnteredFromOutside]),
+            ],
+        };
+        let intercept = |to| {
+            let actions = [Action::Tproxy(to), self.remember(), Action::goto("record_service")];
+            rule([IS_TCP], actions, "pass the segment to the proxy")
+        };
+
+        rules![
+            // It may be a late retransmission on a plain connection, which the listener would reset.
+            discard([Match::Invalid], "discard invalid segments, so that they cause no reset"),
+            self.keep_as_packets(),
+            from_clients,
+            self.proxied_families().filter_map(|family| self.intercept.of(family)).map(intercept),
+            rule([], [self.accept_with_mark(0)], "use plain routing, because the proxy does not listen"),
+        ]
+    }
+
+    /// Returns the rules that copy the service's fwmark to the connection. They take one rule for each bit, because on older
+    /// kernels a rule cannot combine some bits of the fwmark with the other bits of the connection mark.
+    fn record_service(&self) -> Vec<Rule> {
+        let bits = (0..u32::BITS - self.last_mark().leading_zeros()).map(|n| self.mask.service(1 << n));
+        let copy = |bit| {
+            let action = Action::MarkConnection { value: bit, mask: bit };
+            rule([Match::Mark { value: bit, mask: bit }], [action], "copy one bit of the fwmark to the connection")
+        };
+
+        rules![
+            self.keep_as_packets(),
+            accept([Match::Established, Match::NotOpening], "keep the service that the SYN has chosen"),
+            rule([], [self.mark_connection(0)], ""),
+            bits.map(copy),
+            accept([], ""),
+        ]
+    }
+
+    /// Returns the rules for a segment of a carried connection. They replace its fwmark, which a firewall that saves and
+    /// restores marks may have copied from a segment of the other direction.
+    fn carried(&self) -> Vec<Rule> {
+        let established = self.mask.established();
+        let to_socket = if self.rejudges() { Action::goto("to_socket") } else { Action::Accept };
+        let [is_marked, by_service] = self.has_service_mark();
+        // While the rules were missing, a segment may have reached the server, whose reset must not reach the client.
+        let outside_replies = "discard replies on a captured connection that do not come from the proxy";
+        let forward_bridged = |family: &Family| {
+            rule(
+                [Match::Family(*family), Match::EnteredByBridge],
+                [self.mark(established), Action::goto("routes")],
+                "forward any segment from a bridge that needs the listener, because br_netfilter undoes TProxy",
+            )
+        };
+
+        rules![
+            rule(
+                HAS_PROXY_SOCKET,
+                [self.mark(established), to_socket],
+                "deliver the segment to its transparent socket"
+            ),
+            accept(
+                [from_loopback(), Match::DestNotForwarded],
+                "deliver a segment of the proxy to a program on this host"
+            ),
+            // With br_netfilter, it passes prerouting at a further bridge, such as that of a guest's firewall on Proxmox VE.
+            (!self.bridged.is_empty()).then(|| accept(
+                [self.has_mark(self.mask.own()), Match::Reply],
+                "let a reply of the proxy cross a bridge"
+            )),
+            rule([Match::Opening], [self.mark(0), Action::goto("capture")], "apply the routes to a repeated SYN"),
+            rule([Match::NotAlive], [self.accept_with_mark(0)], "use plain routing while the agent is not running"),
+            discard([Match::Reply, is_marked, by_service], outside_replies),
+            discard([Match::DestNotForwarded], outside_replies),
+            accept([Match::Priority(TRACED_PRIORITY)], "leave the probe of arctic test to its own table"),
+            self.tcp_device().map(|_| self.bridged.iter().map(forward_bridged)),
+            // The listener accepts the ACK of a SYN cookie, and resets any other connection.
+            goto([], "to_listener"),
+        ]
+    }
+
+    /// Returns whether later segments pass the forward chains too. Open connections must outlast the loss of the device. A
+    /// flowtable would offload a connection whose segment it saw, and send all the others through the device.
+    pub(super) fn rejudges(&self) -> bool {
+        self.tcp_device().is_some() && self.lost_device.is_none() && !self.has_flowtable
+    }
+
+    /// Returns the rules that accept a segment, or return so that it is forwarded. Content filters need the first request, and
+    /// then one segment passes each second. Only that renews the verdict, so a rule that drops one segment gets all later ones.
+    fn skip_judged(&self) -> Vec<Rule> {
+        let first_request = |has_data| {
+            let early =
+                [Match::OriginalPackets(1..=FIRST_PACKETS), Match::OriginalBytesTo(FIRST_BYTES), IS_TCP, has_data];
+            go_back(early, "forward the first request")
+        };
+
+        rules![
+            self.proxied_families().map(|family| {
+                let later = [IS_TCP, Match::OriginalPackets(FIRST_PACKETS + 1..=u64::MAX), Match::Judged(family)];
+                accept(later, "skip a later segment of a connection with a recent verdict")
+            }),
+            accept([Match::Reply], "skip the segments of a server"),
+            accept([from_loopback()], "skip the segments of this host"),
+            [Match::Pushed, Match::LongerThan(ACK_BYTES_MAX)].map(first_request),
+            // The SYN's verdict is noted only now, so that a flood of SYNs cannot fill the set.
+            self.proxied_families().map(|family| {
+                let noting = [Action::NoteJudged(family), Action::Accept];
+                rule([Match::OriginalPackets(2..=2), IS_TCP], noting, "the forward chains have just accepted the SYN")
+            }),
+            self.proxied_families()
+                .map(|family| accept([IS_TCP, Match::Judged(family)], "skip a connection with a recent verdict")),
+        ]
+    }
+
+    fn pass_to_listener(&self) -> Vec<Rule> {
+        let redirect = |to| {
+            let actions = [Action::Tproxy(to), self.accept_with_mark(self.mask.established())];
+            rule([IS_TCP], actions, "pass the segment to the proxy")
+        };
+        rules![
+            self.listeners().map(redirect),
+            discard([], "keep the segment from plain routing and from local servers")
+        ]
+    }
+
+    fn listeners(&self) -> impl Iterator<Item = SocketAddr> {
+        Family::BOTH.into_iter().filter_map(|family| self.intercept.of(family))
+    }
+}
