@@ -98,7 +98,7 @@ pub const LIVENESS_REFRESH: Duration = Duration::from_secs(3);
 /// kernel routes; see `set_policy`.
 pub trait Kernel: Send + Sync {
     /// Replaces both of Arctic's nftables tables in one transaction, so that every packet sees either the old or the
-    /// new rules. The same transaction refreshes the liveness element, which tells the rules that the agent is running.
+    /// new rules. It also renews the liveness element, which tells the rules that the agent is running.
     fn replace_tables<'a>(&'a self, ruleset: &'a Ruleset) -> BoxFuture<'a, Result<(), KernelError>>;
 
     /// Returns whether the agent has the permissions that `TcpEntry::Forward` needs.
@@ -251,21 +251,6 @@ pub trait Kernel: Send + Sync {
     /// Returns a watch channel that signals when another program has changed the kernel state. Arctic's own writes are
     /// not signalled, and a lost kernel notification is treated as a change to everything.
     fn changes(&self) -> watch::Receiver<Hints>;
-}
-
-/// The former way to reach [`Kernel::observer`].
-pub struct LeakControl<'a>(&'a dyn FirewallObserver);
-
-impl<'a> LeakControl<'a> {
-    pub fn observer(&self) -> &'a dyn FirewallObserver {
-        self.0
-    }
-}
-
-impl dyn Kernel + '_ {
-    pub fn leak_control(&self) -> Option<LeakControl<'_>> {
-        self.observer().map(LeakControl)
-    }
 }
 
 /// A raw Ethernet socket on one link, for the DHCP client of a service interface. It can send any frame, and receives

@@ -200,7 +200,7 @@ async fn closed_networks(
         return networks;
     }
     let mode = observed.tcp_capture.unwrap_or(TcpCapture::Forward);
-    let access = predict(kernel, observed.mask, mode, &networks).await.unwrap_or_else(|e| {
+    let access = predict(kernel, observed.mask, mode, &networks, true).await.unwrap_or_else(|e| {
         report.warn(&format!("cannot read the firewall, so no guest network is exempt from the new route: {e}"));
         vec![]
     });
@@ -215,6 +215,7 @@ async fn predict(
     mask: MarkMask,
     mode: TcpCapture,
     networks: &[ClientNetwork],
+    reads_sets: bool,
 ) -> Result<Vec<Access>, KernelError> {
     let gateway = Gateway::read(kernel, mask).await?;
     let mut flows = vec![];
@@ -226,7 +227,10 @@ async fn predict(
         let from = gateway.clients_of(&traffic).unwrap_or_default();
         flows.extend([gateway.connection(&traffic, &from, mode), gateway.plain_connection(&traffic, &from)]);
     }
-    flows.iter_mut().flatten().for_each(|need| need.sample.any_port = true);
+    for need in flows.iter_mut().flatten() {
+        need.sample.any_port = true;
+        need.sample.reads_sets = reads_sets;
+    }
 
     let passes = passing(kernel, &flows).await?;
     Ok(passes.as_chunks().0.iter().map(|&[tunnel, uplink]| Access::of(tunnel, uplink)).collect())

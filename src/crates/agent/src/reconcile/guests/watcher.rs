@@ -126,12 +126,22 @@ impl Watcher<'_> {
                         let text = "cannot probe the firewall, so its rules are read after each change instead";
                         log!(warn, Reconciler::Firewall, text, error = %e);
                     }
-                    let mode = if subject.device.is_some() { TcpCapture::Forward } else { TcpCapture::Input };
-                    let networks = Vec::from_iter(subjects.iter().map(|subject| subject.client.clone()));
-                    return predict(self.kernel, subject.mask, mode, &networks).await;
+                    return self.read_firewall(subjects).await;
                 }
             }
         }
         Ok(found)
+    }
+
+    /// Evaluates the rules without the sets, which may be huge. Those are read only to confirm that a guest may join.
+    async fn read_firewall(&self, subjects: &[Subject]) -> Result<Vec<Access>, KernelError> {
+        let Subject { mask, device, .. } = &subjects[0];
+        let mode = if device.is_some() { TcpCapture::Forward } else { TcpCapture::Input };
+        let networks = Vec::from_iter(subjects.iter().map(|subject| subject.client.clone()));
+
+        let found = predict(self.kernel, *mask, mode, &networks, false).await?;
+        let may_join =
+            subjects.iter().zip(&found).any(|(subject, access)| subject.is_guest && *access == Access::Tunnel);
+        if may_join { predict(self.kernel, *mask, mode, &networks, true).await } else { Ok(found) }
     }
 }

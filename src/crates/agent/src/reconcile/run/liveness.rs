@@ -25,16 +25,8 @@ pub(super) struct Liveness {
 #[derive(Default)]
 struct Shared {
     is_needed: AtomicBool,
-    has_stalled: AtomicBool,
+    is_failing: AtomicBool,
     lapses: watch::Sender<()>,
-}
-
-#[derive(PartialEq, Eq)]
-pub(super) enum Lapse {
-    /// The kernel has refused a renewal.
-    Refused,
-    /// A renewal was so late that the element may have expired, which lets traffic take plain routing.
-    Stalled,
 }
 
 impl Liveness {
@@ -61,35 +53,40 @@ impl Liveness {
             loop {
                 ticks.tick().await;
                 let began = Instant::now();
-                shared.renew(&*kernel).await;
+                if !shared.renew(&*kernel).await {
+                    continue;
+                }
 
                 let gap = std::mem::replace(&mut previous, began).elapsed();
                 if gap >= LIVENESS_TIMEOUT && shared.is_needed.load(Relaxed) {
-                    let text = "the agent has stalled, so routes that do not fail closed may have taken plain routing";
+                    let text = "the liveness element has expired, so routes that do not fail closed took plain routing";
                     log!(warn, Reconciler::Firewall, text, seconds = gap.as_secs());
-                    shared.has_stalled.store(true, Relaxed);
                     shared.lapses.send_replace(());
                 }
             }
         }
     }
 
-    /// Waits until a renewal has gone wrong. This is cancel-safe.
-    pub async fn lapse(&mut self) -> Lapse {
+    /// Waits until a renewal has come so late that the element had expired. This is cancel-safe.
+    pub async fn lapse(&mut self) {
         change_of(&mut self.lapses).await;
-        if self.shared.has_stalled.swap(false, Relaxed) { Lapse::Stalled } else { Lapse::Refused }
     }
 }
 
 impl Shared {
-    async fn renew(&self, kernel: &dyn Kernel) {
-        // The tables that an earlier process has left on a host without routes have no such element.
-        if self.is_needed.load(Relaxed)
-            && let Err(e) = kernel.feed_liveness().await
-            && !e.is_missing()
-        {
-            log!(warn, Reconciler::Firewall, "cannot renew the liveness element, so the tables are rewritten", error = %e);
-            self.lapses.send_replace(());
+    /// Returns false if the renewal has failed, and logs the first failure of a series.
+    async fn renew(&self, kernel: &dyn Kernel) -> bool {
+        if !self.is_needed.load(Relaxed) {
+            return true;
         }
+
+        // The previous process's tables have no element if none of their rules needed one.
+        let failure = kernel.feed_liveness().await.err().filter(|e| !e.is_missing());
+        let was_failing = self.is_failing.swap(failure.is_some(), Relaxed);
+        if let Some(e) = failure.as_ref().filter(|_| !was_failing) {
+            let text = "cannot renew the liveness element, so routes will stop capturing; check that lo is up";
+            log!(warn, Reconciler::Firewall, text, error = %e);
+        }
+        failure.is_none()
     }
 }

@@ -35,7 +35,7 @@ use arctic_host::{
 };
 use ipnet::IpNet;
 use leaks::Gap;
-use liveness::{Lapse, Liveness};
+use liveness::Liveness;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     sync::{Arc, atomic::AtomicU64},
@@ -163,7 +163,8 @@ impl Reports {
 
 enum Wake {
     Stop,
-    Lapse(Lapse),
+    /// The liveness element has been renewed after it had expired.
+    Lapse,
     /// The second search for the connections that escaped before a repair is due.
     Gap,
     /// The facts about which the kernel sends no notification are due to be read.
@@ -330,12 +331,10 @@ impl<S: Source> Reconcile<S> {
         loop {
             match self.wake(stop, &mut hints, &due).await {
                 Wake::Stop => return,
-                Wake::Lapse(lapse) => {
-                    if lapse == Lapse::Stalled {
-                        // The flows that have opened meanwhile are treated as after a start.
-                        self.plain_flows = PlainFlows::default();
-                        self.has_stale_bindings = true;
-                    }
+                Wake::Lapse => {
+                    // The flows that have opened meanwhile are treated as after a start.
+                    self.plain_flows = PlainFlows::default();
+                    self.has_stale_bindings = true;
                     let drift = self.firewall.drift(&*self.kernel).await;
                     due.pass = self.repairing_pass(drift, Rewrite::Always).await;
                 }
@@ -373,7 +372,7 @@ impl<S: Source> Reconcile<S> {
             () = stop.cancelled() => Wake::Stop,
             () = until(self.gaps.front().map(|gap| gap.due)) => Wake::Gap,
             () = until(due.hinted_at.map(|at| at + self.settings.pace.coalesce)) => Wake::HintsSince(hinted_at),
-            lapse = self.liveness.lapse() => Wake::Lapse(lapse),
+            () = self.liveness.lapse() => Wake::Lapse,
             () = sleep_until(due.poll) => Wake::Poll,
             () = sleep_until(due.pass) => Wake::Pass,
             () = until(due.links.due) => Wake::Links,

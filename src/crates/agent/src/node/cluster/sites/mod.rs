@@ -17,7 +17,7 @@ use crate::{
         reachability::Reachability,
         state::{Ids, LocalPeer, Shared, SharedMember},
     },
-    store::{Author, GuardFile, Store, StoreError, Tx},
+    store::{Author, GuardFile, Store, StoreError, Tx, allowed_to_block},
 };
 use arctic_cluster::membership::{self, published_policy};
 use arctic_core::{
@@ -126,8 +126,9 @@ impl Sites {
             return Ok(());
         }
         let (host, now) = (self.read_host(own).await?, self.env.clock.unix());
-        let (planned, peers) =
-            self.store.read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.trusted_peers()?)))?;
+        let (planned, peers) = allowed_to_block(|| {
+            self.store.read::<_, StoreError>(|v| Ok((plan(v, &participant, &host, now)?, v.trusted_peers()?)))
+        })?;
         self.findings.set("sites", report::findings(&planned, &peers));
         if !planned.should_apply {
             return Ok(());

@@ -1,5 +1,6 @@
 //! Follows the kernel's routes and the next hops towards restricted members, by which offers are judged.
 
+use crate::store::allowed_to_block;
 use arctic_cluster::membership::HostRouting;
 use arctic_core::{
     model::{PeerId, lock},
@@ -42,7 +43,7 @@ impl RoutingWatch {
         lock(&self.towards).retain(|member, _| members.contains(member));
         let mut routes = self.routes().await?;
         // A host may have hundreds of thousands of routes, and the data plane must not wait for them.
-        let new_routes = crate::store::allowed_to_block(|| {
+        let new_routes = allowed_to_block(|| {
             routes.retain(|route| !attached.contains(&route.network));
             let first = self.first_routes.get_or_init(|| routes.iter().cloned().collect());
             routes.iter().filter(|route| !first.contains(route)).cloned().collect()
