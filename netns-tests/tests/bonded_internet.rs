@@ -119,9 +119,15 @@ fn the_routers_own_routing_and_firewall_come_first_but_a_route_from_dhcp_does_no
 #[test]
 fn a_guest_joins_when_the_firewall_admits_it_and_never_returns_to_plain_routing() {
     require!(PRODUCT);
-    let mut house = House::bonded("guests", LAN, GUIDE).unwrap();
+    let house = House::bonded("guests", LAN, GUIDE).unwrap();
     let router = house.router.host();
-    let mut agent = house.router_agent.reload().unwrap();
+    let restart = |agent: Agent| {
+        let settings = agent.settings().clone();
+        agent.stop().unwrap();
+        Agent::start(router, settings).unwrap()
+    };
+    let agent = restart(house.router_agent);
+    wait_for_source(&house.laptop, WEB, SERVER);
     wait_for_findings(&house.router, &["route.firewall"]);
     wait_for_source(&house.guest, WEB, LINES[0]);
 
@@ -132,7 +138,8 @@ fn a_guest_joins_when_the_firewall_admits_it_and_never_returns_to_plain_routing(
     router.sh(r#"nft 'insert rule inet firewall forward iifname to-guest oifname "arctic-tun*" drop'"#).unwrap();
     wait_for_findings(&house.router, &["route.firewall"]);
     assert_closed(&house.guest, WEB);
-    let _agent = agent.reload().unwrap();
+    let _agent = restart(agent);
+    wait_for_source(&house.laptop, WEB, SERVER);
     wait_for_findings(&house.router, &["route.firewall"]);
     assert_closed(&house.guest, WEB);
 

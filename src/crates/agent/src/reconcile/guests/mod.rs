@@ -206,7 +206,7 @@ async fn closed_networks(
     });
 
     let closed = networks.into_iter().zip(access).filter(|(_, access)| *access == Access::OnlyUplink);
-    closed.map(|(client, _)| client).inspect(|client| report.warn(&client.exempt_finding().cause)).collect()
+    closed.map(|(client, _)| client).collect()
 }
 
 /// Works out from the firewall's rules where each network may go. Unlike a probe, this needs neither the tunnel nor its rules.
