@@ -1,6 +1,7 @@
 //! Tests that `arctic test` and `arctic doctor` observe where a firewall drops traffic, and that their advice works.
 
-use std::net::IpAddr;
+use std::io::{Read, Write};
+use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use crate::support::{in_namespace, sh};
@@ -252,6 +253,45 @@ fn doctor_names_the_chain_that_has_dropped_one_connection_of_a_real_client() {
         wait("the client passes again", DEADLINE, || seen_from(&world.sites.client, server).map(drop));
         assert_eq!(drop_findings(operator, host.name()), Vec::<Value>::new());
     }
+}
+
+#[test]
+fn a_dropped_ack_is_reported_although_a_later_segment_opens_the_connection() {
+    require!(PRODUCT);
+    let world = carrying("lost-ack");
+    let operator = &world.cluster.operator;
+    for request in ["a request", ""] {
+        drop_in(&world.sites.london, "input", "iifname to-client tcp dport 7000");
+        drop_findings(operator, "london");
+        let asking = world.sites.client.run(|| {
+            let mut stream = TcpStream::connect_timeout(&at(SERVER, MIRROR_PORT), DEADLINE)?;
+            stream.set_read_timeout(Some(DEADLINE))?;
+            stream.write_all(request.as_bytes())?;
+            // Any response shows that the proxy has accepted the connection, even a reset for the unread request.
+            drop(stream.read_exact(&mut [0]));
+            anyhow::Ok(())
+        });
+        asking.unwrap();
+
+        assert_eq!(wait_for_finding(operator, "london")["status"], "fail", "after {request:?}");
+        nft(&world.sites.london, "delete table inet fw");
+    }
+}
+
+#[test]
+fn a_drop_on_a_detour_only_warns_while_other_connections_open() {
+    require!(PRODUCT);
+    let world = carrying("partly");
+    let operator = &world.cluster.operator;
+    drop_in(&world.sites.london, "output", "oifname to-client tcp sport 7999");
+    drop_findings(operator, "london");
+
+    assert!(seen_from_within(&world.sites.client, at(SERVER, 7999), DROPPED).is_err());
+    wait("an allowed connection makes the finding a warning", DEADLINE, || {
+        seen_from(&world.sites.client, at(SERVER, MIRROR_PORT))?;
+        anyhow::ensure!(drop_findings(operator, "london").iter().any(|found| found["status"] == "warn"));
+        Ok(())
+    });
 }
 
 #[test]

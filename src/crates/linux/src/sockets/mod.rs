@@ -393,6 +393,19 @@ pub fn segments(stream: &impl AsRawFd) -> io::Result<(u32, u32)> {
     info(stream).map(|info| (info.tcpi_segs_out, info.tcpi_total_retrans))
 }
 
+/// Returns whether the ACK of a newly accepted connection's handshake was probably lost, so that the client's first data or a
+/// retransmit has completed it instead.
+pub fn has_missed_handshake_ack(stream: &TcpStream) -> io::Result<bool> {
+    /// Just under the initial retransmission timeout of one second (RFC 6298).
+    const RETRANSMITTED_AFTER_US: u32 = 900_000;
+    let info = info(stream)?;
+
+    // The SYN counts as a segment without data too.
+    let has_bare_ack = info.tcpi_segs_in.saturating_sub(info.tcpi_data_segs_in) > 1;
+    // The kernel does not count the retransmit of a SYN-ACK that was held back, but the RTT then includes the wait.
+    Ok(!has_bare_ack || info.tcpi_total_retrans > 0 || info.tcpi_rtt >= RETRANSMITTED_AFTER_US)
+}
+
 /// Returns a connection's path MTU as far as the kernel knows it.
 pub fn path_mtu(stream: &TcpStream) -> io::Result<u32> {
     info(stream).map(|info| info.tcpi_pmtu)

@@ -36,6 +36,7 @@ use arctic_host::{
 };
 use arctic_linux::{
     reinject::Reinjector,
+    sockets,
     synack::{Received, SynAck, SynAckQueue, other_listener},
 };
 use freshness::{Freshness, POLL_INTERVAL, SYNACK_LIFETIME};
@@ -182,7 +183,14 @@ impl SynAckGate {
     pub fn admit(&self, client: TcpStream, from: SocketAddr, dest: SocketAddr) {
         self.syns.prove(from.ip());
         lock(&self.unfinished).on_established(from.ip());
-        self.handshakes().complete(Handshake { client: from.ip(), dest }, Instant::now());
+
+        // A reinjected segment completes the handshake even if the input chains drop all that comes straight from the client.
+        let handshake = Handshake { client: from.ip(), dest };
+        match sockets::has_missed_handshake_ack(&client) {
+            Ok(false) => self.handshakes().complete(handshake, Instant::now()),
+            Ok(true) | Err(_) => self.handshakes().begin(handshake, Instant::now()),
+        }
+
         self.source.spawn(client, from, dest, self.waiting.take(from, dest));
     }
 
