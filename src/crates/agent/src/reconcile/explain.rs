@@ -390,7 +390,7 @@ mod tests {
             engine_answers: listener(rng),
             has_labels: listener(rng),
             can_count: true,
-            ..Ruleset::default()..Ruleset::default()
+            ..Ruleset::default()
         }
     }
 

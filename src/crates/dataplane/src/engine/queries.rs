@@ -6,8 +6,8 @@ use arctic_core::{
     wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
-    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, Handshakes,
-    NotOpened, Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
+    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
+    Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
 use std::{
     collections::BTreeMap,
@@ -34,10 +34,6 @@ impl Queries {
 impl Questions for Queries {
     fn policy_refusals(&self) -> BTreeMap<String, u64> {
         self.source.upgrade().map(|source| source.counters.denied()).unwrap_or_default()
-    }
-
-    fn handshakes(&self) -> Option<Arc<Handshakes>> {
-        self.source.upgrade().map(|source| source.counters.handshakes.clone())
     }
 
     fn take_accounts(&self) -> Accounts {

@@ -111,6 +111,10 @@ impl Counters {
 }
 
 impl WaitObserver for Counters {
+    fn handshakes(&self) -> Arc<Handshakes> {
+        self.handshakes.clone()
+    }
+
     fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow> {
         self.flows.observe(is_wanted, Instant::now())
     }

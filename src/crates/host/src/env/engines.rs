@@ -1,4 +1,4 @@
-use super::{BoxFuture, BoxStream, EgressWatch, Handshakes, UsageMeter, no_uplinks};
+use super::{BoxFuture, BoxStream, EgressWatch, UsageMeter, no_uplinks};
 use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
@@ -393,11 +393,6 @@ pub trait Questions: Send + Sync + 'static {
     #[doc(hidden)]
     fn take_accounts(&self) -> Accounts {
         Accounts::default()
-    }
-    /// Returns the record of the proxy's TCP handshakes, or `None` if no proxy is running.
-    #[doc(hidden)]
-    fn handshakes(&self) -> Option<Arc<Handshakes>> {
-        None
     }
     /// Returns how many connections and datagram flows this host's policy has refused, by rule.
     fn policy_refusals(&self) -> BTreeMap<String, u64> {

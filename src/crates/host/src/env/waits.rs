@@ -3,7 +3,7 @@
 //! The data plane offers its [`WaitObserver`] through the [`UsageMeter`] that it shares with the agent, because the
 //! other interfaces between them are released and cannot grow.
 
-use super::{FlowEnds, UsageMeter};
+use super::{FlowEnds, Handshakes, UsageMeter};
 use arctic_core::model::{PeerId, ServiceId, WaitTimes, lock};
 use std::{
     collections::BTreeMap,
@@ -32,6 +32,8 @@ pub trait WaitObserver: Send + Sync {
     fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow>;
     /// Returns the sum over all TCP flows of each service since the data plane started.
     fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes>;
+    /// Returns the record of the TCP handshakes for which the proxy has waited.
+    fn handshakes(&self) -> Arc<Handshakes>;
 }
 
 pub fn offer_wait_observer(meter: &UsageMeter, observer: Weak<dyn WaitObserver>) {

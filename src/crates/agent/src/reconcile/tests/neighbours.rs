@@ -1,7 +1,7 @@
 //! Tests for how other software on the host and missing kernel features restrict the firewall rules.
 
 use super::{
-    super::neighbours::{check_bridges, complete},
+    super::neighbours::{complete, hidden_by_bridges},
     *,
 };
 use arctic_core::model::Finding;
@@ -18,7 +18,7 @@ async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) 
     let mut compiled = compiled(&desired(services));
     compiled.ruleset.tunnel = Some(Tunnel { device: "arctic-tun0".into(), index: 1 });
     let mut findings = complete(&mut compiled, &found, Some(peer_id(HERE)));
-    findings.extend(check_bridges(&mut compiled, kernel, Default::default()).await.unwrap());
+    findings.extend(hidden_by_bridges(&mut compiled, &kernel.read_host().await.unwrap(), Default::default()));
     (compiled, findings)
 }
 

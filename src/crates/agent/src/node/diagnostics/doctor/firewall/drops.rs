@@ -10,7 +10,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::{
-    env::Handshakes,
+    env::{Handshakes, wait_observer},
     kernel::{Blockage, FirewallObserver, ForeignChain, Gauge, KernelError, Leg},
 };
 use std::{sync::Arc, time::Duration};
@@ -56,7 +56,7 @@ impl Doctor {
     }
 
     pub fn handshakes(&self) -> Option<Arc<Handshakes>> {
-        self.engines.questions()?.handshakes()
+        wait_observer(&self.usage).map(|observer| observer.handshakes())
     }
 
     /// Returns a result for each kind of traffic that the firewall was seen to drop.
