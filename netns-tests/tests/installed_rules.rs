@@ -119,5 +119,9 @@ fn only_the_agent_renews_its_liveness_without_a_transaction_behind_a_firewall_th
         kernel.feed_liveness().await.unwrap();
         assert_eq!(elements(), 4);
         assert_eq!(next_generation(), before + 1);
+
+        sh("ip address flush dev lo && nft 'flush set inet arctic liveness; flush set inet arctic_iptun liveness'");
+        kernel.feed_liveness().await.unwrap();
+        assert_eq!(elements(), 4, "a host without a loopback address needs transactions");
     });
 }

@@ -72,7 +72,7 @@ fn traces() -> Vec<Table> {
 
 /// Returns the lines of the ruleset, without what changes over time and without the spellings that a load changes.
 fn listing(nft: &str) -> BTreeSet<String> {
-    let same = r"s/ expires \w+//g; s/ ([0-9]+)-\1 / \1 /g; s/flags dynamic,/flags /; /^\s*size /d";
+    let same = r"s/ expires \w+//g; s/ ([0-9]+)-\1 / \1 /g; /^\s*flags (dynamic,)?timeout$/d; /^\s*size /d";
     sh(&format!("set -e; listed=$({nft} -s list ruleset); printf %s \"$listed\" | sed -E '{same}'"))
         .lines()
         .map(str::to_owned)

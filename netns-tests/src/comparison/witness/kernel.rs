@@ -141,8 +141,9 @@ impl Kernel<'_> {
         for family in ["-4", "-6"] {
             let routes = self.gateway.ip(&format!("{family} route show table all protocol {PROTOCOL}"))?;
             let routes = routes.lines().map(|route| format!("{route} ")).filter(|route| route.contains(&table));
-            let commands: String =
-                routes.map(|route| format!("route delete {}\n", route.replace(" linkdown", ""))).collect();
+            let commands: String = routes
+                .map(|route| format!("route delete {}\n", route.replace(" linkdown", "").replace(" dead ", " ")))
+                .collect();
             self.sh(&format!("ip {family} -batch - <<END\n{commands}END"))?;
         }
         Ok(())

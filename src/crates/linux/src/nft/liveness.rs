@@ -5,7 +5,6 @@
 
 use super::{Batch, DELSETELEM, NEWSETELEM, add_elements};
 use crate::{
-    failed,
     netlink::{NLM_F_ACK, NLM_F_CREATE, Netlink},
     sockets::set_priority,
 };
@@ -15,6 +14,7 @@ use socket2::{Domain, Socket, Type};
 use std::{
     io,
     net::{Ipv4Addr, SocketAddr},
+    sync::Once,
 };
 
 pub const RENEWING: &str = "renewing the agent's liveness element in nftables";
@@ -23,6 +23,7 @@ pub struct Liveness {
     socket: Socket,
     netlink: Netlink,
     tables: Tables,
+    warning: Once,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -36,7 +37,7 @@ enum Tables {
 impl Liveness {
     pub fn open() -> io::Result<Self> {
         let socket = Socket::new(Domain::IPV4, Type::DGRAM.nonblocking().cloexec(), None)?;
-        Ok(Self { socket, netlink: Netlink::open(NETLINK_NETFILTER)?, tables: Tables::Inherited })
+        Ok(Self { socket, netlink: Netlink::open(NETLINK_NETFILTER)?, tables: Tables::Inherited, warning: Once::new() })
     }
 
     /// Notes which tables this process has written, or that it has removed them.
@@ -50,15 +51,23 @@ impl Liveness {
 
         // A rewrite keeps the elements with their timers.
         if let Some(Err(e)) = written.map(|_| self.renew()) {
-            tracing::warn!("{e}; check that the interface lo is up and has the address 127.0.0.1");
+            tracing::warn!("{e}");
         }
     }
 
     pub fn renew(&self) -> Result<(), KernelError> {
         match self.tables {
-            Tables::WithElements => self.send_datagram().map_err(|e| failed(RENEWING, &e)),
+            Tables::WithElements => self.send_datagram().or_else(|e| {
+                self.warning.call_once(|| {
+                    tracing::warn!(
+                        "cannot send a datagram to 127.0.0.1 ({e}), so the agent commits an nftables transaction every 3 s \
+                         instead; check that the interface lo is up and has that address"
+                    );
+                });
+                self.replace_elements()
+            }),
             Tables::WithoutElements => Ok(()),
-            Tables::Inherited => self.replace_elements(TABLE_TCP).and(self.replace_elements(TABLE_TUNNEL)),
+            Tables::Inherited => self.replace_elements(),
         }
     }
 
@@ -80,9 +89,13 @@ impl Liveness {
         }
     }
 
+    fn replace_elements(&self) -> Result<(), KernelError> {
+        self.replace_elements_in(TABLE_TCP).and(self.replace_elements_in(TABLE_TUNNEL))
+    }
+
     /// Adding an element that exists does not reset its timer, so this deletes it first. The first message ensures that there is one
     /// to delete.
-    fn replace_elements(&self, table: &str) -> Result<(), KernelError> {
+    fn replace_elements_in(&self, table: &str) -> Result<(), KernelError> {
         let set = Set::new(sets::LIVENESS, Elements::Liveness);
         let mut batch = Batch::new();
         add_elements(&mut batch, NEWSETELEM, NLM_F_CREATE, table, &set);

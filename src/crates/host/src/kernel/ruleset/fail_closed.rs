@@ -42,6 +42,14 @@ impl Ruleset {
             table.include(drops),
         ];
         table.chain("guard", guard);
+
+        // The other table does this too. If that were deleted, a local client could get the agent's fwmark from its connection,
+        // and later pass the routing lock with it.
+        let saved = [self.has_connection_mark(self.mask.own()), to_loopback(), Match::SourceNotLocal];
+        let comment = "replace the fwmark of the proxy that another program has saved in the connection";
+        let repair = (self.is_source() && !self.guards.is_empty())
+            .then(|| rule(saved, [self.mark_connection(self.mask.carried())], comment));
+        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, rules![repair]);
     }
 
     pub(super) fn write_lock(&self, table: &mut Draft, shape: Shape) {
@@ -155,10 +163,10 @@ impl Ruleset {
             unrouted,
             self.exclude_neighbour_discovery(),
             self.exempt([Match::DestNotForwarded]),
+            self.guarded_families().map(|family| self.exempt([Match::PeerSocket(family)])),
             // A firewall that saves whole marks gives the agent's mark to the connections of its clients too.
             discard([of_agent], "fail closed: discard a client's packet that only looks like one of the agent",),
             self.exempt(self.is_plain_reply()),
-            self.guarded_families().map(|family| self.exempt([Match::PeerSocket(family)])),
             self.deliveries().map(|delivered| self.exempt(delivered)),
             discard([], "fail closed: discard a packet that was not captured"),
         ]

@@ -6,11 +6,11 @@
 
 use super::{
     LOOPBACK, Ruleset, VOUCHING_PRIORITY,
-    draft::{Draft, goto, rule, rules},
+    draft::{Draft, accept, goto, in_both_families, rule, rules},
     gauges::{self, Place},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Elements, Hook, Label, Match, Rule};
+use crate::kernel::{Action, ChainKind, Elements, Hook, Label, Match, Rule, alias_network};
 use arctic_core::wire::ip::TCP;
 
 const REMEMBERED_PRIORITY: u32 = 0xa7c9_0000;
@@ -135,14 +135,13 @@ impl Ruleset {
             return;
         }
 
-        let vouching = (!self.has_labels).then_some(Match::Priority(VOUCHING_PRIORITY));
-        let signs = [self.is_remembered()].into_iter().chain(vouching);
-        let dispatch = rules![signs.map(|sign| goto([sign], "keep_mark"))];
-        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, dispatch.clone());
+        let remembered = goto([self.is_remembered()], "keep_mark");
+        let leaving = rules![remembered.clone(), (!self.has_labels).then(|| self.recognise_by_way())];
+        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, leaving);
         table.chain("keep_mark", self.keep_mark());
 
         if !self.has_labels {
-            table.base("last_input", ChainKind::Filter, Hook::Input, priority::LAST, dispatch);
+            table.base("last_input", ChainKind::Filter, Hook::Input, priority::LAST, rules![remembered]);
             for hook in [Hook::Prerouting, Hook::Output, Hook::Postrouting] {
                 let noting = rules![rule(
                     [self.is_marked(), Match::PriorityIsNot(VOUCHING_PRIORITY)],
@@ -154,6 +153,28 @@ impl Ruleset {
         }
     }
 
+    /// Without labels, a shaper may overwrite the priority too. The way of a packet then shows that its flow is carried.
+    fn recognise_by_way(&self) -> Vec<Rule> {
+        let by_loopback = |other_host| goto([to_loopback(), IS_TCP, other_host], "keep_mark");
+        let by_tunnel = |(leaves, enters): (Match, Match)| {
+            rules![
+                goto([leaves, Match::SourceNotLocal], "keep_mark"),
+                self.is_target.then(|| {
+                    in_both_families(|family| {
+                        accept([Match::Dest(alias_network(family))], "skip a reply to a remote client")
+                    })
+                }),
+                goto([enters], "keep_mark"),
+            ]
+        };
+
+        rules![
+            goto([Match::Priority(VOUCHING_PRIORITY)], "keep_mark"),
+            [Match::SourceNotLocal, Match::DestForwarded].map(by_loopback),
+            self.leaves_tunnel().zip(self.enters_tunnel()).map(by_tunnel),
+        ]
+    }
+
     fn keep_mark(&self) -> Vec<Rule> {
         rules![
             rule(
@@ -162,6 +183,8 @@ impl Ruleset {
                 "restore a connection mark that another program has overwritten",
             ),
             self.enters_tunnel().map(|enters| self.count(Place::IntoTunnel, &[enters])),
+            // The outer packet of another tunnel would inherit the priority.
+            (!self.has_labels).then(|| rule([self.is_remembered()], [Action::SetPriority(0)], "")),
         ]
     }
 

@@ -385,6 +385,10 @@ impl Ruleset {
         Family::BOTH.into_iter().filter(|family| self.captures.iter().any(|capture| capture.has_family(*family)))
     }
 
+    fn bridged_families(&self) -> impl Iterator<Item = Family> {
+        self.routed_families().filter(|family| self.bridged.contains(family))
+    }
+
     fn proxied_families(&self) -> impl Iterator<Item = Family> {
         self.routed_families().filter(|family| self.can_proxy(*family))
     }

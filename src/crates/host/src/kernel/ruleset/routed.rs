@@ -74,23 +74,24 @@ impl Ruleset {
             };
             rules![
                 self.covers(Family::V6.everything()).then(|| offloadable.map(unmark)),
-                rule([enters.clone()], [self.remember(), Action::Return], "note that Arctic carries this flow"),
+                rule([enters.clone(), IS_TCP], [self.remember()], "note that Arctic carries this connection"),
+                go_back([enters.clone()], "skip a packet that is on its right way"),
             ]
         };
         // With br_netfilter, the routes also mark frames that only cross a bridge. The connection mark keeps the agent from taking
         // their flow for a leak. No policy rule matches it, so a firewall may copy it to the fwmark.
-        let cross_bridge = |family: &Family| {
-            let bridged = [Match::Family(*family), Match::EnteredByBridge, Match::LeavesByBridge];
-            [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(0)]
-                .map(|action| rule(bridged.clone(), [action], "let a frame cross its bridge"))
-        };
+        let bridged = [Match::EnteredByBridge, Match::LeavesByBridge];
+        let only_family = self.bridged.first().filter(|_| self.bridged.len() == 1).map(|family| Match::Family(*family));
+        let bridged = Vec::from_iter(only_family.into_iter().chain(bridged));
+        let cross_bridge = [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(0)]
+            .map(|action| rule(bridged.clone(), [action], "let a frame cross its bridge"));
         // The routing lock's device may itself be a bridge.
         let may_be_locked = !self.bridged.is_empty() && !self.guards.is_empty();
 
         rules![
             self.enters_tunnel().map(into_tunnel),
             may_be_locked.then(|| stop_leak([Match::LeavesBy(DEAD_END.to_owned())])),
-            self.bridged.iter().map(cross_bridge),
+            (!self.bridged.is_empty()).then_some(cross_bridge),
             stop_leak([]),
         ]
     }

@@ -138,9 +138,9 @@ impl Ruleset {
                 ),
             ],
             None => rules![
-                self.bridged.iter().map(|family| {
+                self.bridged_families().map(|family| {
                     rule(
-                        [Match::Family(*family), Match::EnteredByBridge],
+                        [Match::Family(family), Match::EnteredByBridge],
                         [self.accept_with_mark(0)],
                         "do not capture bridged frames, because the proxy cannot receive them",
                     )
@@ -192,9 +192,9 @@ impl Ruleset {
         let [is_marked, by_service] = self.has_service_mark();
         // While the rules were missing, a segment may have reached the server, whose reset must not reach the client.
         let outside_replies = "discard replies on a captured connection that do not come from the proxy";
-        let forward_bridged = |family: &Family| {
+        let forward_bridged = |family| {
             rule(
-                [Match::Family(*family), Match::EnteredByBridge],
+                [Match::Family(family), Match::EnteredByBridge],
                 [self.mark(established), Action::goto("routes")],
                 "forward any segment from a bridge that needs the listener, because br_netfilter undoes TProxy",
             )
@@ -220,7 +220,7 @@ impl Ruleset {
             discard([Match::Reply, is_marked, by_service], outside_replies),
             discard([Match::DestNotForwarded], outside_replies),
             accept([Match::Priority(TRACED_PRIORITY)], "leave the probe of arctic test to its own table"),
-            self.tcp_device().map(|_| self.bridged.iter().map(forward_bridged)),
+            self.tcp_device().map(|_| self.bridged_families().map(forward_bridged)),
             // The listener accepts the ACK of a SYN cookie, and resets any other connection.
             goto([], "to_listener"),
         ]

@@ -1,6 +1,6 @@
 use super::Ruleset;
 use crate::kernel::{
-    Arrival, HostView, Label, MarkMask, Packet, Table, Verdict,
+    Arrival, Family, HostView, Label, MarkMask, Packet, Table, Verdict,
     testing::{
         classify::{Circumstances, Journey, follow},
         gateways::{also_target, failing_closed, source, typical},
@@ -67,6 +67,7 @@ fn the_tables_of_typical_gateways() {
 #[test]
 fn a_gateway_with_one_route_has_few_chains_and_rules() {
     for (name, ruleset) in &typical()[..2] {
+        let ruleset = Ruleset { bridged: Family::BOTH.into(), has_tftp_helper: true, ..ruleset.clone() };
         let chains = Vec::from_iter(ruleset.program().into_iter().flat_map(|table| table.chains));
         let base_chains = chains.iter().filter(|chain| chain.base.is_some()).count();
         let rules: usize = chains.iter().map(|chain| chain.rules.len()).sum();
