@@ -59,21 +59,23 @@ impl ClientNetwork {
     }
 
     pub fn exempt_finding(&self) -> Finding {
-        self.finding("bypasses Arctic", "If this is intended")
+        self.finding("bypasses Arctic")
     }
 
     fn blocked_finding(&self) -> Finding {
-        self.finding("is blocked", "To let it bypass Arctic instead")
+        self.finding("is blocked")
     }
 
-    fn finding(&self, effect: &str, alternative: &str) -> Finding {
+    fn finding(&self, effect: &str) -> Finding {
         let Self { interface, network } = self;
         let cause = format!(
             "the Internet traffic of {network} {effect}, because the firewall does not let {interface} into the tunnel"
         );
+        // The command comes first, so that `status` does not wrap it.
         let fix = format!(
-            "Allow forwarding from {interface} to arctic-tun*. On OpenWrt, add a `config forwarding` with `option dest \
-             'arctic'` to /etc/config/firewall. {alternative}, run `arctic routes add --source-cidr {network} --direct`."
+            "Run `arctic routes add --source-cidr {network} --direct` if this network is meant to bypass Arctic, unencrypted. \
+             Otherwise allow forwarding from {interface} to arctic-tun*. On OpenWrt, add a `config forwarding` with `option \
+             dest 'arctic'` to /etc/config/firewall."
         );
         Finding::new("route.firewall", cause, fix)
     }
