@@ -19,8 +19,8 @@ use crate::vendor::Grant;
 /// the service's fwmark. A SYN that is routed to the tunnel's device has the service's fwmark after the forward hook.
 const OBSERVER: &str = "add table inet observer; \
     add set inet observer seen { type ipv4_addr . ipv4_addr . inet_service . mark; flags dynamic; size 65535; }; \
-    add chain inet observer pre { type filter hook prerouting priority 300; }; \
-    add chain inet observer out { type filter hook output priority 300; }; \
+    add chain inet observer pre { type filter hook prerouting priority 2147483647; }; \
+    add chain inet observer out { type filter hook output priority 2147483647; }; \
     add chain inet observer forwarded { type filter hook postrouting priority 0; }; \
     add rule inet observer forwarded oifname arctic-tun0 tcp flags & (syn | ack) == syn \
         update @seen { ip saddr . ip daddr . tcp dport . meta mark }; \

@@ -238,8 +238,7 @@ fn the_kernel_sends_syn_acks_for_a_busy_destination_until_its_port_closes() {
     world.wait_until_carried(DEADLINE);
     // Count the listeners' SYN-ACKs that the agent's rules let pass. The SYN-ACKs that the engine sends come from no
     // transparent socket.
-    let counting =
-        "type filter hook output priority 300; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
+    let counting = "type filter hook output priority 2147483647; tcp sport 8 tcp flags syn,ack / syn,ack socket transparent 1 counter;";
     london.sh(&format!("nft 'table inet count {{ chain passed {{ {counting} }}; }}'")).unwrap();
     let passed = || london.sh("nft list table inet count | grep -o 'packets [0-9]*'").unwrap();
     for server in [SERVER, SERVER_V6].map(|ip| at(ip, 8)) {

@@ -223,7 +223,7 @@ fn an_operators_rules_can_match_the_packets_of_a_service_by_its_fwmark() {
                 iifname \"to-client\" tcp dport {MIRROR_PORT} ct mark & {mask:#x} == {mark:#x} counter name there
             }}
             chain entering {{
-                type filter hook prerouting priority 300;
+                type filter hook prerouting priority 2147483647;
                 iifname \"to-client\" tcp dport {MIRROR_PORT} ct mark & {mask:#x} == {mark:#x} counter name there
                 iifname \"to-client\" udp dport {MIRROR_PORT} meta mark & {mask:#x} == {tunnel:#x} counter name datagram
                 ip daddr {SERVER_DIRECT} meta mark & {mask:#x} != 0 counter name outside
