@@ -145,7 +145,7 @@ fn a_guest_joins_when_the_firewall_admits_it_and_never_returns_to_plain_routing(
 
     let exempt = ["routes", "add", "--source-cidr", "192.168.3.0/24", "--direct"];
     let status = house.router.run(&["status"]).unwrap().stdout;
-    assert!(Vec::from_iter(status.split_whitespace()).join(" ").contains(&exempt.join(" ")), "{status}");
+    assert!(status.contains(&exempt.join(" ")), "{status}");
     house.router.ok(&exempt).unwrap();
     wait_for_source(&house.guest, WEB, LINES[0]);
     wait_for_findings(&house.router, &[]);

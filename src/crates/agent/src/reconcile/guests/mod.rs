@@ -59,18 +59,17 @@ impl ClientNetwork {
     }
 
     pub fn exempt_finding(&self) -> Finding {
-        self.finding("bypasses Arctic")
+        self.finding(&format!("the Internet traffic of {} bypasses Arctic", self.network))
     }
 
+    /// Findings are sorted by their text, so this one comes before those about exempt guests, for which `status` may lack room.
     fn blocked_finding(&self) -> Finding {
-        self.finding("is blocked")
+        self.finding(&format!("all Internet traffic of {} is blocked", self.network))
     }
 
     fn finding(&self, effect: &str) -> Finding {
         let Self { interface, network } = self;
-        let cause = format!(
-            "the Internet traffic of {network} {effect}, because the firewall does not let {interface} into the tunnel"
-        );
+        let cause = format!("{effect}, because the firewall does not let {interface} into the tunnel");
         // The command comes first, so that `status` does not wrap it.
         let fix = format!(
             "Run `arctic routes add --source-cidr {network} --direct` if this network is meant to bypass Arctic, unencrypted. \
