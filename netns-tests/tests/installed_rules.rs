@@ -65,6 +65,21 @@ fn an_operator_finds_the_route_early_in_a_short_listing() {
 }
 
 #[test]
+fn every_typical_source_names_its_route_within_a_hundred_lines() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().unwrap();
+        for (name, ruleset) in typical().into_iter().filter(|(name, _)| *name != "target") {
+            kernel.replace_tables(&ruleset).await.unwrap();
+            let route = ruleset.captures[0].dest.unwrap().to_string();
+            for table in ["arctic", "arctic_iptun"] {
+                let listed = sh(&format!("nft list table inet {table}"));
+                assert!(listed.lines().take(100).any(|line| line.contains(&route)), "{name}: {listed}");
+            }
+        }
+    });
+}
+
+#[test]
 fn a_rewrite_replaces_every_rule_but_keeps_the_hooks_and_what_the_maps_have_learned() {
     in_namespace(|| async {
         let kernel = LinuxKernel::open().unwrap();

@@ -272,10 +272,8 @@ fn forwarded_traffic_falls_back_without_a_listener_and_all_traffic_on_expiry() {
         let word = lab.client.run(move || responder(at(server, PORT), None).ok());
         assert_eq!(word, says("plain"), "the listener is gone: forwarded to {server}");
         lab.feed_liveness();
-        assert!(
-            lab.router.run(move || connect(at(server, PORT), None, SHORT).is_err()),
-            "local traffic is blocked until the liveness element expires"
-        );
+        let dialled = lab.router.run(move || connect(at(server, PORT), None, SHORT).map(drop).map_err(|e| e.kind()));
+        assert_eq!(dialled, Err(io::ErrorKind::TimedOut), "local traffic waits until the liveness element expires");
     }
     assert_eq!(lab.liveness()["timeout"], 9, "traffic must fall back within 10 s of the agent's death");
     eventually("the liveness elements expire", DEADLINE, || lab.liveness()["elem"].is_null());

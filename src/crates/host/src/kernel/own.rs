@@ -1,6 +1,7 @@
 //! Keeps a wide route, such as `0.0.0.0/0`, from capturing traffic to the host's directly attached networks
 //! (dataplane.md §8). A packet for such a network jumps to a separate nftables chain, which holds only the routes whose
-//! destination is that network or a part of it. If none matches, the packet uses plain routing.
+//! destination is that network or a part of it. If none matches, the packet uses plain routing. A few networks that
+//! no route names need only one rule each.
 
 use super::{
     Capture, Family,
@@ -13,6 +14,8 @@ use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
+
+const EXEMPT: &str = "do not capture traffic to a local network unless a route names that network";
 
 pub(super) struct OwnNetworks<'a> {
     pub networks: &'a BTreeSet<IpNet>,
@@ -51,11 +54,12 @@ impl OwnNetworks<'_> {
             let naming = captures.iter().copied().filter(names_one);
             let mut inner = compile(&format!("{name}_"), naming, take_of, shape);
             inner.rules.extend(self.last.iter().cloned());
-            inner.rules.push(Rule::new(
-                [],
-                Action::Accept,
-                "do not capture traffic to a local network unless a route names that network",
-            ));
+            if inner.rules.is_empty() && networks.len() <= shape.tier_max_rules {
+                apart.extend(networks.into_iter().map(|own| Rule::new([Match::Dest(own)], Action::Accept, EXEMPT)));
+                continue;
+            }
+
+            inner.rules.push(Rule::new([], Action::Accept, EXEMPT));
             let jump = |network: &IpNet| Jump { covers: Covers::Net(*network), chain: name.clone(), comment: None };
             let (key, jumps) = (Key::Dest(family, length), networks.iter().map(jump).collect());
             all.maps.append(&mut inner.maps);

@@ -21,7 +21,7 @@ pub(super) fn conditions(table: &mut Draft, name: &str, routes: &[Capture]) -> V
     for family in Family::BOTH {
         let Networks { sources, dests } = Networks::of(routes, family);
         if [&sources, &dests].into_iter().any(|networks| networks.contains(&family.everything())) {
-            conditions.push(Match::Family(family));
+            conditions.push(Match::Dest(family.everything()));
             continue;
         }
 

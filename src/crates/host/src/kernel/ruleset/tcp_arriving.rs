@@ -16,7 +16,7 @@ use super::{
     marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, from_loopback},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Family, Hook, Match, Rule, Shape, exceptions::Routes};
+use crate::kernel::{Action, ChainKind, Family, Hook, LOOPBACK, Match, Rule, Shape, exceptions::Routes};
 use std::{net::SocketAddr, time::Duration};
 
 /// How long a client's segments go straight to the proxy after one of them has passed the forward chains.
@@ -162,7 +162,11 @@ impl Ruleset {
             self.keep_as_packets(),
             from_clients,
             self.proxied_families().filter_map(|family| self.intercept.of(family)).map(intercept),
-            rule([], [self.accept_with_mark(0)], "use plain routing, because the proxy does not listen"),
+            // The segment has already been routed to this host, whose IPv6 stack would refuse the connection.
+            discard([Match::EnteredBy(LOOPBACK.to_owned())], "let a program on this host wait until the proxy listens"),
+            self.tcp_device().is_none().then(|| {
+                rule([], [self.accept_with_mark(0)], "use plain routing, because the proxy does not listen")
+            }),
         ]
     }
 
