@@ -14,7 +14,7 @@ use arctic_core::{
 };
 use arctic_host::kernel::{Family, HostFacts, HostView, OuterPackets, Ruleset};
 use ipnet::IpNet;
-use std::net::IpAddr;
+use std::{collections::BTreeMap, net::IpAddr};
 
 /// The first packet of the connection that `routes explain` is asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -169,6 +169,22 @@ fn counts(route: &CompiledRoute, service: &Service, flow: &FirstPacket) -> bool 
     route.route.is_none() || route.interface.is_some() == entered
 }
 
+/// Puts the installed routes into the order of the rules, and leaves the others in their places. The two orders can differ,
+/// because the rules were sorted without the inactive routes, and one route can decide whether another yields to an offer.
+fn in_installed_order(mut routes: Vec<CompiledRoute>, ruleset: &Ruleset) -> Vec<CompiledRoute> {
+    let keys = ruleset.captures.iter().map(|capture| (capture.service, capture.route, capture.interface.is_some()));
+    let positions: BTreeMap<_, usize> = keys.zip(0..).collect();
+    let position =
+        |route: &CompiledRoute| positions.get(&(route.service, route.route, route.interface.is_some())).copied();
+
+    let mut installed = Vec::from_iter(routes.iter().filter(|route| position(route).is_some()).cloned());
+    installed.sort_by_key(position);
+    for (place, route) in routes.iter_mut().filter(|route| position(route).is_some()).zip(installed) {
+        *place = route;
+    }
+    routes
+}
+
 /// Evaluates `routes`, which must be sorted with the most preferred first, against the packet.
 fn judge(
     routes: Vec<CompiledRoute>,
@@ -177,11 +193,11 @@ fn judge(
     flow: &FirstPacket,
     why_inactive: impl Fn(ServiceId) -> String,
 ) -> Explanation {
+    let routes = in_installed_order(routes, ruleset);
     let carried = plane(ruleset, flow);
     let excluded = exclusion(ruleset, host, flow);
     let own = network_of(&ruleset.own_networks, flow.dest);
-    let marks: std::collections::BTreeMap<_, u32> =
-        ruleset.captures.iter().map(|c| ((c.service, c.route), c.mark)).collect();
+    let marks: BTreeMap<_, u32> = ruleset.captures.iter().map(|c| ((c.service, c.route), c.mark)).collect();
     let mut first: Option<CompiledRoute> = None;
     let reason = |route: &CompiledRoute, first: &mut Option<CompiledRoute>| {
         if let Some(mismatch) = route.mismatch(flow.source, flow.dest, flow.interface.as_deref()) {
@@ -360,10 +376,10 @@ mod tests {
     }
 
     fn ruleset(routes: &[CompiledRoute], rng: &mut Rng) -> Ruleset {
-        let mut sorted = routes.to_vec();
+        let mut sorted = Vec::from_iter(routes.iter().filter(|_| rng.below(8) > 0).cloned());
         sort_routes(&mut sorted);
         let mark = |r: &CompiledRoute| 1 + routes.iter().position(|o| o.service == r.service).unwrap() as u32;
-        let captures = sorted.iter().filter(|_| rng.below(8) > 0).map(|r| Capture {
+        let captures = sorted.iter().map(|r| Capture {
             service: r.service,
             route: r.route,
             source: r.source,
@@ -490,6 +506,10 @@ mod tests {
                     // An exclusion needs no rule if no route would capture the packet.
                     (CaptureVerdict::Excluded(_), Verdict::Plain)
                         if explained.candidates.iter().all(|c| matches!(c.reason, Reason::Mismatch(_) | Reason::Inactive(_))) => {}
+                    // Nor does it need one if this host cannot carry the packet's protocol or family.
+                    (CaptureVerdict::Excluded(_), Verdict::Plain) if plane(&effect, &flow).is_err() => {
+                        prop_assert!(explained.winner().is_none());
+                    }
                     // The packet goes to a local network, and another exclusion may also apply to it.
                     (CaptureVerdict::NotCaptured(_) | CaptureVerdict::Excluded(_), Verdict::Plain | Verdict::Excluded(_))
                         if network_of(&ruleset.own_networks, flow.dest).is_some() =>
@@ -500,6 +520,45 @@ mod tests {
                 }
             }
         }
+    }
+
+    #[test]
+    fn an_inactive_route_does_not_change_which_installed_route_wins() {
+        let sample = routes(&mut Rng::from_seed([1; 32])).remove(0);
+        let route = |id, dest: &str, automatic| CompiledRoute {
+            route: Some(id),
+            source: None,
+            dest: dest.parse().ok(),
+            interface: None,
+            ports: Default::default(),
+            automatic,
+            ..sample.clone()
+        };
+        let written = route(1, "10.1.0.0/16", false);
+        let inner_offer = route(2, "10.1.1.0/24", true);
+        let mut all = vec![written.clone(), inner_offer.clone(), route(3, "10.1.0.0/16", true)];
+        sort_routes(&mut all);
+        assert_eq!(all[0], inner_offer, "the third route makes the written one yield");
+
+        let capture = |CompiledRoute { service, route, source, dest, ports, interface, .. }| Capture {
+            service,
+            route,
+            source,
+            dest,
+            ports,
+            interface,
+            mark: 1,
+        };
+        let ruleset = Ruleset {
+            captures: vec![capture(written.clone()), capture(inner_offer)],
+            tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 7 }),
+            ..Ruleset::default()
+        };
+        let [source, dest] = ["10.9.0.1", "10.1.1.1"].map(|ip| ip.parse().unwrap());
+        let flow = FirstPacket { source, dest, protocol: UDP, dest_port: Some(53), interface: None };
+
+        let explained = judge(all, &ruleset, &HostView::default(), &flow, |_| String::new());
+        assert_eq!(explained.winner(), Some(&written));
     }
 
     #[test]
