@@ -260,6 +260,8 @@ impl World {
             && !["--yes", "--dry-run"].iter().any(|flag| written.contains(flag));
         let good = match outcome.exit {
             CUT_OFF => endless,
+            // This looks for a rule of the host's own firewall, and the test's hosts have none.
+            1 if written == "nft list ruleset | grep 8080" => outcome.stderr.is_empty(),
             2 => prompts && outcome.stderr.contains("--yes"),
             exit => exit == 0 && !prompts && !endless,
         };

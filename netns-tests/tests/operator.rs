@@ -156,11 +156,8 @@ fn standard_tools_show_what_the_troubleshooting_contract_promises() {
     assert!(!sites.london.sh("ip -d link").unwrap().contains("wireguard"));
 
     assert_eq!(main_table(), before_agents, "the main routing table is unchanged");
-    let hits = sites.london.sh("nft list ruleset | grep 8080").unwrap();
-    assert!(
-        hits.lines().all(|line| line.contains("8080,") || line.contains(". 8080")),
-        "port 8080 may appear only in exclusions: {hits}"
-    );
+    let rules = sites.london.sh("nft list ruleset").unwrap();
+    assert!(!rules.contains("8080"), "no route covers a peer, so no rule names its port: {rules}");
     let log = cluster.london.log().unwrap();
     for reconciler in ["component=fwmgr reconciler=firewall", "component=tproxymgr reconciler=tproxy"] {
         assert!(log.contains(&format!("{reconciler} started")), "{reconciler}: {log}");
@@ -196,5 +193,14 @@ fn comparable(host: &Host) -> String {
         Some((_, device)) if device.starts_with("arctic-tun") => format!("{device}\n"),
         _ => format!("{line}\n"),
     };
-    state.lines().filter(|line| !line.contains("expires")).map(plain).collect()
+    let state: String = state.lines().filter(|line| !line.contains("expires")).map(plain).collect();
+    state.split("\n}\n").map(with_sorted_parts).collect()
+}
+
+/// Sorts the sets and chains of a table. nft lists them in the order of their creation, and a rewrite keeps those that exist.
+fn with_sorted_parts(table: &str) -> String {
+    let (heading, body) = table.split_once('\n').unwrap_or((table, ""));
+    let mut parts = Vec::from_iter(body.split("\n\n"));
+    parts.sort_unstable();
+    format!("{heading}\n{}\n", parts.join("\n\n"))
 }
