@@ -1,7 +1,7 @@
 # shellcheck shell=bash disable=SC2154 # scripts/package sets the variables.
 # Sourced by scripts/package. Makes OpenWrt's packages from the directory of the static program's archive.
 
-openwrt_depends=(firewall4 ca-bundle kmod-{nft-{core,fib,nat,socket,tproxy},nfnetlink-log,nf-conntrack-netlink,tcp-bbr,tun})
+openwrt_depends=(firewall4 ca-bundle kmod-{nft-{core,fib,nat,socket,tproxy},nfnetlink-log,nf-conntrack-netlink,inet-diag,sched-core,tcp-bbr,tun})
 openwrt_description="Bonds Internet lines, and speeds up and encrypts traffic between sites."
 
 # Puts the files of both formats into ROOT/data, and the scripts into ROOT/control.

@@ -20,10 +20,11 @@ use tokio_rustls::TlsConnector;
 
 const TIMEOUT: Duration = Duration::from_secs(10);
 const URL_MAX_BYTES: usize = 2048;
-/// Where Debian, Red Hat, SUSE and Alpine keep the certificate authorities that the host trusts.
-const CA_BUNDLES: [&str; 4] = [
+/// Where Debian, Red Hat, Fedora, SUSE and Alpine keep the certificate authorities that the host trusts.
+const CA_BUNDLES: [&str; 5] = [
     "/etc/ssl/certs/ca-certificates.crt",
     "/etc/pki/tls/certs/ca-bundle.crt",
+    "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
     "/etc/ssl/ca-bundle.pem",
     "/etc/ssl/cert.pem",
 ];
