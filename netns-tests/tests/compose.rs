@@ -389,6 +389,25 @@ fn a_service_moves_with_room_in_the_license_and_without_and_is_never_deleted_fir
     eventually("the move is reverted", DEADLINE, || trio.ok(&["diff", &before, "--prune"]).ends_with("No changes\n"));
 }
 
+#[test]
+fn moving_traffic_away_from_a_dead_target_does_not_wait_for_that_target() {
+    require!(PRODUCT);
+    let mut trio = Trio::start("deadtarget");
+    let [whole, part, rest, backed] = ["10.91.0.0/16", "10.92.0.0/16", "10.93.0.0/16", "10.94.0.0/16"];
+    let before = service("moved", "london", "tokyo", &[whole]) + &service("shrunk", "london", "tokyo", &[part, rest]);
+    trio.apply(&trio.file("cluster.yaml", &(before + &service("backed", "london", "tokyo", &[backed]))));
+
+    // A killed agent sends no shutdown notice, so its peers still take it for healthy.
+    drop(trio.agents.remove(1));
+    trio.operator.ok(&["services", "update", "backed", "--or", "oslo", "--wait"]).unwrap();
+    trio.operator.ok(&["routes", "delete", part, "--yes", "--wait"]).unwrap();
+
+    let file = trio.file("cluster.yaml", &service("moved", "london", "oslo", &[whole, part]));
+    let without_tokyo = fs::read_to_string(&file).unwrap().replace("  - { name: tokyo", "# ");
+    fs::write(&file, without_tokyo).unwrap();
+    assert!(trio.ok(&["apply", &file, "--yes", "--wait"]).contains("Applied: 4 of 4 steps"));
+}
+
 /// Tests that are slow because they run `compose apply` about fifty times.
 mod slow {
     use super::*;

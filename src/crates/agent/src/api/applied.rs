@@ -6,12 +6,13 @@ use super::{
     request::Request,
     responses::{AppliedView, UnappliedView, sorted},
 };
-use crate::node::overridden;
+use crate::{node::overridden, reconcile::PEER_UNREACHABLE};
 use arctic_cluster::policy::{EditId, Intent, PolicyApplied};
 use arctic_core::{
-    model::{PeerId, PeerStatus, ServiceId},
+    model::{PeerId, PeerStatus, Refused, ServiceId},
     wire::applied::{AppliedReply, AppliedRequest, Unapplied},
 };
+use hyper::Method;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
@@ -35,12 +36,9 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     let query = AppliedRequest { service: written_service.service, version: written_service.version, wait_ms };
     let names = r.node().store().read(|v| v.trusted_peers())?;
     let mut requests = JoinSet::new();
-    // A deletion does not wait for a peer that is down, because that peer no longer carries the service.
-    let is_gone = |id| matches!(r.node().peer_health(id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
-    let counts = |id| {
-        [written_service.source, written_service.target].contains(&id)
-            && (written_service.version.is_some() || !is_gone(id))
-    };
+    let source = Some(written_service.source).filter(|id| written_service.version.is_some() || !is_down(r, *id));
+    let target = awaited_target(r, written_service).await?;
+    let counts = |id| [source, target].contains(&Some(id));
     for end in names.iter().filter(|p| counts(p.peer_id)) {
         let (node, peer, name) = (r.node().clone(), end.peer_id, end.display_name());
         requests.spawn(async move {
@@ -50,6 +48,33 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
         });
     }
     Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
+}
+
+/// Returns the target peer that a change needs. A fallback peer takes the place of one that does not respond. The deletion of a
+/// service or a route needs none that does not respond, because such a peer carries nothing.
+async fn awaited_target(r: &Request, written: WrittenService) -> Result<Option<PeerId>, Refused> {
+    let is_deletion = r.method == Method::DELETE;
+    let service = r.node().store().read(|v| v.service(written.service))?;
+    let mut others = service.map(|service| Vec::from_iter(service.body.targets())).unwrap_or_default();
+    others.retain(|peer| *peer != written.target);
+    if others.is_empty() && !is_deletion {
+        return Ok(Some(written.target));
+    }
+
+    // A peer counts as healthy for a while after it has died, so each one is asked.
+    let own_id = r.identity()?.peer_id;
+    let query = AppliedRequest { service: written.service, version: None, wait_ms: 0 };
+    let is_answer = |reply: AppliedReply| reply.waiting_for.iter().all(|open| open.reason != PEER_UNREACHABLE);
+    for peer in [written.target].into_iter().chain(others) {
+        if peer == own_id || (!is_down(r, peer) && is_answer(r.node().applied_at(peer, &query).await)) {
+            return Ok(Some(peer));
+        }
+    }
+    Ok((!is_deletion).then_some(written.target))
+}
+
+fn is_down(r: &Request, peer: PeerId) -> bool {
+    matches!(r.node().peer_health(peer).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
 }
 
 /// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to wait.

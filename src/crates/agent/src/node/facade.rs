@@ -369,8 +369,13 @@ impl Node {
     }
 
     pub async fn sync(&self) -> SyncOutcome {
+        self.sync_with_optional(|_| false).await
+    }
+
+    /// Like [`Self::sync`], but waits only briefly for an optional peer that stays silent.
+    pub(crate) async fn sync_with_optional(&self, is_optional: impl Fn(PeerId) -> bool) -> SyncOutcome {
         self.inner.apply.applier.reconcile_now();
-        self.inner.cluster.gossip.sync().await
+        self.inner.cluster.gossip.sync(is_optional).await
     }
 }
 

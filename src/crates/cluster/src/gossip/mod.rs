@@ -566,7 +566,13 @@ impl Gossip {
 
     /// Returns whether no gossip request is pending and no gossip message is waiting to be sent.
     pub fn is_idle(&self) -> bool {
-        self.transmits.is_empty() && self.links.values().all(Link::is_idle)
+        self.is_idle_except(&[])
+    }
+
+    /// Like [`Gossip::is_idle`], but ignores what is pending for the peers `ignored`.
+    #[doc(hidden)]
+    pub fn is_idle_except(&self, ignored: &[PeerId]) -> bool {
+        self.transmits.is_empty() && self.links.values().all(|link| link.is_idle() || ignored.contains(&link.peer()))
     }
 
     /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find

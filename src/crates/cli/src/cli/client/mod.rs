@@ -71,7 +71,7 @@ pub struct ApiRequest {
     no_failover: bool,
     if_match: Option<u64>,
     /// The value of the `Prefer` header. Older agents ignore it.
-    preference: Option<&'static str>,
+    preference: Option<HeaderValue>,
     /// Whether `--wait` applies to this API request, so that the agent delays its response until the change has taken
     /// effect (api.md §2).
     pub waits: bool,
@@ -115,6 +115,12 @@ impl ApiRequest {
     pub fn sync() -> Self {
         Self::post_empty("/v1/cluster/sync").min_timeout(SYNC_TIMEOUT)
     }
+    /// Like [`Self::sync`], but the agent waits only briefly for those of `peers` that stay silent.
+    pub(crate) fn sync_with_optional(peers: &[PeerId]) -> Self {
+        let listed = Vec::from_iter(peers.iter().map(|peer| format!("optional={peer}"))).join(", ");
+        let preference = HeaderValue::from_str(&listed).expect("peer ids are printable ASCII");
+        Self { preference: (!peers.is_empty()).then_some(preference), ..Self::sync() }
+    }
     /// Marks the request as one that needs no credential.
     pub fn public(self) -> Self {
         Self { public: true, ..self }
@@ -140,19 +146,19 @@ impl ApiRequest {
     }
     /// Asks for full objects in a list, as if each had been requested individually.
     pub fn whole(self) -> Self {
-        Self { preference: Some("return=representation"), ..self }
+        Self { preference: Some(HeaderValue::from_static("return=representation")), ..self }
     }
     /// Says that the agent joins the cluster of the peer that it adds, and takes that cluster's policy.
     pub fn joining(self) -> Self {
-        Self { preference: Some("join"), ..self }
+        Self { preference: Some(HeaderValue::from_static("join")), ..self }
     }
     /// Asks the agent to probe the peers concerned before it responds.
     pub fn probing(self) -> Self {
-        Self { preference: Some("probe"), ..self }
+        Self { preference: Some(HeaderValue::from_static("probe")), ..self }
     }
     /// Asks `doctor` to probe every peer, which takes longer if one has just failed.
     pub fn probing_all(self) -> Self {
-        Self { preference: Some("probe, probe-others"), ..self }
+        Self { preference: Some(HeaderValue::from_static("probe, probe-others")), ..self }
     }
     /// Marks the API request as a change that the agents apply in the background, so that `--wait` can wait until it
     /// has taken effect.
@@ -471,8 +477,8 @@ impl Client {
         if let Some(version) = request.if_match {
             headers.insert(IF_MATCH, HeaderValue::from(version));
         }
-        if let Some(preference) = request.preference {
-            headers.insert("prefer", HeaderValue::from_static(preference));
+        if let Some(preference) = &request.preference {
+            headers.insert("prefer", preference.clone());
         }
         if let (Some(token), false) = (&*self.lock.borrow(), request.is_get()) {
             headers.insert(LOCK_HEADER, secret(token.reveal().to_owned(), "the lock token")?);

@@ -43,6 +43,8 @@ use tracing::Instrument;
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 /// How long `arctic cluster sync` waits for every trusted peer to respond to the gossip round that it starts.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a sync waits for the first message of a peer that its caller can do without.
+const OPTIONAL_PEER_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often the agent checks whether a gossip round that it ran on demand has finished.
 const SYNC_POLL: Duration = Duration::from_millis(20);
 /// The total time that a stopping agent spends on notifying its peers of the shutdown, so that unreachable peers cannot
@@ -421,17 +423,22 @@ impl GossipDriver {
     }
 
     /// Runs a gossip round with every trusted peer immediately.
-    pub async fn sync(&self) -> SyncOutcome {
+    pub async fn sync(&self, is_optional: impl Fn(PeerId) -> bool) -> SyncOutcome {
         let local = self.local.identity().map(|i| i.peer_id);
         let peers = self.store.read(|v| v.trusted_peers()).unwrap_or_default();
         let peers: Vec<PeerId> = peers.into_iter().map(|row| row.peer_id).filter(|p| Some(*p) != local).collect();
-        let reached = self.gossip_round(&peers, SYNC_TIMEOUT).await;
+        let optional = Vec::from_iter(peers.iter().copied().filter(|peer| is_optional(*peer)));
+        let reached = self.round_with_optional(&peers, &optional, SYNC_TIMEOUT).await;
         SyncOutcome { peers: peers.len(), reached }
     }
 
     /// Runs a gossip round immediately, and waits until all of `peers` have been heard from or the timeout `within` has
     /// passed. Returns how many of them were heard from.
     pub async fn gossip_round(&self, peers: &[PeerId], within: Duration) -> usize {
+        self.round_with_optional(peers, &[], within).await
+    }
+
+    async fn round_with_optional(&self, peers: &[PeerId], optional: &[PeerId], within: Duration) -> usize {
         let started = self.env.clock.mono();
         // Include the changes that were just written.
         if let Err(e) = self.push_local_changes() {
@@ -439,16 +446,22 @@ impl GossipDriver {
         }
         self.member.with(|member, now| member.gossip.handle_sync(now));
         self.member.wake_driver();
-        let reached = || {
+
+        let silent_peers = || {
             let member = self.member.lock();
-            let seen = |p: &&PeerId| member.as_ref()?.gossip.heard_at(**p);
-            peers.iter().filter(|p| seen(p).is_some_and(|at| at >= started)).count()
+            let heard_at = |peer: PeerId| member.as_ref()?.gossip.heard_at(peer);
+            Vec::from_iter(peers.iter().copied().filter(|peer| heard_at(*peer).is_none_or(|at| at < started)))
         };
-        let idle = || self.member.lock().as_ref().is_none_or(|member| member.gossip.is_idle());
-        while !(idle() && reached() == peers.len()) && self.env.clock.mono() - started < within {
+        loop {
+            let elapsed = self.env.clock.mono() - started;
+            let silent = silent_peers();
+            let is_over = silent.iter().all(|peer| elapsed >= OPTIONAL_PEER_TIMEOUT && optional.contains(peer))
+                && self.member.lock().as_ref().is_none_or(|member| member.gossip.is_idle_except(&silent));
+            if is_over || elapsed >= within {
+                return peers.len() - silent.len();
+            }
             tokio::time::sleep(SYNC_POLL).await;
         }
-        reached()
     }
 
     /// Notifies the peers that this agent is shutting down. Peers that are not reached in time notice the missing

@@ -266,7 +266,8 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
     if !job.is_rollback {
         refuse_unconfirmed(&survey.session).await?;
     }
-    survey.session.send::<Value>(ApiRequest::sync()).await?;
+    let optional = job.optional_peers(&survey.live, &survey.contacts);
+    survey.session.send::<Value>(ApiRequest::sync_with_optional(&optional)).await?;
     survey.live = survey::of_session(&survey.session).await?;
     if !job.is_rollback {
         survey.add_listed_views(&job.file, job.reach.ignore_unreachable).await?;

@@ -17,7 +17,6 @@ use crate::{
         args::{Globals, ReachArgs},
         client::{ApiRequest, Auth, trust::is_member},
         commands::{
-            access::sync_cluster,
             bootstrap::{self, BootstrapRequest, entry_of},
             peers::{ADD_TIMEOUT, fold_newcomer},
         },
@@ -43,6 +42,8 @@ use std::{
 const INTRODUCED_WITHIN: Duration = Duration::from_secs(60);
 /// The longest time before an automatic revert in which no step may remove a route.
 const REVERT_MARGIN_MAX: Duration = Duration::from_secs(10);
+/// The most peers that a sync names as optional, which bounds the size of its header.
+const OPTIONAL_PEERS_MAX: usize = 64;
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 /// A compose plan that is ready to be executed, with the options of the command.
@@ -77,6 +78,20 @@ impl Job {
         }
     }
 
+    /// Returns the members that this run can do without, because they are unlisted or unreachable. Target peers come first.
+    /// A change of the cluster's policy concerns every member.
+    pub fn optional_peers(&self, live: &Live, contacts: &[Contact]) -> Vec<PeerId> {
+        if self.plan.changes.iter().any(|change| change.kind == "policy") {
+            return vec![];
+        }
+
+        let members = live.peers.iter().map(|peer| peer.id);
+        let mut optional = Vec::from_iter(members.filter(|id| !contacts.contains(&Contact::Bootstrapped(*id))));
+        optional.sort_by_cached_key(|id| live.services.iter().all(|service| service.target != *id));
+        optional.truncate(OPTIONAL_PEERS_MAX);
+        optional
+    }
+
     pub fn plan(&mut self, live: &Live, contacts: &[Contact]) -> Plan {
         if self.is_rollback {
             self.file.policy = compose::reverted_policy(live, &self.reverts);
@@ -90,6 +105,14 @@ impl Job {
 fn without_peers(plan: Plan) -> Plan {
     let changes = plan.changes.into_iter().filter(|c| c.kind != "peer").collect();
     Plan { changes, warnings: Vec::new() }
+}
+
+fn deleted_services(plan: &Plan) -> BTreeSet<ServiceId> {
+    let deleted = |step: &Step| match step.work {
+        Work::Delete { id, route: None, .. } => Some(id),
+        _ => None,
+    };
+    plan.changes.iter().flat_map(|change| &change.steps).filter_map(deleted).collect()
 }
 
 /// The outcome of executing a compose plan.
@@ -124,6 +147,9 @@ pub struct Run<'a> {
     owners: BTreeMap<ServiceId, PeerId>,
     /// The services that this compose run has changed, whose planned versions are therefore outdated.
     written: RefCell<BTreeSet<ServiceId>>,
+    /// The services that this compose run deletes. `--wait` does not wait for their updates.
+    outgoing: BTreeSet<ServiceId>,
+    optional_peers: Vec<PeerId>,
     /// Whether this compose run has deleted or renamed a service. If so, a later "name taken" or "limit exceeded" error
     /// is retried, because the change may not have reached every peer yet.
     freed_any: Cell<bool>,
@@ -159,6 +185,7 @@ impl<'a> Run<'a> {
         interrupts: Interrupts,
     ) -> Self {
         let Survey { session, live, contacts, control_peer, .. } = survey;
+        let optional_peers = job.optional_peers(live, contacts);
         let mut peers = BTreeMap::new();
         let mut unmet = BTreeSet::new();
         for (peer, contact) in job.file.peers.iter().zip(contacts) {
@@ -183,6 +210,8 @@ impl<'a> Run<'a> {
             services: RefCell::default(),
             owners,
             written: RefCell::default(),
+            outgoing: deleted_services(&job.plan),
+            optional_peers,
             freed_any: Cell::new(false),
             accepting: live.peers.iter().filter(|p| p.site.accept_routes == Some(true)).map(|p| p.id).collect(),
             incomplete: BTreeMap::new(),
@@ -480,8 +509,10 @@ impl<'a> Run<'a> {
     }
 
     async fn sync(&self) {
-        if self.control_peer.is_some() {
-            sync_cluster(self.session, None).await;
+        if self.control_peer.is_some()
+            && let Err(e) = self.session.send::<Value>(ApiRequest::sync_with_optional(&self.optional_peers)).await
+        {
+            self.session.log.debug(&format!("cluster sync failed: {}", e.text));
         }
     }
 

@@ -64,7 +64,7 @@ impl Run<'_> {
             return Ok(());
         }
         let followed = async {
-            self.session.send::<Value>(self.at(ApiRequest::sync(), id)).await?;
+            self.session.send::<Value>(self.at(ApiRequest::sync_with_optional(&self.optional_peers), id)).await?;
             // This request changes nothing, but the agent updates its automatic services before it answers any
             // `forget`.
             self.session.send::<Value>(self.at(ApiRequest::put("/v1/site", &json!({ "forget": [] })), id)).await
@@ -111,7 +111,11 @@ impl Run<'_> {
                 let (path, body) = (path_of(*id, *route), Value::Object(self.with_ids(body)?));
                 let version = self.expected(*id, *route, *version);
                 let put = || version.into_iter().fold(ApiRequest::put(path.clone(), &body), ApiRequest::if_match);
-                self.write_once_free::<Value>(put).await?;
+                if self.outgoing.contains(id) {
+                    self.session.send::<Value>(put()).await?;
+                } else {
+                    self.write_once_free::<Value>(put).await?;
+                }
                 self.written.borrow_mut().insert(*id);
                 self.freed_any.set(self.freed_any.get() || body["name"].is_string());
                 Ok(())
