@@ -249,7 +249,7 @@ fn an_uplink_is_reported_only_if_its_network_can_use_a_route_that_is_not_meant_f
 }
 
 #[test]
-fn an_upgraded_target_keeps_the_earlier_delivery_if_its_firewall_could_drop_some() {
+fn an_upgraded_target_keeps_the_earlier_delivery_and_says_so_until_its_operator_chooses() {
     require!(PRODUCT);
     let mut world = World::new("farend", Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
@@ -260,20 +260,29 @@ fn an_upgraded_target_keeps_the_earlier_delivery_if_its_firewall_could_drop_some
     let warns = || on_tokyo(&["doctor"]).stdout.contains("the delivery mode is output");
     assert_eq!(delivery(), "forward");
     let from_tunnel = "iifname \"arctic-tun*\" accept;";
-    for (input, forward, expected) in [
-        (from_tunnel, from_tunnel, "forward"),
-        ("", from_tunnel, "output"),
-        (from_tunnel, "tcp dport 22 reject; accept;", "output"),
-        (from_tunnel, "ip saddr 251.97.0.0/16 accept; meta nfproto ipv6 accept;", "output"),
-        (from_tunnel, "meta l4proto udp accept;", "output"),
+    let status_warns = || on_tokyo(&["status"]).stdout.contains("the delivery mode is output");
+    assert!(!status_warns());
+    for (input, forward) in [
+        (from_tunnel, from_tunnel),
+        ("", from_tunnel),
+        (from_tunnel, "tcp dport 22 reject; accept;"),
+        (from_tunnel, "ip saddr 251.97.0.0/16 accept; meta nfproto ipv6 accept;"),
+        (from_tunnel, "meta l4proto udp accept;"),
     ] {
         firewall(tokyo, input, forward);
         world.cluster.tokyo = upgraded(world.cluster.tokyo, settings.clone());
         wait_for_tcp(client);
         // The session with the restarted peer may open later than its TCP connections.
         wait(forward, DEADLINE, || ask_udp(client, at(SERVER, DNS), b"who asks", DROPPED).map(drop));
-        assert_eq!((delivery(), warns()), (expected.into(), expected == "output"), "{input} {forward}");
+        assert_eq!((delivery(), warns()), ("output".into(), true), "{input} {forward}");
     }
+
+    wait("the status is ready", DEADLINE, || on_tokyo(&["status"]).ok().map(drop));
+    on_tokyo(&["capture", "set", "--delivery", "output", "--dry-run"]).ok().unwrap();
+    on_tokyo(&["capture", "set", "forward"]).ok().unwrap();
+    assert!(status_warns());
+    on_tokyo(&["capture", "set", "--delivery", "output"]).ok().unwrap();
+    assert!(!status_warns() && warns());
 
     let tried = on_tokyo(&["capture", "set", "--delivery", "forward", "--dry-run"]);
     assert_eq!(delivery(), "output");

@@ -11,7 +11,6 @@ use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::{
     model::{DeliveryMode, TcpCapture, lock},
     routing::overlap,
-    wire::ip::{TCP, UDP},
 };
 use arctic_host::{
     env::TunnelState,
@@ -150,22 +149,8 @@ impl CaptureSetting {
     }
 
     async fn why_output(&self, host: &Situation<'_>) -> Option<String> {
-        if let Some(reason) = host.why_no_tunnel().or(self.why_not_judged(host.kernel).await) {
-            return Some(reason);
-        }
-        if !host.was_member {
-            return None;
-        }
-        // An agent that may not change sysctls cannot turn on the forwarding that its probes need.
-        if !host.kernel.can_forward_tcp().await {
-            return Some(NOT_PERMITTED.to_owned());
-        }
-        match host.may_lose_deliveries().await {
-            Ok(loses) => {
-                loses.then(|| "the host's firewall could otherwise drop traffic that it delivers now".to_owned())
-            }
-            Err(e) => Some(format!("the host's firewall is unknown ({e})")),
-        }
+        let earlier = host.was_member.then(|| "an earlier release has set up this host".to_owned());
+        host.why_no_tunnel().or(self.why_not_judged(host.kernel).await).or(earlier)
     }
 }
 
@@ -200,39 +185,6 @@ fn choose_delivery(reason: Option<String>, report: Option<&Report>) -> DeliveryM
 }
 
 impl Situation<'_> {
-    /// Returns whether the firewall would drop any traffic that this host delivers if the delivery mode were `forward`, in which
-    /// the forward and input chains see TCP too, and see the clients' real addresses.
-    async fn may_lose_deliveries(&self) -> Result<bool, KernelError> {
-        let is_local = |target| Some(target) == self.desired.local;
-        let routes = Traffic::of(self.desired.services.iter().filter(|s| s.body.targets().any(is_local)));
-        if routes.is_empty() {
-            return Ok(false);
-        }
-        self.kernel.check_firewall_is_readable().await?;
-        let (gateway, mut needs) = (Gateway::read(self.kernel, self.mask).await?, vec![]);
-        // A wide route also covers the LANs within it, so each of those is sampled separately.
-        let lans = || gateway.with_role(Role::Lan).flat_map(|lan| &lan.attached);
-        let parts = routes.iter().flat_map(|route| {
-            let within = lans().filter(|lan| route.dest.contains(*lan)).take(NETWORKS_MAX);
-            within.map(|lan| Traffic { dest: *lan, ..route.clone() }).chain([route.clone()])
-        });
-        let is_source = self.desired.services.iter().any(|s| is_local(s.body.source_peer_id));
-        for (route, protocol) in parts.flat_map(|route| [(route.clone(), TCP), (route, UDP)]) {
-            let (route, [servers, _]) = (&route, gateway.servers_of(&route));
-            // If this host is also a source peer, it may send remote traffic back into the tunnel, so sample that too.
-            let onward = (is_source && gateway.towards(route.dest).is_none()).then(|| gateway.tunnel.clone());
-            let forwarded = [servers].into_iter().chain(onward);
-            let forwarded = forwarded
-                .filter_map(|to| gateway.delivery(route, protocol, &to, DeliveryMode::Forward).into_iter().next());
-            for mut need in forwarded.chain(gateway.local_deliveries(route, protocol)) {
-                need.sample.any_port = route.ports.is_any();
-                need.sample.any_drop = true;
-                needs.push(need);
-            }
-        }
-        Ok(passing(self.kernel, &[needs]).await? == [false])
-    }
-
     fn why_no_tunnel(&self) -> Option<String> {
         let is_licensed = self.desired.features.allows(IP_TUNNEL);
         if is_licensed {

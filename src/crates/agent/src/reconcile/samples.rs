@@ -286,14 +286,6 @@ impl Gateway {
         }
         vec![request, reply]
     }
-
-    /// Returns a packet from the tunnel to each of this host's own addresses that a route covers.
-    pub fn local_deliveries(&self, traffic: &Traffic, protocol: u8) -> Vec<Need> {
-        let Some(packet) = traffic.packet(protocol, self.tunnel.clone(), vec![]) else { return vec![] };
-        let own = self.addresses.iter().filter(|own| traffic.dest.contains(*own) && !own.is_loopback());
-        let to = |own: &IpAddr| SamplePacket { hook: BarrierHook::Input, dest: (*own).into(), ..packet.clone() };
-        own.take(NETWORKS_MAX).map(|own| Need::new(Leg::OutOfTunnel, SampleStage::First, to(own))).collect()
-    }
 }
 
 /// Returns for each flow whether the firewall passes all of its samples.

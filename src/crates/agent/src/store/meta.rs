@@ -26,6 +26,7 @@ const PLACES: &str = "places";
 const MARKS: &str = "marks";
 const TCP_CAPTURE: &str = "tcp_capture";
 const DELIVERY_MODE: &str = "delivery_mode";
+const DELIVERY_IS_CHOSEN: &str = "delivery_is_chosen";
 const POLICY: &str = "policy";
 const EXEMPT_FROM_HOLD: &str = "exempt_from_hold";
 const HELD_NETWORKS: &str = "held_networks";
@@ -149,6 +150,11 @@ impl View<'_> {
         self.meta(DELIVERY_MODE)
     }
 
+    /// Returns whether the operator has chosen the delivery mode, as opposed to the agent.
+    pub(crate) fn is_delivery_mode_chosen(&self) -> Result<bool, StoreError> {
+        Ok(self.meta(DELIVERY_IS_CHOSEN)?.unwrap_or(false))
+    }
+
     /// Returns the saved assignment of fwmarks to this host's services.
     pub fn marks(&self) -> Result<BTreeMap<u32, ServiceId>, StoreError> {
         Ok(self.meta(MARKS)?.unwrap_or_default())
@@ -206,8 +212,8 @@ impl Tx<'_> {
             self.connection.execute(&format!("DELETE FROM \"{table}\""), [])?;
         }
         self.connection.execute(
-            "DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3, ?4, ?5)",
-            [OWN_VERSION, START_COUNTER, POLICY, TCP_CAPTURE, DELIVERY_MODE],
+            "DELETE FROM meta WHERE key NOT IN (?1, ?2, ?3, ?4, ?5, ?6)",
+            [OWN_VERSION, START_COUNTER, POLICY, TCP_CAPTURE, DELIVERY_MODE, DELIVERY_IS_CHOSEN],
         )?;
         Ok(())
     }
@@ -267,6 +273,12 @@ impl Tx<'_> {
 
     pub(crate) fn set_delivery_mode(&self, mode: DeliveryMode) -> Result<(), StoreError> {
         self.set_meta(DELIVERY_MODE, &mode)
+    }
+
+    /// Stores a delivery mode as the operator's choice.
+    pub(crate) fn choose_delivery_mode(&self, mode: DeliveryMode) -> Result<(), StoreError> {
+        self.set_delivery_mode(mode)?;
+        self.set_meta(DELIVERY_IS_CHOSEN, &true)
     }
 
     pub fn set_marks(&self, marks: &BTreeMap<u32, ServiceId>) -> Result<(), StoreError> {

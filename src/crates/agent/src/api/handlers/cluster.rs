@@ -39,6 +39,7 @@ pub(in crate::api) async fn status(r: Request) -> ApiResult {
     warnings.extend(r.node().member_findings(&peers)?.into_iter().map(|finding| finding.cause));
     let (admission_mode, admission_warnings) = approval::summary(&r)?;
     warnings.extend(admission_warnings);
+    warnings.extend(super::capture::delivery_warning(&r, own_id)?);
     let mut lines = Vec::with_capacity(peers.len());
     for peer in &peers {
         let health = r.node().peer_health(peer.peer_id);
@@ -85,7 +86,7 @@ pub(in crate::api) async fn doctor(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn sync(r: Request) -> ApiResult {
-    let outcome = r.node().sync().await;
+    let outcome = r.node().sync_with_optional(|peer| r.prefers(&format!("optional={peer}"))).await;
     ApiAnswer::ok(&sorted(&SyncedView { triggered: true, peers: outcome.peers, reached: outcome.reached }))
 }
 
