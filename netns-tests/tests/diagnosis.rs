@@ -186,6 +186,28 @@ fn counters_show_what_iptables_legacy_drops_and_the_printed_fix_works() {
     }
 }
 
+#[test]
+fn an_agent_that_may_not_list_iptables_legacy_presumes_it_without_creating_a_table() {
+    require!(PRODUCT);
+    let world = carrying("unlisted");
+    let (london, operator) = (&world.sites.london, &world.cluster.operator);
+    london.sh("iptables-legacy -P OUTPUT ACCEPT && chgrp 0 /proc/net/ip_tables_names").unwrap();
+    assert_eq!(test_client(operator, SERVER, "tcp")["result"], "open");
+    assert_eq!(drop_findings(operator, "london"), Vec::<Value>::new());
+    let tried = operator.run(&["capture", "set", "forward", "--dry-run"]).unwrap();
+    assert!(tried.stderr.contains("whether this host uses iptables-legacy"), "{tried:?}");
+
+    london.sh("iptables-legacy -A OUTPUT -o to-client -j DROP").unwrap();
+    assert!(seen_from_within(&world.sites.client, at(SERVER, MIRROR_PORT), DROPPED).is_err());
+    for report in [wait_for_finding(operator, "london"), test_client(operator, SERVER, "tcp")] {
+        assert!(
+            report.to_string().contains("OUTPUT of table filter of iptables-legacy (if that is in use)"),
+            "{report}"
+        );
+    }
+    assert_eq!(london.sh("cat /proc/net/ip_tables_names").unwrap().trim(), "filter");
+}
+
 #[track_caller]
 fn wait_for_finding(operator: &Cli, peer: &str) -> Value {
     let mut found = None;

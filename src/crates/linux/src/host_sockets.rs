@@ -67,14 +67,19 @@ pub fn open() -> Option<Netlink> {
 }
 
 /// Returns the local ends of the TCP connections whose sockets have neither the agent's mark nor an interface.
-pub fn routed(netlink: &Netlink, mask: MarkMask) -> Result<BTreeSet<SocketAddr>, KernelError> {
+pub fn routed(netlink: Option<&Netlink>, mask: MarkMask) -> Result<BTreeSet<SocketAddr>, KernelError> {
+    let attempted = "listing the host's TCP sockets";
+    let unsupported = || KernelError::new(attempted, "the kernel lacks the module inet_diag or tcp_diag");
+    let netlink = netlink.ok_or_else(unsupported)?;
+
     let mut found = BTreeSet::new();
     for family in [libc::AF_INET, libc::AF_INET6] {
-        let listed = netlink.list(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, "listing the host's TCP sockets", |w| {
+        let listed = netlink.list_if_supported(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, attempted, |w| {
             w.raw(&[family as u8, ip::TCP, 0, 0]);
             w.raw(&(!(1u32 << TCP_LISTEN)).to_ne_bytes());
             w.raw(&[0; SOCKET_ID_BYTES]);
         })?;
+        let listed = listed.ok_or_else(unsupported)?;
         found.extend(listed.iter().filter_map(|message| routed_end(&message.payload, mask)));
     }
     Ok(found)
@@ -102,6 +107,18 @@ mod tests {
         };
         assert_eq!(parse_listener(&line("0A")), "10.0.0.1:22".parse().ok());
         assert_eq!(parse_listener(&line("01")), None);
+    }
+
+    #[test]
+    fn a_kernel_that_cannot_list_sockets_is_not_taken_to_have_none() {
+        assert!(routed(None, MarkMask::default()).is_err());
+
+        // The kernel refuses a protocol without diagnostics just as it refuses TCP without `tcp_diag`.
+        let listed = open().unwrap().list_if_supported(SOCK_DIAG_BY_FAMILY, NLM_F_DUMP, "listing", |w| {
+            w.raw(&[libc::AF_INET as u8, libc::IPPROTO_EGP as u8, 0, 0]);
+            w.raw(&[0; 4 + SOCKET_ID_BYTES]);
+        });
+        assert!(listed.unwrap().is_none());
     }
 
     #[test]

@@ -240,6 +240,26 @@ impl Netlink {
         consistent_dump(attempted, || self.dump(&w.bytes, &keep))
     }
 
+    /// Like `list`, for a request whose `ENOENT` means that the kernel lacks a module. It then returns `None`.
+    pub fn list_if_supported(
+        &self,
+        kind: u16,
+        flags: u16,
+        attempted: &str,
+        body: impl FnOnce(&mut Writer),
+    ) -> Result<Option<Vec<Message>>, KernelError> {
+        let mut w = Writer::default();
+        w.message(kind, NLM_F_REQUEST | flags, 0, body);
+
+        let mut is_supported = true;
+        let listed = consistent_dump(attempted, || {
+            let dump = self.dump(&w.bytes, &|_| true)?;
+            is_supported = !matches!(dump, Dump::Refused(libc::ENOENT));
+            Ok(dump)
+        })?;
+        Ok(is_supported.then_some(listed))
+    }
+
     /// Sends a dump request once, and collects the messages of its response.
     fn dump(&self, bytes: &[u8], keep: &dyn Fn(&Message) -> bool) -> io::Result<Dump<Message>> {
         self.socket.send(bytes)?;

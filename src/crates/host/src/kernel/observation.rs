@@ -55,6 +55,8 @@ pub struct ForeignChain {
     pub priority: i32,
     /// Whether the chain belongs to iptables-legacy instead of nftables.
     pub is_legacy: bool,
+    /// Whether the chain may not exist, because the agent cannot list the tables of iptables-legacy.
+    pub is_presumed: bool,
 }
 
 impl ForeignChain {
@@ -78,6 +80,9 @@ impl ForeignChain {
 impl fmt::Display for ForeignChain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.iptables().filter(|_| self.is_legacy) {
+            Some(command) if self.is_presumed => {
+                write!(f, "chain {} of table {} of {command} (if that is in use)", self.name, self.table)
+            }
             Some(command) => write!(f, "chain {} of table {} of {command}", self.name, self.table),
             None => write!(f, "chain {} of table {} {}", self.name, self.nft_family(), self.table),
         }

@@ -258,6 +258,7 @@ mod tests {
             hook: Hook::Prerouting,
             priority,
             is_legacy: false,
+            is_presumed: false,
         };
         let chains = vec![chain("early", None, -300), chain("late", None, 0), chain("other", Some(Family::V6), 0)];
         let ends = ["10.0.0.1:1", "10.0.1.1:2"].map(|at| at.parse().unwrap());

@@ -59,6 +59,12 @@ impl Programs {
             // A search that has found nothing is not repeated, because it reads the descriptors of every process.
             if self.0.get(name).is_none_or(|known| !known.processes.iter().all(|old| has_open(&old.directory, name))) {
                 let processes = processes_of(name);
+                if processes.is_empty() {
+                    tracing::warn!(
+                        "cannot see the program behind the line {name}, so an Arctic default route would capture that \
+                         program's own packets; if it is a VPN, add a static route to its server"
+                    );
+                }
                 self.0.insert(name.clone(), Served { is_hidden: processes.is_empty(), processes, far_ends: vec![] });
             }
         }

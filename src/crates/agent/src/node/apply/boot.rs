@@ -77,13 +77,14 @@ pub async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError>
 /// Saves the exclusions (the traffic that the guards let pass) whenever they change, for use at the next boot. Never returns.
 pub(super) async fn keep_exclusions(kernel: &dyn Kernel, file: &GuardFile, mut status: watch::Receiver<Status>) {
     let mut saved = None;
+    let mut server_ports = file.load_exclusions().ok().flatten().unwrap_or_default().server_ports;
     loop {
         let ruleset = status.borrow_and_update().ruleset.clone();
         // The status has no guards before the first pass, and a host without guards needs no exclusions.
         if !ruleset.guards.is_empty() {
-            // An error is ignored here, because the reconciler reads the same ports and reports the error.
-            let server_ports = kernel.read_server_ports().await.unwrap_or_default();
-            let exclusions = Exclusions::of(&ruleset, server_ports);
+            // After an error, the last known ports stay. The reconciler reads the same ports and reports the error.
+            server_ports = kernel.read_server_ports().await.unwrap_or(server_ports);
+            let exclusions = Exclusions::of(&ruleset, server_ports.clone());
             if saved.as_ref() != Some(&exclusions) && file.save_exclusions(&exclusions) {
                 saved = Some(exclusions);
             }

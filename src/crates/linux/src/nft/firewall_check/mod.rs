@@ -65,7 +65,7 @@ pub fn foreign_chains(netlink: &Netlink) -> Result<Vec<ForeignChain>, KernelErro
             _ => return None,
         };
         let hook = *Hook::ALL.get(base.hook as usize)?;
-        Some(ForeignChain { family, table, name, hook, priority: base.priority, is_legacy: false })
+        Some(ForeignChain { family, table, name, hook, priority: base.priority, is_legacy: false, is_presumed: false })
     };
     let mut found = vec![];
     for (id, base) in ruleset::read_bases(dump, &["filter", "route"])? {

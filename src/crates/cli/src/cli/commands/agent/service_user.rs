@@ -12,6 +12,9 @@ use std::{
 
 const NAME: &str = "arctic";
 const SHELL: &str = "/usr/sbin/nologin";
+/// The kernel's lists of iptables-legacy tables and of nflog listeners, which only their owner and their group may read.
+const KERNEL_LISTS: [&str; 3] =
+    ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names", "/proc/net/netfilter/nfnetlink_log"];
 
 /// Creates the agent's system user and its directories, and gives it ownership of files that root has put there, such
 /// as a restored backup. The systemd unit runs this before every start.
@@ -36,7 +39,18 @@ pub fn prepare(config: &Config) -> Result<(), CliError> {
         lchown(path, Some(user), Some(group)).map_err(|e| failed(path, &e))?;
     }
     share_settings(group);
+    share_kernel_lists(group);
     Ok(())
+}
+
+/// Lets the agent's group read [`KERNEL_LISTS`] until the next boot. Membership of the group root would open far more files.
+/// Errors are ignored, because the agent treats a list that it cannot read as unknown.
+fn share_kernel_lists(group: u32) {
+    for path in KERNEL_LISTS {
+        if fs::metadata(path).is_ok_and(|found| found.gid() == 0) {
+            drop(chown(path, None, Some(group)));
+        }
+    }
 }
 
 /// Gives the agent's group read access to the settings file, so that the agent can report lines that have no effect.

@@ -55,6 +55,16 @@ impl Doctor {
         }
     }
 
+    /// Returns a warning if the host may have a firewall that the agent cannot see.
+    pub async fn unseen_firewall_warning(&self) -> Option<String> {
+        let cause = match self.kernel.observer()?.read_chains().await {
+            Ok(chains) if chains.iter().all(|chain| !chain.is_presumed) => return None,
+            Ok(_) => "the agent is not permitted to see whether this host uses iptables-legacy".to_owned(),
+            Err(e) => e.to_string(),
+        };
+        Some(format!("{cause}; make sure that the firewall forwards to and from arctic-tun*"))
+    }
+
     pub fn handshakes(&self) -> Option<Arc<Handshakes>> {
         wait_observer(&self.usage).map(|observer| observer.handshakes())
     }
@@ -147,7 +157,12 @@ impl Doctor {
         let fix = if leg == Leg::ToServer && self.filters_in_output() {
             "If this traffic should pass, accept its servers there. In the delivery mode output, those rules filter the TCP of other sites.".to_owned()
         } else {
-            fix_for_drop(leg, hook, &Vec::from_iter(chains.iter().chain(others).cloned()), self.config.fwmark_mask)
+            fix_for_drop(
+                leg,
+                hook,
+                &prefer_known(chains.iter().chain(others).cloned().collect()),
+                self.config.fwmark_mask,
+            )
         };
         Finding::new(id, format!("{firewall} drops {what} {}", place_of(blockage)), fix)
     }
@@ -163,7 +178,7 @@ fn explains(probe: &DroppedProbe, gauge: Gauge) -> bool {
 /// for another reason, such as a missing route.
 fn blockage_of(gauge: Gauge, all: &[ForeignChain]) -> Option<Blockage> {
     let in_hook = |&hook| all.iter().filter(move |chain| chain.hook == hook);
-    let mut chains: Vec<ForeignChain> = gauge.hooks().iter().flat_map(in_hook).cloned().collect();
+    let mut chains = prefer_known(gauge.hooks().iter().flat_map(in_hook).cloned().collect());
 
     // Where iptables has a filter table, its other tables hardly ever drop.
     let is_likely = |chain: &ForeignChain| chain.iptables().is_none() || chain.table == "filter";
@@ -171,6 +186,14 @@ fn blockage_of(gauge: Gauge, all: &[ForeignChain]) -> Option<Blockage> {
         chains.retain(is_likely);
     }
     Some(Blockage { leg: gauge.leg(), hook: chains.first()?.hook, chains })
+}
+
+/// Leaves out the presumed chains, unless there are no others.
+fn prefer_known(mut chains: Vec<ForeignChain>) -> Vec<ForeignChain> {
+    if chains.iter().any(|chain| !chain.is_presumed) {
+        chains.retain(|chain| !chain.is_presumed);
+    }
+    chains
 }
 
 fn place_of(Blockage { hook, chains, .. }: &Blockage) -> String {
