@@ -15,6 +15,7 @@ use serde::de::DeserializeOwned;
 
 use crate::deadline::DEADLINE;
 use crate::lab::{Host, Process};
+use crate::unit;
 use crate::world::wait;
 
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
@@ -64,6 +65,8 @@ pub struct AgentSettings {
     pub program: Option<PathBuf>,
     /// The directory of the cgroup in which the agent starts.
     pub cgroup: Option<PathBuf>,
+    /// Runs the agent as root, as on OpenWrt. Otherwise it has the user and the capabilities of its systemd unit.
+    pub as_root: bool,
 }
 
 /// Whether a test agent's data directory has free space, is full or is read-only when the agent starts. The directory
@@ -91,6 +94,7 @@ impl AgentSettings {
             replaces: None,
             program: None,
             cgroup: None,
+            as_root: false,
         }
     }
 
@@ -119,18 +123,13 @@ impl Agent {
     pub fn start(host: &Host, settings: AgentSettings) -> Result<Agent> {
         let data_dir = settings.data_dir();
         fs::create_dir_all(&data_dir).with_context(|| format!("creating {}", data_dir.display()))?;
+        if !settings.as_root {
+            unit::prepare_files(&data_dir, &settings.recovery_token()).context("giving the agent its files")?;
+        }
+
         let log = File::options().create(true).append(true).open(settings.log()).context("opening the agent's log")?;
         let mut command = agent_command(host, &settings)?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
-        command.env_clear().env("PATH", std::env::var_os("PATH").unwrap_or_default());
-        command
-            .env("API_PORT", settings.api_port.to_string())
-            .env("DATA_DIR", data_dir)
-            .env("RECOVERY_TOKEN_PATH", settings.recovery_token())
-            .env("LOG_FORMAT", "json")
-            .env("LOG_LEVEL", "info")
-            .env("RUST_BACKTRACE", "1")
-            .envs(&settings.environment);
         let process = host.spawn(command)?;
         let mut agent = Agent { host: host.clone(), settings, process };
         agent.wait_until_live()?;
@@ -139,7 +138,12 @@ impl Agent {
 
     /// Replaces the agent with a new process, and returns the old one.
     pub fn reload(&mut self) -> Result<Agent> {
-        let settings = AgentSettings { replaces: Some(self.process().pid()), ..self.settings.clone() };
+        self.reload_with(self.settings.clone())
+    }
+
+    /// Replaces the agent with a new process that has other settings, and returns the old one.
+    pub fn reload_with(&mut self, settings: AgentSettings) -> Result<Agent> {
+        let settings = AgentSettings { replaces: Some(self.process().pid()), ..settings };
         // All processes of an agent append to one log, which may show an earlier reload.
         let reloads = || self.log().map(|log| log.matches("draining: ").count());
         let before = reloads()?;
@@ -219,45 +223,63 @@ impl Agent {
     }
 }
 
+/// Returns a command that prepares a mount namespace for the agent, and then becomes the agent.
 fn agent_command(host: &Host, settings: &AgentSettings) -> Result<Command> {
-    let binary = settings.program.clone().map_or_else(arctic_binary, Ok)?;
-    if let Some(cgroup) = &settings.cgroup {
-        let mut command = host.command("sh");
-        command.args(["-c", "echo $$ >\"$1/cgroup.procs\" && exec \"$0\" agent run"]).arg(binary).arg(cgroup);
-        return Ok(command);
+    let mut command = host.command("unshare");
+    let mut script = mounts(settings);
+    let mut launcher = String::new();
+    if !settings.as_root {
+        unit::set_nice_limit(&mut command)?;
+        script.extend([unit::OPEN_TUN_DEVICE.to_owned(), unit::share_kernel_lists()]);
+        launcher = format!("\"$(command -v setpriv)\" {}", unit::setpriv_options()?);
     }
-    let replaced = [(&settings.hosts, "/etc/hosts"), (&settings.resolver, "/etc/resolv.conf")];
-    if let Some((Some(file), place)) = replaced.into_iter().find(|(file, _)| file.is_some()) {
-        let mut command = host.command("unshare");
-        let script = "mount --bind \"$1\" \"$2\" && exec \"$0\" agent run";
-        command.args(["--mount", "sh", "-c", script]).arg(binary).arg(file).arg(place);
-        return Ok(command);
+
+    script.extend(settings.cgroup.iter().map(|cgroup| format!("echo $$ >{}/cgroup.procs", quoted(cgroup))));
+    let replace = settings.replaces.map(|pid| format!("--replace {pid}")).unwrap_or_default();
+    script.push(format!("exec env -i PATH=\"$PATH\" \"$@\" {launcher} \"$0\" agent run {replace}"));
+
+    let program = settings.program.clone().map_or_else(arctic_binary, Ok)?;
+    command.args(["--mount", "sh", "-ec", &script.join("\n")]).arg(program).args(variables(settings));
+    Ok(command)
+}
+
+/// Returns the agent's environment as arguments of `env`, of which a later one overrides an earlier one.
+fn variables(settings: &AgentSettings) -> Vec<String> {
+    let mut all = vec![
+        format!("API_PORT={}", settings.api_port),
+        format!("DATA_DIR={}", settings.data_dir().display()),
+        format!("RECOVERY_TOKEN_PATH={}", settings.recovery_token().display()),
+    ];
+    all.extend(["LOG_FORMAT=json", "LOG_LEVEL=info", "RUST_BACKTRACE=1"].map(str::to_owned));
+    all.extend(settings.environment.iter().map(|(name, value)| format!("{name}={value}")));
+    all
+}
+
+/// Returns the shell commands for the mounts that the settings ask for. The mounts disappear when the agent exits.
+fn mounts(settings: &AgentSettings) -> Vec<String> {
+    let mut script = vec![];
+    for (file, place) in [(&settings.hosts, "/etc/hosts"), (&settings.resolver, "/etc/resolv.conf")] {
+        script.extend(file.iter().map(|file| format!("mount --bind {} {place}", quoted(file))));
     }
     if settings.read_only_sysctls {
-        let mut command = host.command("unshare");
-        let script = "mount --bind /proc/sys /proc/sys && mount -o remount,ro,bind /proc/sys && exec \"$0\" agent run";
-        command.args(["--mount", "sh", "-c", script]).arg(binary);
-        return Ok(command);
+        script.push("mount --bind /proc/sys /proc/sys; mount -o remount,ro,bind /proc/sys".to_owned());
     }
-    let Some(disk) = settings.disk else {
-        let mut command = host.command(binary);
-        command.args(["agent", "run"]);
-        command.args(settings.replaces.iter().flat_map(|pid| ["--replace".to_owned(), pid.to_string()]));
-        return Ok(command);
-    };
-    // The mount is in the agent's own mount namespace, so it disappears when the agent exits.
-    let mut command = host.command("unshare");
-    let becomes = match disk {
-        SmallDisk::Roomy => "true",
-        SmallDisk::Full => "! cat /dev/zero > \"$1/filler\"",
-        SmallDisk::ReadOnly => "mount -o remount,ro \"$disk\"",
-    };
-    let script = format!(
-        "disk=\"$1.disk\" && mkdir -p \"$disk\" && mount -t tmpfs -o size={SMALL_DISK_BYTES} none \"$disk\" && \
-         cp -a \"$1/.\" \"$disk\" && mount --bind \"$disk\" \"$1\" && {becomes} && exec \"$0\" agent run"
-    );
-    command.args(["--mount", "sh", "-c", &script]).arg(binary).arg(settings.data_dir());
-    Ok(command)
+
+    if let Some(disk) = settings.disk {
+        let data = quoted(&settings.data_dir());
+        script.push(format!("mkdir -p {data}.disk; mount -t tmpfs -o size={SMALL_DISK_BYTES} none {data}.disk"));
+        script.push(format!("cp -a {data}/. {data}.disk; mount --bind {data}.disk {data}"));
+        match disk {
+            SmallDisk::Roomy => {}
+            SmallDisk::Full => script.push(format!("! cat /dev/zero >{data}/filler")),
+            SmallDisk::ReadOnly => script.push(format!("mount -o remount,ro {data}.disk")),
+        }
+    }
+    script
+}
+
+fn quoted(path: &Path) -> String {
+    format!("'{}'", path.display().to_string().replace('\'', r"'\''"))
 }
 
 /// Sends a plain HTTP/1.1 GET from inside a host, and returns the status and the body.
@@ -282,6 +304,7 @@ pub struct Cli {
     host: Host,
     home: PathBuf,
     shown: bool,
+    program: Option<PathBuf>,
 }
 
 /// The exit code and output of a CLI command.
@@ -298,11 +321,16 @@ impl Cli {
     /// Creates a CLI that uses `home` as HOME, and keeps its configuration and cache below it.
     pub fn new(host: &Host, home: &Path) -> Result<Cli> {
         fs::create_dir_all(home).with_context(|| format!("creating {}", home.display()))?;
-        Ok(Cli { host: host.clone(), home: home.to_owned(), shown: false })
+        Ok(Cli { host: host.clone(), home: home.to_owned(), shown: false, program: None })
     }
 
     pub fn host(&self) -> &Host {
         &self.host
+    }
+
+    /// Makes the CLI run `program`, if one is given, instead of [`arctic_binary`].
+    pub fn with_program(self, program: Option<PathBuf>) -> Cli {
+        Cli { program, ..self }
     }
 
     /// Makes the CLI print each command before running it.
@@ -326,7 +354,7 @@ impl Cli {
 
     /// Prepares `arctic <arguments>` to run on the host, without starting it.
     pub fn command(&self, arguments: &[&str]) -> Result<Command> {
-        let mut command = self.host.command(arctic_binary()?);
+        let mut command = self.host.command(self.program.clone().map_or_else(arctic_binary, Ok)?);
         command.args(arguments).stdin(Stdio::null()).env_clear().envs(self.environment());
         command.env("PATH", std::env::var_os("PATH").unwrap_or_default()).env("RUST_BACKTRACE", "1");
         Ok(command)

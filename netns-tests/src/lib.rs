@@ -19,6 +19,7 @@
 //! | `bottleneck` | connections with a known bottleneck, such as a slow client or a bandwidth limit |
 //! | `cgroup` | a limit on the processor time of one program |
 //! | `agent` | the real `arctic agent run` and the real CLI, inside a host |
+//! | `unit` | the user and the capabilities that the systemd unit gives the agent |
 //! | `api` | a minimal client for an agent's HTTP API |
 //! | `disk` | a SQLite VFS that records writes, injects failures and simulates power cuts |
 //! | `clock` | a shifted or stopped wall clock for one program |
@@ -65,6 +66,7 @@ pub mod recipe;
 pub mod service;
 pub mod topology;
 pub mod transfer;
+pub mod unit;
 pub mod uplinks;
 pub mod vendor;
 pub mod wan;

@@ -4,20 +4,23 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
+use std::fs;
 use std::net::{TcpListener, TcpStream, UdpSocket};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, symlink};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use netns_tests::agent::http_get;
+use netns_tests::agent::{Agent, AgentSettings, arctic_binary, http_get};
 use netns_tests::lab::{Capture, Host, Lab, NetNs, contains};
 use netns_tests::probe::Feature;
 use netns_tests::service::TcpService;
 use netns_tests::topology::{self, Profile, TwoSites, at};
 use netns_tests::wan::path::Conditions;
 use netns_tests::wan::{Direction, Wan};
-use netns_tests::world::{DEADLINE, eventually};
-use netns_tests::{bulk, content};
+use netns_tests::world::{DEADLINE, PRODUCT, eventually};
+use netns_tests::{bulk, content, unit};
+use rustix::thread::CapabilitySet;
 
 const LAB: [Feature; 2] = [Feature::Root, Feature::Veth];
 const WAN: [Feature; 3] = [Feature::Root, Feature::Veth, Feature::Tun];
@@ -255,4 +258,31 @@ fn capture_on_the_wan_shows_unencrypted_data() {
     // Some pieces may span two packets, but not all of them.
     assert!(body.chunks(1000).step_by(50).filter(|piece| contains(&seen, &piece[..32])).count() >= 5);
     assert!(!contains(&seen, &content::Content::bytes(10, 32)));
+}
+
+#[test]
+fn an_agent_has_the_user_and_the_capabilities_of_its_unit_although_only_root_can_reach_its_program() {
+    require!(PRODUCT);
+    let (lab, london, _) = pair("unit");
+    let home = lab.scratch().join("home");
+    fs::DirBuilder::new().mode(0o700).create(&home).unwrap();
+    symlink(arctic_binary().unwrap(), home.join("arctic")).unwrap();
+    let tun_mode = || fs::metadata("/dev/net/tun").unwrap().mode();
+    let mode_before = tun_mode();
+
+    let settings = AgentSettings { program: Some(home.join("arctic")), ..AgentSettings::new(lab.scratch(), "london") };
+    let mut agent = Agent::start(&london, settings).unwrap();
+    let status = fs::read_to_string(format!("/proc/{}/status", agent.process().pid())).unwrap();
+    let field = |name| status.lines().find_map(|line| line.strip_prefix(name)).unwrap().trim();
+
+    for ids in ["Uid:", "Gid:"] {
+        assert_eq!(field(ids), format!("{0}\t{0}\t{0}\t{0}", unit::USER_ID));
+    }
+    let capabilities = CapabilitySet::NET_ADMIN | CapabilitySet::NET_RAW | CapabilitySet::NET_BIND_SERVICE;
+    for set in ["CapPrm:", "CapEff:", "CapBnd:", "CapAmb:"] {
+        assert_eq!(field(set), format!("{:016x}", capabilities.bits()), "{set}");
+    }
+    assert_eq!(field("Groups:"), "");
+    assert_eq!(field("NoNewPrivs:"), "1");
+    assert_eq!(tun_mode(), mode_before);
 }

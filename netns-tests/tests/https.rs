@@ -214,6 +214,7 @@ fn the_certificate_outlasts_a_restart_and_a_reload_takes_a_supplied_one_without_
         let names = format!("-subj /CN=london -addext subjectAltName=IP:{LONDON_LAN}");
         host.sh(&format!("openssl req -x509 -nodes -newkey {algorithm} {names} -keyout {key} -out {certificate}"))
             .unwrap();
+        netns_tests::unit::give_to_user(key.as_ref()).unwrap();
         assert_eq!(dashboard_status(&sites, certificate.as_ref()), 0);
         let replaces = Some(agents.last_mut().unwrap().process().pid());
         agents.push(Agent::start(host, AgentSettings { replaces, ..sites.settings(host, &supplied) }).unwrap());

@@ -248,9 +248,8 @@ fn a_logical_name_of_openwrt_follows_its_device_and_gets_advice_for_uci() {
     );
     router.sh(&format!("cat >{} <<'END'\n{script}END", program.display())).unwrap();
     std::fs::set_permissions(&program, PermissionsExt::from_mode(0o755)).unwrap();
-    let _agent =
-        Agent::start(&router, AgentSettings { program: Some(program), ..AgentSettings::new(scratch, "router") })
-            .unwrap();
+    let on_openwrt = AgentSettings { program: Some(program), as_root: true, ..AgentSettings::new(scratch, "router") };
+    let _agent = Agent::start(&router, on_openwrt).unwrap();
     let cli = Cli::new(&router, &scratch.join("router-home")).unwrap();
     Vendor::find().unwrap().issue(&Grant::default(), &license).unwrap();
 

@@ -5,13 +5,14 @@ mod host;
 mod netns;
 mod process;
 
-use std::os::unix::fs::FileTypeExt as _;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, Result, ensure};
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::fs::Mode;
+use rustix::process::{Pid, Signal, kill_process, umask};
 use tempfile::TempDir;
 
 pub use capture::{Capture, contains, ipv4_packets};
@@ -37,12 +38,18 @@ pub struct Lab {
 }
 
 impl Lab {
+    /// Creates a lab whose scratch directory is in `TMPDIR`, or in `/tmp` if the agents' user cannot enter that.
     pub fn new(name: &str) -> Result<Lab> {
-        Lab::in_directory(name, &std::env::temp_dir())
+        let preferred = std::env::temp_dir().canonicalize().context("finding the directory for temporary files")?;
+        let is_open = |directory: &Path| directory.metadata().is_ok_and(|found| found.mode() & libc::S_IXOTH != 0);
+        Lab::in_directory(name, if preferred.ancestors().all(is_open) { &preferred } else { Path::new("/tmp") })
     }
 
     /// Creates a lab whose scratch directory is inside `parent`.
     pub fn in_directory(name: &str, parent: &Path) -> Result<Lab> {
+        // The agents run as another user, and must be able to read the files that a test writes for them.
+        umask(Mode::WGRP | Mode::WOTH);
+
         let scratch = tempfile::Builder::new()
             .prefix(&format!("arctic-{name}-"))
             .tempdir_in(parent)
