@@ -76,6 +76,22 @@ pub enum Outcome {
     Lost,
 }
 
+impl Outcome {
+    pub fn is_answered_by(&self, host: &str) -> bool {
+        matches!(self, Outcome::Answered { by, .. } if by == host)
+    }
+}
+
+/// What a client does while its request has no response.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Persistence {
+    /// It retransmits until a rule has dropped any packet of its flow.
+    UntilDropped,
+    DespiteDrops,
+    /// It waits, but does not retransmit a datagram.
+    Once,
+}
+
 /// The client's socket of a probe, which can ask more than once.
 pub struct Flow<'a> {
     pub probe: Probe,
@@ -130,6 +146,10 @@ impl<'a> Flow<'a> {
     }
 
     pub fn ask_within(&mut self, timeout: Duration) -> Result<Outcome> {
+        self.ask_with(Persistence::UntilDropped, timeout)
+    }
+
+    pub fn ask_with(&mut self, persistence: Persistence, timeout: Duration) -> Result<Outcome> {
         self.requests += 1;
         if self.requests == 1 {
             let server = SocketAddr::new(self.probe.to.ip(self.probe.family), self.probe.port);
@@ -150,14 +170,14 @@ impl<'a> Flow<'a> {
             if let Some(outcome) = self.response_to(&request) {
                 return Ok(outcome);
             }
-            if self.network.has_dropped(self.source_port)? {
+            if persistence == Persistence::UntilDropped && self.network.has_dropped(self.source_port)? {
                 return Ok(Outcome::Dropped);
             }
             if started.elapsed() >= timeout {
                 return Ok(Outcome::Lost);
             }
             // Any tunnel may lose a datagram on a busy machine, so the client retransmits as a resolver does.
-            if self.probe.kind != Kind::Tcp && sent_at.elapsed() >= SHORT {
+            if self.probe.kind != Kind::Tcp && persistence != Persistence::Once && sent_at.elapsed() >= SHORT {
                 (unsent, sent_at) = (&message, Instant::now());
             }
             let events = if unsent.is_empty() { PollFlags::IN } else { PollFlags::IN | PollFlags::OUT };

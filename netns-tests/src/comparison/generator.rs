@@ -237,7 +237,7 @@ fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     }
 }
 
-fn dnat(family: Family, from: u16, to: Address, port: u16) -> String {
+pub fn dnat(family: Family, from: u16, to: Address, port: u16) -> String {
     let to = std::net::SocketAddr::new(to.ip(family), port);
     format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
 }
@@ -339,7 +339,7 @@ fn routes(dice: &mut Dice, settings: &Settings) -> Vec<String> {
     all
 }
 
-fn address(family: Family, field: &str, address: Address) -> String {
+pub fn address(family: Family, field: &str, address: Address) -> String {
     format!("{} {field} {}", family.select("ip", "ip6"), address.ip(family))
 }
 
@@ -389,6 +389,8 @@ pub enum Purpose {
     Scenario,
     FarEnd,
     OwnTraffic,
+    Troubles,
+    Upgrade,
 }
 
 impl Dice {

@@ -30,17 +30,13 @@ impl Difference<'_> {
 
     /// Returns whether the answer by plain routing has come through the far end.
     fn takes_the_tunnel(&self) -> bool {
-        is_answered_by(self.plain, "servers")
+        self.plain.is_answered_by("servers")
             || matches!(self.plain, Answered { source, .. } if *source == FAR_WAN.ip(self.probe.family))
     }
 
     fn only_arctic_delivers(&self) -> bool {
-        matches!(self.plain, Dropped | Failed(_)) && is_answered_by(self.arctic, "servers")
+        matches!(self.plain, Dropped | Failed(_)) && self.arctic.is_answered_by("servers")
     }
-}
-
-fn is_answered_by(outcome: &Outcome, host: &str) -> bool {
-    matches!(outcome, Answered { by, .. } if by == host)
 }
 
 pub struct Known {
@@ -69,7 +65,7 @@ pub const KNOWN: &[Known] = &[
         row: "The server sees the target peer's address.",
         explains: |d| {
             matches!(d.arctic, Answered { by, source }
-                if is_answered_by(d.plain, by) && *source == FAR_LAN.ip(d.probe.family))
+                if d.plain.is_answered_by(by) && *source == FAR_LAN.ip(d.probe.family))
         },
     },
     Known {
@@ -101,7 +97,7 @@ pub const KNOWN: &[Known] = &[
         explains: |d| {
             [port::BLOCKED_AT_PROXY, port::BLOCKED_IN_FAR_OUTPUT].contains(&d.probe.port)
                 && d.is_tcp()
-                && is_answered_by(d.plain, "servers")
+                && d.plain.is_answered_by("servers")
                 && matches!(d.arctic, Dropped | Failed(_) | OpenedThenReset)
         },
     },
@@ -132,8 +128,8 @@ pub const KNOWN: &[Known] = &[
         explains: |d| {
             (!d.settings.routes_everything || d.settings.fails_closed)
                 && d.probe.to == REROUTED
-                && is_answered_by(d.plain, "provider")
-                && is_answered_by(d.arctic, "servers")
+                && d.plain.is_answered_by("provider")
+                && d.arctic.is_answered_by("servers")
         },
     },
     Known {
@@ -142,7 +138,7 @@ pub const KNOWN: &[Known] = &[
             (d.settings.src_valid_mark || d.settings.fails_closed)
                 && d.probe.from == MISPLACED
                 && *d.plain == Dropped
-                && is_answered_by(d.arctic, "provider")
+                && d.arctic.is_answered_by("provider")
         },
     },
     Known {
@@ -150,7 +146,7 @@ pub const KNOWN: &[Known] = &[
         explains: |d| {
             d.probe.port == port::WITH_DSCP
                 && d.is_tcp()
-                && is_answered_by(d.plain, "servers")
+                && d.plain.is_answered_by("servers")
                 && matches!(d.arctic, Dropped | Failed(_))
         },
     },

@@ -2,7 +2,10 @@
 //!
 //! A seed gives the configuration of a gateway (`generator`). Two copies of its `network` are built: one reaches the far
 //! site by a plain routed interface, and the other through Arctic. Both get the same `probes`, and each difference must be
-//! a `known` one, which Arctic's own `diagnosis` must notice if a probe fails. On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
+//! a `known` one, which Arctic's own `diagnosis` must notice if a probe fails. Both then meet the same troubles
+//! (`survival`). The agents can also begin with an earlier release (`upgrade`).
+//!
+//! On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
 
 mod diagnosis;
 mod drops;
@@ -15,38 +18,56 @@ mod plan;
 mod probes;
 mod server;
 mod sockets;
+mod survival;
 mod tftp;
+mod upgrade;
 mod wire;
 mod witness;
 
 use std::collections::BTreeSet;
 use std::fmt;
+use std::path::PathBuf;
 
 use anyhow::{Context, Result};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
+use crate::agent::Agent;
 use generator::Configuration;
 pub use known::{KNOWN, Known};
 use network::Network;
 pub use pair::Findings;
 use pair::Pair;
 use plan::SERVER;
+pub use survival::{Event, Side, Trouble};
 use wire::Tap;
 pub use witness::{Offloading, Witness};
+
+/// What a comparison checks on its generated gateways.
+#[derive(Clone)]
+pub enum Scope {
+    Probes,
+    /// The probes, and then the troubles that the seed draws.
+    ProbesAndTroubles,
+    Troubles(Vec<Trouble>),
+    /// An upgrade from this program to the one under test.
+    UpgradeFrom(PathBuf),
+}
 
 /// The result of one seed. If it has failed, its text has all that is needed to understand and repeat that.
 pub struct Comparison {
     seed: u64,
+    scope: Scope,
     configuration: Configuration,
     pub findings: Findings,
     error: Option<anyhow::Error>,
 }
 
 impl Comparison {
-    pub fn run(seed: u64) -> Comparison {
-        let (configuration, mut findings) = (Configuration::generate(seed), Findings::default());
-        let error = compare(seed, &configuration, &mut findings).err();
-        Comparison { seed, configuration, findings, error }
+    pub fn run(seed: u64, scope: Scope) -> Comparison {
+        let mut configuration = Configuration::generate(seed);
+        let mut findings = Findings::default();
+        let error = compare(seed, &scope, &mut configuration, &mut findings).err();
+        Comparison { seed, scope, configuration, findings, error }
     }
 
     pub fn passed(&self) -> bool {
@@ -54,14 +75,19 @@ impl Comparison {
     }
 }
 
-fn compare(seed: u64, configuration: &Configuration, findings: &mut Findings) -> Result<()> {
+fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings: &mut Findings) -> Result<()> {
     allow_many_sockets()?;
+    let mut arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
+    if let Scope::UpgradeFrom(earlier) = scope {
+        configuration.settings.tcp_as_packets &= upgrade::can_carry_tcp_as_packets(earlier)?;
+        arctic.program = Some(earlier.clone());
+    }
+
     let settings = &configuration.settings;
     let plain = Network::build(&format!("plain-{seed}"), configuration)?;
     plain.connect_plainly(settings)?;
-    let arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
     let mut agents = arctic.connect_with_arctic(settings)?;
-    let taps = [Tap::open(&plain, &plain.gateway)?, Tap::open(&arctic, &arctic.gateway)?];
+
     let mut pair = Pair {
         networks: [&plain, &arctic],
         settings,
@@ -70,8 +96,21 @@ fn compare(seed: u64, configuration: &Configuration, findings: &mut Findings) ->
         dropped: vec![],
         failed_with_arctic: vec![],
     };
-    probes::run(&mut pair, &mut agents).with_context(|| format!("stopped {}", pair.phase))?;
-    findings.unlisted.extend(compare_uplinks(&taps)?);
+    let ran = match scope {
+        Scope::Probes => probe_and_watch_uplinks(&mut pair, &mut agents),
+        Scope::ProbesAndTroubles => probe_and_watch_uplinks(&mut pair, &mut agents)
+            .and_then(|()| survival::run(&mut pair, configuration, &Trouble::draw(seed))),
+        Scope::Troubles(troubles) => survival::run(&mut pair, configuration, troubles),
+        Scope::UpgradeFrom(_) => upgrade::run(seed, &mut pair, agents),
+    };
+    ran.with_context(|| format!("stopped {}", pair.phase))
+}
+
+fn probe_and_watch_uplinks(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
+    let [plain, arctic] = pair.networks;
+    let taps = [Tap::open(plain, &plain.gateway)?, Tap::open(arctic, &arctic.gateway)?];
+    probes::run(pair, agents)?;
+    pair.findings.unlisted.extend(compare_uplinks(&taps)?);
     Ok(())
 }
 
@@ -103,15 +142,29 @@ impl fmt::Display for Comparison {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seed = self.seed;
         if self.passed() {
-            let Findings { probes, known, .. } = &self.findings;
+            let Findings { probes, troubles, known, .. } = &self.findings;
+            if let Scope::UpgradeFrom(_) = self.scope {
+                return write!(f, "seed {seed}: {probes} probes still pass after an upgrade");
+            }
+            let troubles = troubles.len();
             let rows: Vec<_> = (1..=KNOWN.len()).filter(|row| known.contains(KNOWN[row - 1].row)).collect();
-            return write!(f, "seed {seed}: {probes} probes show only the known differences {rows:?}");
+            return write!(
+                f,
+                "seed {seed}: {probes} probes and {troubles} troubles show only the known differences {rows:?}"
+            );
         }
         writeln!(f, "seed {seed} FAILED with this configuration:\n{}", self.configuration)?;
         self.findings.unlisted.iter().try_for_each(|difference| writeln!(f, "seed {seed}: {difference}"))?;
         if let Some(error) = &self.error {
             writeln!(f, "seed {seed}: {error:#}")?;
         }
-        write_how_to_repeat(f, "scripts/sweep --gateways --only comparison", seed)
+
+        let part = match &self.scope {
+            Scope::Probes | Scope::ProbesAndTroubles => "--only comparison".to_owned(),
+            Scope::Troubles(troubles) if *troubles == Trouble::draw(seed) => "--only troubles".to_owned(),
+            Scope::Troubles(_) => return write!(f, "To keep the agents' logs, repeat the test with NETNS_KEEP=1."),
+            Scope::UpgradeFrom(earlier) => format!("--upgrade-from '{}'", earlier.display()),
+        };
+        write_how_to_repeat(f, &format!("scripts/sweep --gateways {part}"), seed)
     }
 }

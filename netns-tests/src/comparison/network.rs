@@ -10,7 +10,7 @@
 //!
 //! The provider also answers at the servers' addresses, so a packet that misses the tunnel gets a telling response.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Result, ensure};
@@ -38,6 +38,8 @@ pub struct Network {
     servers: Host,
     pub server: Server,
     pub public_server: Server,
+    /// The program that new agents and operators run, if it is not the one under test.
+    pub program: Option<PathBuf>,
     _gateway_servers: [Server; 2],
     drops: [DropLog; 3],
     next_port: AtomicU16,
@@ -96,6 +98,7 @@ impl Network {
             server: Server::start(&servers, &[SERVER, PRINTER, REROUTED])?,
             public_server: Server::start(&provider, &public)?,
             _gateway_servers: [Server::start(&gateway, &[GATEWAY_LAN, GATEWAY_WAN])?, Server::start(&far, &[FAR_LAN])?],
+            program: None,
             next_port: AtomicU16::new(port::SOURCES.start),
             gateway,
             far,
@@ -155,12 +158,13 @@ impl Network {
 
     pub fn start_agent(&self, host: &Host, address: Address) -> Result<(Agent, Cli)> {
         let mut settings = AgentSettings::new(self.scratch(), host.name());
+        settings.program = self.program.clone();
         settings.environment.insert("ADVERTISE_ENDPOINTS".into(), endpoint(address));
         Ok((Agent::start(host, settings)?, self.operator(host)?))
     }
 
     pub fn operator(&self, host: &Host) -> Result<Cli> {
-        Cli::new(host, &self.scratch().join(format!("{host}-home")))
+        Ok(Cli::new(host, &self.scratch().join(format!("{host}-home")))?.with_program(self.program.clone()))
     }
 
     /// Turns the stranger into a second site that has the servers' addresses, and returns its server.

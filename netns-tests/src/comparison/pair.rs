@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::panic::resume_unwind;
+use std::sync::atomic::AtomicBool;
 use std::thread;
 
 use anyhow::{Result, ensure};
@@ -10,10 +11,17 @@ use super::flow::{Flow, Kind, Outcome, Probe};
 use super::generator::Settings;
 use super::known::{Difference, KNOWN, Situation};
 use super::network::Network;
+use super::survival::Trouble;
+use crate::deadline::SetOnDrop;
+
+/// How a report names the networks of a pair.
+pub const NETWORK_NAMES: [&str; 2] = ["by plain routing", "with Arctic"];
 
 #[derive(Default)]
 pub struct Findings {
     pub probes: usize,
+    /// The troubles that both networks have gone through.
+    pub troubles: Vec<Trouble>,
     /// The rows of the known differences that have occurred.
     pub known: BTreeSet<&'static str>,
     pub unlisted: Vec<String>,
@@ -93,5 +101,20 @@ pub fn in_parallel<T: Send, R: Send>(
     thread::scope(|scope| {
         let threads: Vec<_> = items.into_iter().map(|item| scope.spawn(|| work(item))).collect();
         threads.into_iter().map(|thread| thread.join().unwrap_or_else(|panic| resume_unwind(panic))).collect()
+    })
+}
+
+/// Runs `background` on another thread, and sets its flag once `work` has ended. Returns the results of both.
+pub fn alongside<B: Send, W>(
+    background: impl FnOnce(&AtomicBool) -> Result<B> + Send,
+    work: impl FnOnce() -> Result<W>,
+) -> Result<(B, W)> {
+    let done = AtomicBool::new(false);
+    thread::scope(|scope| {
+        let thread = scope.spawn(|| background(&done));
+        let stop = SetOnDrop(&done);
+        let worked = work()?;
+        drop(stop);
+        Ok((thread.join().unwrap_or_else(|panic| resume_unwind(panic))?, worked))
     })
 }

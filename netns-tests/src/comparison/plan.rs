@@ -105,6 +105,8 @@ pub mod port {
     pub const INBOUND_SOURCES: std::ops::Range<u16> = 6000..OPEN;
     /// DNAT at the far end leads this port of its own address to the server.
     pub const FORWARDED_AT_FAR_END: u16 = 7105;
+    /// During some troubles, DNAT at either gateway leads this port to the printer.
+    pub const PUBLISHED: u16 = 7106;
     pub const TFTP: u16 = 69;
     /// The port from which the TFTP server replies.
     pub const TFTP_DATA: u16 = 7102;

@@ -1,6 +1,5 @@
 //! The probes and their order. A probe states no expected outcome, because plain routing supplies it.
 
-use std::panic::resume_unwind;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use std::{slice, thread};
@@ -13,11 +12,11 @@ use super::flow::Kind::{self, Ping, Tcp, Udp, UnfragmentedUdp};
 use super::flow::{Flow, Outcome, Probe};
 use super::generator::RATE_LIMIT_BURST;
 use super::known::Situation::{FirstAttempt, Ordinary, ReplyBlocked};
-use super::pair::{Pair, Twins, in_parallel};
+use super::pair::{NETWORK_NAMES, Pair, Twins, alongside, in_parallel};
 use super::plan::*;
 use super::tftp;
 use crate::agent::Agent;
-use crate::deadline::{DEADLINE, SHORT, SetOnDrop, poll};
+use crate::deadline::{DEADLINE, SHORT, poll};
 
 type Step = fn(&mut Pair) -> Result<()>;
 
@@ -74,7 +73,7 @@ pub fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
 }
 
 /// Returns a probe of each kind from each client, for both address families.
-fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Vec<Probe> {
+pub fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Vec<Probe> {
     let mut all = vec![];
     for &kind in kinds {
         for &from in clients {
@@ -88,8 +87,8 @@ fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
     probes.into_iter().map(|probe| Probe { padding_bytes, ..probe }).collect()
 }
 
-fn wait_for_tunnel(pair: &Pair) -> Result<()> {
-    for (network, name) in pair.networks.into_iter().zip(["by plain routing", "with Arctic"]) {
+pub fn wait_for_tunnel(pair: &Pair) -> Result<()> {
+    for (network, name) in pair.networks.into_iter().zip(NETWORK_NAMES) {
         for probe in probes(&[Udp], &[LAPTOP], SERVER, port::OPEN) {
             poll(DEADLINE, || match Flow::new(network, probe)?.ask_within(SHORT)? {
                 Outcome::Answered { by, .. } if by == "servers" => Ok(()),
@@ -101,6 +100,10 @@ fn wait_for_tunnel(pair: &Pair) -> Result<()> {
 }
 
 fn access(pair: &mut Pair) -> Result<()> {
+    pair.compare("access", &access_probes())
+}
+
+pub fn access_probes() -> Vec<Probe> {
     let all = [
         probes(&[Tcp, Udp, Ping], &CLIENTS, SERVER, port::FILTERED[0]),
         probes(&[Tcp, Udp, Ping], &CLIENTS, PRINTER, port::FILTERED[1]),
@@ -108,7 +111,7 @@ fn access(pair: &mut Pair) -> Result<()> {
         probes(&[Tcp, Udp], &[LAPTOP, CAMERA, GUEST], PUBLIC_SERVER, port::OPEN),
         probes(&[Tcp, Udp], &[LAPTOP, GUEST, STRANGER], GATEWAY_WAN, port::LOCAL),
     ];
-    pair.compare("access", &all.concat())
+    all.concat()
 }
 
 fn special_rules(pair: &mut Pair) -> Result<()> {
@@ -135,6 +138,10 @@ fn special_rules(pair: &mut Pair) -> Result<()> {
 }
 
 fn large_payloads(pair: &mut Pair) -> Result<()> {
+    pair.compare("a large payload", &large_probes())
+}
+
+pub fn large_probes() -> Vec<Probe> {
     let of = |kind, bytes| padded(bytes, probes(&[kind], &[LAPTOP, CAMERA, GATEWAY_WAN], SERVER, port::OPEN));
     // The first unfragmented datagram fits every link, and the second needs two of the tunnel's datagrams.
     let all = [
@@ -143,7 +150,7 @@ fn large_payloads(pair: &mut Pair) -> Result<()> {
         of(UnfragmentedUdp, 1150),
         of(UnfragmentedUdp, 1400),
     ];
-    pair.compare("a large payload", &all.concat())
+    all.concat()
 }
 
 fn unreachable_servers(pair: &mut Pair) -> Result<()> {
@@ -312,8 +319,8 @@ fn call_phones(pair: &mut Pair, phones: &mut [Twins]) -> Result<()> {
 
 /// Reloads an agent while clients keep opening flows, and returns the old process.
 fn reload(pair: &mut Pair, agent: &mut Agent) -> Result<Agent> {
-    let ([plain, arctic], done) = (pair.networks, AtomicBool::new(false));
-    let repeat = |probe: Probe| {
+    let [plain, arctic] = pair.networks;
+    let repeat = |probe: Probe, done: &AtomicBool| {
         let (expected, mut all) = (probe.run(plain)?, vec![]);
         while !done.load(Ordering::Relaxed) {
             all.push((probe, [expected.clone(), probe.run(arctic)?]));
@@ -321,15 +328,11 @@ fn reload(pair: &mut Pair, agent: &mut Agent) -> Result<Agent> {
         }
         Ok(all)
     };
-    let (old, outcomes) = thread::scope(|scope| {
-        let clients = scope.spawn(|| in_parallel(probes(&[Tcp, Udp], &[LAPTOP, CAMERA], SERVER, port::OPEN), repeat));
-        let stop = SetOnDrop(&done);
-        let old = agent.reload();
-        drop(stop);
-        (old, clients.join().unwrap_or_else(|panic| resume_unwind(panic)))
-    });
-    for (probe, outcomes) in outcomes?.concat() {
+
+    let clients = probes(&[Tcp, Udp], &[LAPTOP, CAMERA], SERVER, port::OPEN);
+    let (outcomes, old) = alongside(|done| in_parallel(clients, |probe| repeat(probe, done)), || agent.reload())?;
+    for (probe, outcomes) in outcomes.concat() {
         pair.record("a new flow", Ordinary, probe, &outcomes);
     }
-    old
+    Ok(old)
 }

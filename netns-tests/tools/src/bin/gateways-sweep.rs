@@ -2,13 +2,18 @@
 
 use std::collections::BTreeMap;
 use std::num::{NonZeroU64, NonZeroUsize};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::thread;
 
 use clap::{Parser, ValueEnum};
-use netns_tests::comparison::{Comparison, KNOWN, Offloading, Witness};
+use netns_tests::comparison::{Comparison, KNOWN, Offloading, Scope, Trouble, Witness};
+
+/// A comparison mostly waits for its troubles to pass, so more of them can run at a time.
+const COMPARISON_JOBS: usize = 8;
+const WITNESS_JOBS: usize = 4;
 
 /// Compare Arctic with a plain routed interface on generated gateways, and watch their uplinks for leaks
 ///
@@ -23,34 +28,42 @@ struct Options {
     /// The number of seeds
     #[arg(long, default_value = "20")]
     seeds: NonZeroU64,
-    /// How many seeds run at a time
-    #[arg(long, default_value = "4")]
-    jobs: NonZeroUsize,
-    /// Run only one of the two parts
+    /// How many seeds run at a time [default: 8, or 4 for the witness]
+    #[arg(long)]
+    jobs: Option<NonZeroUsize>,
+    /// Run only one part
     #[arg(long)]
     only: Option<Part>,
     /// Let the witness's gateways offload flows, which needs a kernel with flowtables
     #[arg(long)]
     offload: bool,
+    /// Only check that what passes with this earlier `arctic` program also passes after an upgrade
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["only", "offload"])]
+    #[arg(value_parser = |path: &str| std::fs::canonicalize(path))]
+    upgrade_from: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum Part {
-    /// Compare Arctic with plain routing
+    /// Compare Arctic with plain routing, by probes and then under ordinary troubles
     Comparison,
+    /// Compare them only under the troubles
+    Troubles,
     /// Disturb Arctic, and watch the uplinks for traffic in clear
     Witness,
 }
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let mut failed = vec![];
-    if options.only != Some(Part::Witness) {
-        failed.extend(compare(&options));
-    }
-    if options.only != Some(Part::Comparison) {
-        failed.extend(witness(&options));
-    }
+    let whole = |_| Scope::ProbesAndTroubles;
+    let mut failed = match (&options.upgrade_from, options.only) {
+        (Some(earlier), _) => compare(&options, |_| Scope::UpgradeFrom(earlier.clone())),
+        (None, Some(Part::Comparison)) => compare(&options, whole),
+        (None, Some(Part::Troubles)) => compare(&options, |seed| Scope::Troubles(Trouble::draw(seed))),
+        (None, Some(Part::Witness)) => witness(&options),
+        (None, None) => [compare(&options, whole), witness(&options)].concat(),
+    };
+
     if failed.is_empty() {
         println!("All seeds passed.");
         return ExitCode::SUCCESS;
@@ -62,16 +75,27 @@ fn main() -> ExitCode {
 }
 
 /// Returns the seeds that have failed.
-fn compare(options: &Options) -> Vec<u64> {
-    let (mut failed, mut known) = (vec![], vec![]);
-    sweep(options, Comparison::run, |seed, comparison| {
+fn compare(options: &Options, scope: impl Fn(u64) -> Scope + Sync) -> Vec<u64> {
+    let mut failed = vec![];
+    let mut known = vec![];
+    let mut drawn = BTreeMap::<_, usize>::new();
+    let run = |seed| Comparison::run(seed, scope(seed));
+    sweep(options, COMPARISON_JOBS, run, |seed, comparison| {
         println!("{comparison}");
         failed.extend((!comparison.passed()).then_some(seed));
         known.extend(comparison.findings.known);
+        comparison.findings.troubles.iter().for_each(|trouble| *drawn.entry(trouble.to_string()).or_default() += 1);
     });
-    println!("\nSeeds  Known difference");
-    for (number, difference) in (1..).zip(KNOWN) {
-        println!("{:5}  {number}. {}", known.iter().filter(|row| **row == difference.row).count(), difference.row);
+
+    if !known.is_empty() {
+        println!("\nSeeds  Known difference");
+        for (number, difference) in (1..).zip(KNOWN) {
+            println!("{:5}  {number}. {}", known.iter().filter(|row| **row == difference.row).count(), difference.row);
+        }
+    }
+    if !drawn.is_empty() {
+        println!("\nDrawn  Trouble");
+        drawn.iter().for_each(|(trouble, times)| println!("{times:5}  {trouble}"));
     }
     println!();
     failed
@@ -82,7 +106,7 @@ fn witness(options: &Options) -> Vec<u64> {
     let offloading = if options.offload { Offloading::On } else { Offloading::Off };
     let (mut failed, mut drawn) = (vec![], BTreeMap::<_, usize>::new());
     let run = |seed| Witness::run(seed, offloading);
-    sweep(options, run, |seed, witness| {
+    sweep(options, WITNESS_JOBS, run, |seed, witness| {
         println!("{witness}");
         failed.extend((!witness.passed()).then_some(seed));
         witness.disturbances().for_each(|kind| *drawn.entry(kind).or_default() += 1);
@@ -94,11 +118,16 @@ fn witness(options: &Options) -> Vec<u64> {
 }
 
 /// Runs the seeds side by side, and reports each result on this thread as soon as it is ready.
-fn sweep<T: Send>(options: &Options, run: impl Fn(u64) -> T + Sync, mut report: impl FnMut(u64, T)) {
+fn sweep<T: Send>(
+    options: &Options,
+    default_jobs: usize,
+    run: impl Fn(u64) -> T + Sync,
+    mut report: impl FnMut(u64, T),
+) {
     let Options { from, seeds, jobs, .. } = *options;
     let (started, run, (sender, results)) = (&AtomicU64::new(0), &run, channel());
     thread::scope(|scope| {
-        for sender in vec![sender; jobs.get()] {
+        for sender in vec![sender; jobs.map_or(default_jobs, NonZeroUsize::get)] {
             scope.spawn(move || {
                 let indexes = std::iter::repeat_with(|| started.fetch_add(1, Ordering::Relaxed));
                 for seed in indexes.take_while(|index| *index < seeds.get()).map(|index| from.wrapping_add(index)) {
