@@ -185,6 +185,9 @@ impl<K: Deref<Target = dyn Kernel> + Send + Sync> own::Kernel for Adapted<K> {
     fn set_routing_lock(&self, _: &RoutingLock) -> Answer<'_, bool> { nothing() }
     fn read_server_ports(&self) -> Answer<'_, BTreeSet<u16>> { nothing() }
     fn read_firewall_version(&self) -> Answer<'_, u64> { nothing() }
+    fn has_conntrack_netlink(&self) -> BoxFuture<'_, bool> { Box::pin(async { true }) }
+    fn try_rules(&self, _: &own::Ruleset) -> Answer<'_, Result<(), own::RefusedRules>> { Box::pin(async { Ok(Ok(())) }) }
+    fn reroute_carried_flows(&self, _: MarkMask) -> Answer<'_, ()> { nothing() }
     fn has_flowtable(&self) -> Answer<'_, bool> { nothing() }
     fn read_flows(&self, _: FlowFilter) -> Answer<'_, Vec<OpenFlow>> { nothing() }
     fn read_routed_sockets(&self, _: MarkMask) -> Answer<'_, BTreeSet<SocketAddr>> { nothing() }

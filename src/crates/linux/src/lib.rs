@@ -49,7 +49,7 @@ pub use conntrack::translated_destination;
 pub use nft::fuzzing;
 #[allow(deprecated)]
 pub use nft::{Duplicator, Repeater};
-pub use routing::host_routes::is_delivered_locally;
+pub use routing::{host_routes::is_delivered_locally, socket_routes::SocketRoutes};
 
 use arctic_core::{
     model::lock,
@@ -59,7 +59,8 @@ use arctic_host::kernel::{
     Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver, FlowFilter,
     FramePort, Hints, HostFacts, HostRouting, HostSetting, Interface, InterfaceChange, IpForwarding, Kernel,
     KernelError, LogicalInterface, Mac, MarkMask, Neighbours, NewMark, Obstacle, OpenFlow, OuterPackets, Owned,
-    PolicyChange, PolicyRouting, RoutingLock, Ruleset, Sample, SettingsChange, Taken, TcpEntry, UplinkFacts,
+    PolicyChange, PolicyRouting, RefusedRules, RoutingLock, Ruleset, Sample, SettingsChange, Taken, TcpEntry,
+    UplinkFacts,
 };
 use features::Feature;
 use monitor::Monitor;
@@ -259,6 +260,20 @@ impl Kernel for LinuxKernel {
         })
     }
 
+    fn has_conntrack_netlink(&self) -> BoxFuture<'_, bool> {
+        let asked = self.run("checking for conntrack", |s| Ok(conntrack::is_available(&s.netfilter)));
+        Box::pin(async { asked.await == Ok(true) })
+    }
+
+    fn try_rules(&self, ruleset: &Ruleset) -> BoxFuture<'_, Result<Result<(), RefusedRules>, KernelError>> {
+        let tables = ruleset.program();
+        self.run("trying the rules", |s| nft::try_tables(&s.netfilter, tables))
+    }
+
+    fn reroute_carried_flows(&self, mask: MarkMask) -> BoxFuture<'_, Result<(), KernelError>> {
+        self.run("ending the offloading of flows", move |s| conntrack::reroute_carried(&s.netfilter, mask))
+    }
+
     fn has_flowtable(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         self.run("looking for flowtables", |s| nft::has_flowtable(&s.netfilter))
     }
@@ -268,9 +283,7 @@ impl Kernel for LinuxKernel {
     }
 
     fn read_routed_sockets(&self, mask: MarkMask) -> BoxFuture<'_, Result<BTreeSet<SocketAddr>, KernelError>> {
-        self.run("reading the host's TCP sockets", move |s| {
-            s.diagnostics.as_ref().map_or(Ok(BTreeSet::new()), |netlink| host_sockets::routed(netlink, mask))
-        })
+        self.run("reading the host's TCP sockets", move |s| host_sockets::routed(s.diagnostics.as_ref(), mask))
     }
 
     fn reclaim_flows(&self, mask: MarkMask, new_mark: NewMark) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -438,7 +451,9 @@ impl Kernel for LinuxKernel {
     fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>> {
         let commits = self.monitor.foreign_commits();
         self.run("checking whether the host's firewall has changed", move |_| {
-            Ok(BuildHasherDefault::<DefaultHasher>::default().hash_one((commits, legacy_iptables::layouts())))
+            // Rules that cannot be watched count as changed at every reading.
+            let unseen = legacy_iptables::may_change_unseen().then(tokio::time::Instant::now);
+            Ok(BuildHasherDefault::<DefaultHasher>::default().hash_one((commits, legacy_iptables::layouts(), unseen)))
         })
     }
 

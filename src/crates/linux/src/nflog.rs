@@ -9,6 +9,9 @@ const CONFIGURE: u16 = 1;
 const BIND: u8 = 1;
 const UNBIND: u8 = 2;
 const COPY_PACKET: u8 = 2;
+const MARK: u16 = 2;
+const OUTGOING_INTERFACE: u16 = 5;
+const PAYLOAD: u16 = 9;
 /// How many bytes of each packet nflog copies. That covers the IP and TCP headers with 40 bytes of options each.
 const COPY_BYTES: u32 = 160;
 const MESSAGE_BYTES: u32 = 512;
@@ -39,14 +42,24 @@ fn configure(netlink: &Netlink, group: u16, attributes: impl FnOnce(&mut Writer)
     netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
 }
 
-/// Applies `parse` to each packet in a netlink datagram, and to the packet's fwmark.
-pub fn parse_packets<T>(datagram: &[u8], parse: impl Fn(&[u8], u32) -> Option<T>) -> Vec<T> {
+/// A packet that a rule has logged.
+#[derive(Clone, Copy)]
+pub struct Logged<'a> {
+    pub packet: &'a [u8],
+    pub mark: u32,
+    /// The index of the interface that routing has chosen, unless the packet is for this host.
+    pub leaves_by: Option<u32>,
+}
+
+/// Applies `parse` to each packet in a netlink datagram.
+pub fn parse_packets<T>(datagram: &[u8], parse: impl Fn(Logged<'_>) -> Option<T>) -> Vec<T> {
     let logged = messages(datagram).filter(|message| message.kind == (SUBSYSTEM << 8) | PACKET);
     logged
         .filter_map(|message| {
             let attributes = message.payload.get(NFGENMSG_BYTES..)?;
-            let mark = attribute(attributes, 2).and_then(|mark| mark.try_into().ok()).map_or(0, u32::from_be_bytes);
-            parse(attribute(attributes, 9)?, mark)
+            let number = |kind| attribute(attributes, kind)?.try_into().ok().map(u32::from_be_bytes);
+            let packet = attribute(attributes, PAYLOAD)?;
+            parse(Logged { packet, mark: number(MARK).unwrap_or(0), leaves_by: number(OUTGOING_INTERFACE) })
         })
         .collect()
 }

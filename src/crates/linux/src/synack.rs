@@ -76,7 +76,7 @@ pub enum Received {
 }
 
 /// Returns the id of another process that is bound to the nflog group for SYN-ACKs. The kernel allows only one listener
-/// per group.
+/// per group. If the agent may not read the list of listeners, only the error of [`SynAckQueue::open`] tells of one.
 pub fn other_listener() -> Option<u32> {
     let listeners = fs::read_to_string("/proc/thread-self/net/netfilter/nfnetlink_log").ok()?;
     let other = |line: &str| {
@@ -103,7 +103,13 @@ impl SynAckQueue {
     pub fn open(mask: MarkMask) -> io::Result<Self> {
         let netlink = Netlink::open(NETLINK_NETFILTER)?;
         nft::check_handing_over(&netlink).map_err(io::Error::other)?;
-        nflog::bind(&netlink, ANSWERS_GROUP)?;
+        // The check above has needed CAP_NET_ADMIN too, so a refusal means that the group is taken.
+        nflog::bind(&netlink, ANSWERS_GROUP).map_err(|e| match e.kind() {
+            kind @ io::ErrorKind::PermissionDenied => {
+                io::Error::new(kind, format!("another process is already listening on nflog group {ANSWERS_GROUP}"))
+            }
+            _ => e,
+        })?;
         Ok(Self {
             // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns
             // it.
@@ -117,7 +123,9 @@ impl SynAckQueue {
     /// Reads the next intercepted SYN-ACKs without blocking.
     pub fn try_receive(&self) -> io::Result<Received> {
         match self.netlink.get_ref().receive() {
-            Ok(Some(datagram)) => Ok(Received::Answers(nflog::parse_packets(&datagram, SynAck::parse))),
+            Ok(Some(datagram)) => Ok(Received::Answers(nflog::parse_packets(&datagram, |logged| {
+                SynAck::parse(logged.packet, logged.mark)
+            }))),
             Ok(None) => Ok(Received::Empty),
             Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Received::Overflow),
             Err(e) => Err(e),

@@ -1,9 +1,11 @@
 //! Learns which probes the host's firewall accepts (`kernel/ruleset/delivery.rs` of `arctic-host`).
 
-use super::{conntrack, netlink::Netlink, nflog};
-use arctic_host::kernel::{KernelError, VERDICTS_GROUP};
+use super::{conntrack::ProbedConnection, netlink::Netlink, nflog, nft};
+use arctic_host::kernel::{DELIVERY_CHAINS, KernelError, TABLE_TUNNEL, VERDICTS_GROUP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use std::{io, net::SocketAddr};
+use std::io;
+
+pub use nflog::Logged;
 
 /// The listener of the nflog group for accepted probes. Dropping it leaves the group to another process.
 pub struct Verdicts {
@@ -19,23 +21,34 @@ impl Verdicts {
     }
 
     /// Returns the next accepted probes as `parse` reads them, or `None` if none is waiting. It does not block.
-    pub fn receive<T>(&self, parse: impl Fn(&[u8]) -> Option<T>) -> io::Result<Option<Vec<T>>> {
+    pub fn receive<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Option<Vec<T>>> {
         match self.log.receive() {
             // The queue has overflowed. The probes that were lost are sent again.
             Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => Ok(Some(vec![])),
-            received => Ok(received?.map(|datagram| nflog::parse_packets(&datagram, |packet, _| parse(packet)))),
+            received => Ok(received?.map(|datagram| nflog::parse_packets(&datagram, parse))),
         }
     }
 
-    /// Creates a conntrack entry for an established TCP connection from `source` to `dest`, runs `send`, and deletes the entry.
-    pub fn while_established<T>(
-        &self,
-        source: SocketAddr,
-        dest: SocketAddr,
-        send: impl FnOnce() -> T,
-    ) -> Result<T, KernelError> {
-        conntrack::create_established(&self.conntrack, source, dest)?;
-        let sent = send();
-        conntrack::delete_tcp(&self.conntrack, source, dest).map(|()| sent)
+    /// Makes conntrack take the next probe of this connection for a segment of an established one.
+    pub fn track(&self, connection: &ProbedConnection) -> Result<(), KernelError> {
+        connection.track(&self.conntrack)
+    }
+}
+
+/// Asks whether the kernel has Arctic's rules for deliveries, over a socket that is opened at the first use.
+#[derive(Default)]
+pub struct DeliveryRules(Option<Netlink>);
+
+impl DeliveryRules {
+    pub fn are_installed(&mut self) -> io::Result<bool> {
+        let netlink = self.0.take().map_or_else(|| Netlink::open(NETLINK_NETFILTER), Ok)?;
+        let netlink = self.0.insert(netlink);
+
+        for chain in DELIVERY_CHAINS {
+            if nft::has_chain(netlink, TABLE_TUNNEL, chain).map_err(io::Error::other)? {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 }

@@ -105,7 +105,7 @@ impl Desired {
             let Some(options) = options.get(id) else { continue };
             let may_go_direct = body.source_peer_id == local && !body.fail_closed;
             self.fail_open.extend((may_go_direct && options.fail_open).then_some(*id));
-            self.tcp_as_packets.extend(options.tcp_as_packets.then_some(*id));
+            self.tcp_as_packets.extend((options.tcp_as_packets || options.lacks_proxy).then_some(*id));
             for route in &body.routes {
                 match options.kinds.get(&route.id) {
                     Some(RouteKind::Direct) if may_go_direct => {

@@ -255,7 +255,7 @@ fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
         };
     }
     if let Some(expression) = ruleset.tcp_lacks() {
-        return Err(format!("the kernel has no nftables expression `{}`, so TCP is not captured", expression.text()));
+        return Err(format!("the kernel has no nftables expression `{}`, so this TCP is dropped", expression.text()));
     }
     let family = Family::of(flow.dest);
     let no_listener = || format!("the TCP proxy has no listener for {}", family.name());
@@ -278,7 +278,9 @@ fn exclusion(ruleset: &Ruleset, host: &HostView, flow: &FirstPacket) -> Option<S
         return Some(format!("{dest} port {port} is used by the agent of another peer"));
     }
     let bridge = flow.interface.as_ref().filter(|name| host.bridges.contains(*name));
-    let bridge = bridge.filter(|_| flow.protocol == TCP && ruleset.bridged.contains(&Family::of(dest)))?;
+    let bridge = bridge.filter(|_| {
+        flow.protocol == TCP && ruleset.tcp_lacks().is_none() && ruleset.bridged.contains(&Family::of(dest))
+    })?;
     Some(format!("br_netfilter is enabled, so TCP that arrives on bridge {bridge} cannot be captured"))
 }
 
@@ -497,6 +499,7 @@ mod tests {
                     }
                     (CaptureVerdict::Excluded(_), Verdict::Excluded(_)) => prop_assert!(explained.winner().is_none()),
                     (CaptureVerdict::NotCaptured(_), Verdict::Plain) => prop_assert!(explained.winner().is_none()),
+                    (CaptureVerdict::NotCaptured(why), Verdict::Dropped) => prop_assert!(why.ends_with("TCP is dropped")),
                     // A forwarded SYN meets the capture rules for datagrams, so a rule must exempt a family without a listener.
                     (CaptureVerdict::NotCaptured(why), Verdict::Excluded(_))
                         if ruleset.tcp_device().is_some() && flow.protocol == TCP && plane(&ruleset, &flow).is_err() =>

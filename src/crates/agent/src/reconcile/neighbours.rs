@@ -2,8 +2,10 @@
 
 use super::{
     desired::{Compiled, Skipped, without_listener},
+    features::{OPTIONAL_FEATURE, lacking},
     status::Reconciler,
 };
+use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
     Expression, Family, ForeignRule, HostFacts, Link, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
@@ -55,43 +57,33 @@ fn preempting_rule(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
     Finding::new("rule.before", cause, fix)
 }
 
-/// Returns the finding that describes what does not work on a kernel that lacks the nftables expression `expression`.
-pub fn lacking(expression: Expression) -> Finding {
-    let loss = match expression {
-        Expression::Socket | Expression::Tproxy => "TCP is not captured",
-        Expression::Masquerade => "non-TCP traffic cannot be delivered from this host",
-        Expression::SourceNat => "traffic that other software masquerades may not match routes for its original source",
-    };
-    if expression == Expression::Socket {
-        let cause = format!(
-            "the kernel has no nftables expression `socket` (module nft_socket), or only a version from before May 2022 \
-             that can crash the host, so {loss}"
-        );
-        let fix = "Check whether `modprobe nft_socket` succeeds. If not, install the module. If it does, install your \
-                   distribution's kernel updates, or Linux 5.18 or later.";
-        return Finding::new("kernel.expression", cause, fix);
-    }
-    let module = format!("nft_{}", expression.text());
-    let cause = format!("the kernel has no nftables expression `{}` (module {module}), so {loss}", expression.text());
-    // The kernel loads modules on demand, so the module is more likely missing than not loaded.
-    let fix =
-        format!("Check whether `modprobe {module}` succeeds. If not, install the module or a kernel that has it.");
-    Finding::new("kernel.expression", cause, fix)
-}
-
 fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId>) -> Finding {
     let finding = lacking(expression);
-    let by = match expression {
-        Expression::Socket | Expression::Tproxy => Reconciler::Firewall,
-        Expression::Masquerade | Expression::SourceNat => Reconciler::Iptun,
-    };
-    let leaving = compiled.forwarding.services.iter().filter(|(_, service)| Some(service.target) == local);
-    let services: Vec<ServiceId> = match expression {
-        Expression::Socket | Expression::Tproxy => compiled.ruleset.captures.iter().map(|c| c.service).collect(),
-        Expression::Masquerade => leaving.map(|(id, _)| *id).collect(),
-        Expression::SourceNat => vec![],
-    };
-    skip(compiled, services, by, "KERNEL_LACKS_EXPRESSION", &finding.cause);
+    let forwarding = &compiled.forwarding;
+    let reason = "KERNEL_LACKS_EXPRESSION";
+
+    match expression {
+        Expression::Socket | Expression::Tproxy => {
+            let services = compiled.ruleset.captures.iter().map(|capture| capture.service);
+            let dropping = Vec::from_iter(services.filter(|id| !forwarding.tcp_as_packets.contains(id)));
+            if dropping.is_empty() {
+                return Finding { id: OPTIONAL_FEATURE, ..finding };
+            }
+            let message = format!(
+                "TCP is dropped, because the proxy needs the kernel module nft_{}, and TCP as packets needs the license \
+                 feature {IP_TUNNEL}, targets of 0.5.0 or later, conntrack labels and a service without an interface",
+                expression.text()
+            );
+            skip(compiled, dropping, Reconciler::Firewall, reason, &message);
+            return Finding { cause: message, ..finding };
+        }
+        Expression::Masquerade => {
+            let incoming = forwarding.services.iter().filter(|(_, service)| Some(service.target) == local);
+            let incoming = Vec::from_iter(incoming.map(|(id, _)| *id));
+            skip(compiled, incoming, Reconciler::Iptun, reason, &finding.cause);
+        }
+        Expression::SourceNat => {}
+    }
     finding
 }
 

@@ -40,7 +40,7 @@ impl Coverage {
     /// Returns the route of an active service that would capture the flow now. If an exception might apply, there is none.
     fn capturing(&self, source: IpAddr, to: Destination) -> Option<&CompiledRoute> {
         let is_captured = match to.protocol {
-            TCP => self.ruleset.tcp_lacks().is_none() && self.ruleset.intercept.of(Family::of(source)).is_some(),
+            TCP => self.ruleset.intercept.of(Family::of(source)).is_some(),
             _ => self.ruleset.tunnel.is_some() && self.ruleset.entry != TcpEntry::ForwardOnlyTcp,
         };
         let route = self.carried.route_for(source, to, None).filter(|_| is_captured)?;
@@ -93,7 +93,9 @@ impl PlainFlows {
     pub async fn follow(&mut self, kernel: &dyn Kernel, coverage: Coverage) -> Result<(), KernelError> {
         let coverage = Arc::new(coverage);
         let before = self.coverage.clone();
-        let (reclaimed, older): (Vec<_>, Vec<_>) = (bypassing(kernel, &coverage).await?.into_iter())
+        let rerouted = if before.is_none() { reroute_offloaded(kernel, &coverage).await } else { Ok(()) };
+        let found = bypassing(kernel, &coverage).await?;
+        let (reclaimed, older): (Vec<_>, Vec<_>) = (found.flows.into_iter().map(|open| open.flow))
             .partition(|flow| flow.protocol != TCP || coverage.is_guarded(flow));
         reclaim(kernel, &coverage, &reclaimed).await?;
         // A connection that the previous rules should have captured opened while they were damaged. It is kept out of `older`, so
@@ -103,37 +105,71 @@ impl PlainFlows {
         };
         self.older = older.iter().filter(|flow| !has_escaped(flow)).map(id).collect();
         self.coverage = Some(coverage);
-        Ok(())
+        rerouted.and(found.own_sockets)
     }
 
     /// Ends or recaptures the flows that took plain routing while the rules were damaged, and returns how many TCP connections
     /// had left unencrypted. Fail-closed ones are not counted, because the drop rules or the routing lock stopped them.
     pub async fn end_escaped(&self, kernel: &dyn Kernel) -> Result<usize, KernelError> {
         let Some(coverage) = &self.coverage else { return Ok(0) };
-        let mut escaped = bypassing(kernel, coverage).await?;
+        let rerouted = reroute_offloaded(kernel, coverage).await;
+        let found = bypassing(kernel, coverage).await?;
+        let mut escaped = Vec::from_iter(found.flows.into_iter().map(|open| open.flow));
         escaped.retain(|flow| !self.older.contains(&id(flow)));
         reclaim(kernel, coverage, &escaped).await?;
+        rerouted.and(found.own_sockets)?;
         Ok(escaped.iter().filter(|flow| flow.protocol == TCP && !coverage.is_guarded(flow)).count())
     }
 }
 
+/// A firewall may have offloaded carried flows while the rules were missing, and thus with the plain route.
+async fn reroute_offloaded(kernel: &dyn Kernel, coverage: &Coverage) -> Result<(), KernelError> {
+    // The firewall's reload may just have added the flowtable, so the ruleset does not tell.
+    if coverage.ruleset.captures.is_empty() || !kernel.has_flowtable().await? {
+        return Ok(());
+    }
+    kernel.reroute_carried_flows(coverage.ruleset.mask).await
+}
+
+/// Returns the established TCP connections that take plain routing although a route of `carried` covers them.
+pub(crate) async fn plain_connections(
+    kernel: &dyn Kernel,
+    ruleset: &Ruleset,
+    carried: Arc<Forwarding>,
+) -> Result<Vec<TrackedFlow>, KernelError> {
+    let coverage = Coverage { ruleset: ruleset.clone(), carried, guarded: Forwarding::default() };
+    let Bypassing { mut flows, own_sockets } = bypassing(kernel, &Arc::new(coverage)).await?;
+
+    flows.retain(|open| open.flow.protocol == TCP && open.is_assured);
+    if flows.is_empty() {
+        own_sockets?;
+    }
+    Ok(flows.into_iter().map(|open| open.flow).collect())
+}
+
+struct Bypassing {
+    flows: Vec<OpenFlow>,
+    /// If this is an error, the host's own TCP connections are missing from `flows`.
+    own_sockets: Result<(), KernelError>,
+}
+
 /// Returns the open flows that this host sends or forwards by plain routing although one of Arctic's routes covers them.
-async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<TrackedFlow>, KernelError> {
+async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Bypassing, KernelError> {
     let ruleset = &coverage.ruleset;
     if ruleset.captures.is_empty() && ruleset.guards.is_empty() {
-        return Ok(vec![]);
+        return Ok(Bypassing { flows: vec![], own_sockets: Ok(()) });
     }
     let shared = coverage.clone();
     let mut flows = kernel.read_flows(Box::new(move |flow| shared.is_bypassed_by(flow))).await?;
     // A datagram flow can bypass the rules only if it is offloaded or looks like a reply, so all others are skipped.
     flows.retain(|open| open.flow.protocol == TCP || open.is_reversed || coverage.ruleset.has_flowtable);
     if flows.is_empty() {
-        return Ok(vec![]);
+        return Ok(Bypassing { flows: vec![], own_sockets: Ok(()) });
     }
     let host = kernel.read_host().await?;
     let own: BTreeSet<IpAddr> = host.addresses().collect();
     let has_own = flows.iter().any(|open| own.contains(&open.flow.source));
-    let sockets = if has_own { kernel.read_routed_sockets(ruleset.mask).await? } else { BTreeSet::new() };
+    let sockets = if has_own { kernel.read_routed_sockets(ruleset.mask).await } else { Ok(BTreeSet::new()) };
     // With br_netfilter, conntrack also lists flows that only cross a bridge, which are no leaks. The rules mark them, except in
     // the capture mode `input`, which captures no TCP from a bridge. In that mode they are recognised here by their source.
     let has_bridges = host.links.values().any(|link| link.is_bridge() && !link.name.starts_with("arctic-"));
@@ -147,14 +183,16 @@ async fn bypassing(kernel: &dyn Kernel, coverage: &Arc<Coverage>) -> Result<Vec<
             && !flow.is_masqueraded
             && !is_behind_router
     };
-    flows.retain(|OpenFlow { flow, is_reversed }| match flow.ports {
+    flows.retain(|OpenFlow { flow, is_reversed, .. }| match flow.ports {
         _ if own.contains(&flow.dest) => false,
         _ if !own.contains(&flow.source) => !may_be_bridged(flow) || coverage.is_guarded(flow),
-        Some((port, _)) if flow.protocol == TCP => sockets.contains(&SocketAddr::new(flow.source, port)),
+        Some((port, _)) if flow.protocol == TCP => {
+            sockets.as_ref().is_ok_and(|sockets| sockets.contains(&SocketAddr::new(flow.source, port)))
+        }
         // This host's own datagrams are never offloaded, so they bypass the rules only if conntrack takes them for replies.
         _ => *is_reversed,
     });
-    Ok(flows.into_iter().map(|open| open.flow).collect())
+    Ok(Bypassing { flows, own_sockets: sockets.map(drop) })
 }
 
 async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]) -> Result<(), KernelError> {

@@ -3,6 +3,7 @@
 use super::{
     adaptation::{self, Surroundings},
     desired::{Compiled, Desired, Marks, Skipped, compile},
+    features::KernelFeatures,
     firewall::{self, FirewallStep},
     guests::ClientNetwork,
     iptun::{self, IpTunnel},
@@ -18,7 +19,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::TunnelState,
-    kernel::{Capture, DeliverySupport, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel},
+    kernel::{Capture, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel},
 };
 use std::collections::BTreeSet;
 
@@ -44,16 +45,6 @@ pub(super) struct Observed {
     /// The interfaces by which a host without a default route reaches its peers.
     pub ways_out: BTreeSet<u32>,
     pub features: KernelFeatures,
-}
-
-/// The optional features of the kernel. Asking for one may load a module, so some are read only once a service needs them.
-#[derive(Default)]
-pub(super) struct KernelFeatures {
-    pub has_labels: bool,
-    pub can_count: bool,
-    pub can_forward_tcp: bool,
-    pub has_tftp_helper: bool,
-    pub delivery: Option<DeliverySupport>,
 }
 
 /// What the earlier passes have left.
@@ -108,6 +99,7 @@ impl Plan {
         let mut ruleset = describe_host(&mut compiled, observed, previous);
         let bypasses = adaptation::adapt(&mut ruleset, observed);
         conflicts.extend(neighbours::hidden_by_bridges(&mut compiled, &observed.host, ruleset.entry));
+        conflicts.extend(observed.features.findings(ruleset.is_target));
         if ruleset.entry != TcpEntry::Input && !observed.features.can_forward_tcp {
             conflicts.push(tcp_entry::not_permitted());
         }
@@ -155,8 +147,8 @@ fn describe_host(compiled: &mut Compiled, observed: &Observed, previous: &Previo
 
     let features = &observed.features;
     ruleset.has_labels = features.has_labels;
-    ruleset.can_count = features.can_count;
-    ruleset.has_tftp_helper = features.has_tftp_helper && ruleset.tunnel.is_some();
+    ruleset.can_count = features.can_count == Some(true);
+    ruleset.has_tftp_helper = features.has_tftp_helper == Some(true) && ruleset.tunnel.is_some();
     ruleset.delivery = features.delivery.filter(|_| tcp_entry::is_judging_target(compiled));
 
     let marks = ruleset.captures.iter().map(|capture| capture.mark);

@@ -18,7 +18,8 @@ struct WholeBody<'a> {
 
 /// Returns the options in a service's record, or the defaults if they cannot be parsed, as with an unknown traffic class.
 pub fn read_options(record: &Record) -> ServiceOptions {
-    record.body_as().unwrap_or_default()
+    let options: ServiceOptions = record.body_as().unwrap_or_default();
+    ServiceOptions { tcp_as_packets: options.tcp_as_packets && !options.lacks_proxy, ..options }
 }
 
 pub fn stored_options<L: LedgerView>(ledger: &L, owner: PeerId, id: ServiceId) -> Result<ServiceOptions, L::Error> {
@@ -36,8 +37,12 @@ pub fn write_service<L: Ledger>(ledger: &L, author: &Author, record: ServiceReco
     let ServiceRecord { service: Service { id, body, .. }, options } = record;
     let routes = body.routes.iter().filter_map(|route| Some((route.id, options.of_route(route.id)?))).collect();
     let kinds = body.routes.iter().filter_map(|route| Some((route.id, *options.kinds.get(&route.id)?))).collect();
-    let options = ServiceOptions { routes, kinds, ..options };
+    let lacks_proxy = options.lacks_proxy && !options.tcp_as_packets;
+    let options = ServiceOptions { routes, kinds, lacks_proxy, ..options };
+
+    // A target of version 0.5.0 knows only the operator's setting.
+    let announced = ServiceOptions { tcp_as_packets: options.tcp_as_packets || lacks_proxy, ..options.clone() };
     let written =
-        ledger.put_own(author, kind::SERVICE, &id.to_string(), &WholeBody { body: &body, options: &options })?;
+        ledger.put_own(author, kind::SERVICE, &id.to_string(), &WholeBody { body: &body, options: &announced })?;
     Ok(ServiceRecord { service: Service { id, version: written.version, body }, options })
 }

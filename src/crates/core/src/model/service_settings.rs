@@ -30,6 +30,9 @@ macro_rules! service_settings {
             pub routes: BTreeMap<RouteId, TrafficClass>,
             #[serde(rename = "route_kinds", skip_serializing_if = "BTreeMap::is_empty")]
             pub kinds: BTreeMap<RouteId, RouteKind>,
+            /// Whether TCP is carried as packets only because the source peer's kernel cannot run the proxy. The agent sets this.
+            #[serde(skip_serializing_if = "is_default")]
+            pub lacks_proxy: bool,
         }
 
         impl ServiceOptions {

@@ -2,10 +2,14 @@
 //!
 //! Such a connection starts on this host, so no forward rule sees it. The proxy therefore writes a `probe` to the tunnel's
 //! device, which takes the way that the client's segment would take through a plain tunnel. Arctic's last rule reports the probe
-//! and drops it. A probe that is not reported has not been accepted. `relay` does the same for a process that has no device.
+//! and drops it. A probe that is not reported has not been accepted. `relay` does the same for a process that has no device, and
+//! `connections` draws the conclusions.
 
+mod connections;
 pub(crate) mod probe;
 mod relay;
+
+pub(crate) use connections::{Denial, Permission};
 
 use crate::{lifecycle::Lifecycle, platform::Device};
 use arctic_core::{
@@ -13,42 +17,31 @@ use arctic_core::{
     routing::Forwarding,
 };
 use arctic_host::kernel::VERDICTS_GROUP;
-use arctic_linux::verdicts::Verdicts;
+use arctic_linux::{
+    SocketRoutes,
+    verdicts::{DeliveryRules, Verdicts},
+};
 use arctic_transport::iptun::{offload::FRAME_HEADER_BYTES, packet::Header};
 use probe::{Probe, Verdict, read_accepted, read_rejection};
 use std::{
     collections::BTreeMap,
-    future::poll_fn,
     io,
-    pin::Pin,
     sync::{Arc, Mutex},
-    task::Poll,
     time::Duration,
 };
-use tokio::time::{Instant, sleep, sleep_until};
-
-/// How long the first probe of a connection waits for its verdict. Each further one waits twice as long as the last. A verdict
-/// is usually there when the write returns, but a rule may queue the probe for another program.
-const FIRST_PATIENCE: Duration = Duration::from_millis(50);
-const PATIENCE_MAX: Duration = Duration::from_secs(2);
-/// How often a new connection tries again while there is no device to write to.
-const DEVICE_POLL: Duration = Duration::from_millis(20);
-/// How long an open connection may carry data before the firewall is asked about it again.
-const VERDICT_LIFETIME: Duration = Duration::from_secs(1);
-/// How long a connection stalls while the firewall drops its segments, before it is reset.
-const STALL_MAX: Duration = Duration::from_secs(60);
-/// An open connection's SYN probe is sent first once `SYN_ROUNDS_MIN` checks in a row have accepted only that probe. Every
-/// `SYN_ROUNDS_MAX` checks, the established probe goes first again. The minimum keeps one lost probe from causing a series of
-/// SYNs, which a rate limit would count as new connections.
-const SYN_ROUNDS_MIN: u32 = 2;
-const SYN_ROUNDS_MAX: u32 = 60;
+use tokio::time::{Instant, sleep_until};
 
 pub(crate) struct Firewall {
     lifecycle: Lifecycle,
     findings: Findings,
     /// Whether the engine runs a tunnel on a real kernel. An unprivileged or simulated one has no firewall to ask.
     has_tunnel: bool,
+    own_mark: u32,
     state: Mutex<State>,
+    rules: Mutex<DeliveryRules>,
+    routes: Mutex<SocketRoutes>,
+    /// When a connection was last refused for its way, while that is reported.
+    last_steered: Mutex<Option<Instant>>,
 }
 
 #[derive(Default)]
@@ -66,8 +59,17 @@ struct Sent<'a> {
 }
 
 impl Firewall {
-    pub fn new(lifecycle: Lifecycle, findings: Findings, has_tunnel: bool) -> Arc<Self> {
-        Arc::new(Self { lifecycle, findings, has_tunnel, state: Mutex::default() })
+    pub fn new(lifecycle: Lifecycle, findings: Findings, has_tunnel: bool, own_mark: u32) -> Arc<Self> {
+        Arc::new(Self {
+            lifecycle,
+            findings,
+            has_tunnel,
+            own_mark,
+            state: Mutex::default(),
+            rules: Mutex::default(),
+            routes: Mutex::default(),
+            last_steered: Mutex::default(),
+        })
     }
 
     /// Returns whether the firewall judges what this host delivers.
@@ -112,95 +114,25 @@ impl Firewall {
         }
     }
 
-    /// Waits for the verdict on a new connection. Like a client's SYN, the probe is repeated for as long as it is dropped.
-    pub async fn judge(&self, syn: Probe) -> Verdict {
-        let mut patience = FIRST_PATIENCE;
-        loop {
-            match self.ask(syn, patience).await {
-                Ok(Some(verdict)) => return verdict,
-                Ok(None) => patience = PATIENCE_MAX.min(patience * 2),
-                Err(_) => sleep(DEVICE_POLL).await,
-            }
-        }
+    /// Returns whether Arctic's rules are missing, as after a reload of the firewall. The firewall would then judge an alias
+    /// instead of the client.
+    pub fn lacks_rules(&self) -> bool {
+        self.has_tunnel && !lock(&self.rules).are_installed().unwrap_or(false)
     }
 
-    /// Runs the `work` of an open connection while the firewall accepts its segments. Returns `None` if the connection must be
-    /// reset. The firewall is asked only when `work` is woken, so an idle connection costs nothing.
-    ///
-    /// `probes` are the connection's established segment and its SYN. It is enough that the firewall accepts either. Some rules
-    /// accept a connection by what conntrack noted at its SYN, which the first probe cannot show.
-    pub async fn supervise<F: Future + Unpin>(
-        &self,
-        probes: [Probe; 2],
-        is_enabled: impl Fn() -> bool,
-        mut work: F,
-    ) -> Option<F::Output> {
-        let mut syn_rounds = 0;
-        loop {
-            let expiry = Instant::now() + VERDICT_LIFETIME;
-            let until_expiry = poll_fn(|cx| {
-                if Instant::now() < expiry { Pin::new(&mut work).poll(cx).map(Some) } else { Poll::Ready(None) }
-            });
-            if let Some(done) = until_expiry.await {
-                return Some(done);
-            }
-            if !Box::pin(self.wait_until_accepted(probes, &mut syn_rounds, &is_enabled)).await {
-                return None;
-            }
-        }
-    }
-
-    /// Probes until the firewall accepts the connection. Returns false if it rejects both probes, or drops them for `STALL_MAX`.
-    /// `syn_rounds` counts the checks in a row that accepted only the SYN. If that goes on, the SYN is sent first, to save the
-    /// wait.
-    async fn wait_until_accepted(
-        &self,
-        mut probes: [Probe; 2],
-        syn_rounds: &mut u32,
-        is_enabled: &impl Fn() -> bool,
-    ) -> bool {
-        if *syn_rounds % SYN_ROUNDS_MAX >= SYN_ROUNDS_MIN {
-            probes.reverse();
-        }
-        let (began, mut patience) = (Instant::now(), FIRST_PATIENCE);
-        while is_enabled() && !self.lifecycle.phase().is_stopping() {
-            let mut rejections = 0;
-            for probe in probes {
-                match self.ask(probe, patience).await {
-                    Ok(Some(Verdict::Accepted { .. })) => {
-                        *syn_rounds = if probe.is_established { 0 } else { syn_rounds.wrapping_add(1) };
-                        return true;
-                    }
-                    Ok(Some(_)) => rejections += 1,
-                    Ok(None) => {}
-                    // The established probe needs a conntrack entry, which could not be created. Go on with the SYN, which needs
-                    // none.
-                    Err(_) if probe.is_established => {}
-                    // No agent process has a TUN device to probe through, so the connection stays accepted.
-                    Err(_) => return true,
-                }
-            }
-            if rejections == probes.len() || began.elapsed() >= STALL_MAX {
-                return false;
-            }
-            patience = PATIENCE_MAX.min(patience * 2);
-        }
-        true
-    }
-
-    /// Sends one probe, and returns its verdict if that arrives within `patience`.
-    async fn ask(&self, probe: Probe, patience: Duration) -> io::Result<Option<Verdict>> {
+    /// Sends one probe, and returns its verdict if that arrives within `timeout`.
+    async fn ask(&self, probe: Probe, timeout: Duration) -> io::Result<Option<Verdict>> {
         if self.lifecycle.phase().is_retired() {
-            Box::pin(relay::ask(probe, patience)).await
+            Box::pin(relay::ask(probe, timeout)).await
         } else {
-            self.ask_here(probe, patience).await
+            self.ask_here(probe, timeout).await
         }
     }
 
-    async fn ask_here(&self, probe: Probe, patience: Duration) -> io::Result<Option<Verdict>> {
+    async fn ask_here(&self, probe: Probe, timeout: Duration) -> io::Result<Option<Verdict>> {
         let sent = self.send(probe)?;
         // A late verdict is rare. Polling for it spares every other connection the wake-up of a task that reads the socket.
-        let (deadline, mut pause) = (Instant::now() + patience, Duration::from_millis(1));
+        let (deadline, mut pause) = (Instant::now() + timeout, Duration::from_millis(1));
         loop {
             let verdict = sent.verdict()?;
             if verdict.is_some() || Instant::now() >= deadline {
@@ -211,38 +143,42 @@ impl Firewall {
         }
     }
 
-    /// Writes a probe to the device. It holds the lock meanwhile, because a SYN could otherwise match the temporary conntrack
-    /// entry of another probe and count as established.
+    /// Writes a probe to the device. It holds the lock meanwhile, because another probe with the same ports would
+    /// replace this one's conntrack entry.
     fn send(&self, probe: Probe) -> io::Result<Sent<'_>> {
         let State { link, waiting, last_token } = &mut *lock(&self.state);
-        let (device, verdicts) = link.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+        let (device, verdicts) = link.as_ref().filter(|_| !self.lacks_rules()).ok_or(io::ErrorKind::NotConnected)?;
         *last_token = last_token.wrapping_add(1);
         let frame = [&[0; FRAME_HEADER_BYTES][..], &probe.packet(*last_token)?].concat();
-        let write = || device.write(&frame);
+
         if probe.is_established {
-            verdicts.while_established(probe.source(), probe.dest, write).map_err(io::Error::other)??;
-        } else {
-            write()?;
+            verdicts.track(&probe.connection()).map_err(io::Error::other)?;
         }
+        device.write(&frame)?;
         waiting.insert(*last_token, None);
         Ok(Sent { state: &self.state, token: *last_token })
     }
 }
 
 impl Sent<'_> {
-    /// Reads reported probes until this one has its verdict, or none are left.
+    /// Reads all reported probes, and returns this one's verdict if it has one.
     fn verdict(&self) -> io::Result<Option<Verdict>> {
         let State { link, waiting, .. } = &mut *lock(self.state);
-        loop {
-            if let Some(Some(verdict)) = waiting.get(&self.token) {
-                return Ok(Some(*verdict));
-            }
-            let (_, verdicts) = link.as_ref().ok_or(io::ErrorKind::NotConnected)?;
-            let Some(accepted) = verdicts.receive(read_accepted)? else { return Ok(None) };
-            for (token, verdict) in accepted {
-                waiting.entry(token).and_modify(|known| *known = Some(verdict));
+        let (_, verdicts) = link.as_ref().ok_or(io::ErrorKind::NotConnected)?;
+
+        while let Some(reports) = verdicts.receive(read_accepted)? {
+            for (token, report) in reports {
+                match waiting.get_mut(&token) {
+                    // A second report has the connection's mark in place of the fwmark.
+                    Some(Some(Verdict::Accepted(first))) => {
+                        first.connection_mark = report.way.map_or(0, |way| way.mark)
+                    }
+                    Some(verdict) => *verdict = Some(Verdict::Accepted(report)),
+                    None => {}
+                }
             }
         }
+        Ok(waiting.get(&self.token).copied().flatten())
     }
 }
 

@@ -11,10 +11,7 @@ use super::{
 };
 use crate::{
     call::Called,
-    firewall::{
-        Firewall,
-        probe::{Probe, Verdict},
-    },
+    firewall::{Denial, Firewall, Permission, probe::Probe},
     host::{Host, is_local},
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
@@ -347,8 +344,8 @@ impl Exit {
             // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
-        let (server, _taken, probes) = match opened {
-            Ok((server, taken, probes)) => (Arc::new(server), taken, probes),
+        let (server, _taken, permission) = match opened {
+            Ok((server, taken, permission)) => (Arc::new(server), taken, permission),
             Err(refusal) => {
                 drop(delivery);
                 flow_span(header.source, header.dest)
@@ -380,7 +377,8 @@ impl Exit {
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         // Boxing keeps this memory out of idle connections that wait for their next stream.
         let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
-        let supervised = self.firewall.supervise(probes, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
+        let supervised =
+            self.firewall.supervise(permission, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
@@ -424,8 +422,8 @@ impl Exit {
         }
     }
 
-    /// Connects to the stream's destination. The result includes the probes for [`Firewall::supervise`].
-    async fn open(&self, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken, [Probe; 2]), StreamRefusal> {
+    /// Connects to the stream's destination.
+    async fn open(&self, peer: PeerId, header: &StreamHeader) -> Result<(TcpStream, Taken, Permission), StreamRefusal> {
         if self.lifecycle.phase().refuses_streams() {
             return Err(StreamRefusal::Busy);
         }
@@ -448,16 +446,14 @@ impl Exit {
             return Err(StreamRefusal::ForbiddenSource);
         }
         let (client, named) = (header.source, header.dest);
-        let syn = Probe {
-            client: Some(client.ip()).filter(|ip| is_credible_client(&forwarding, peer, *ip)),
-            client_port: client.port(),
-            dest: named,
-            is_onward: forwarding.passes_on(peer, named.ip()),
-            is_established: false,
-        };
+        let shown = Some(client.ip()).filter(|ip| is_credible_client(&forwarding, peer, *ip));
+        let syn = Probe::syn(shown, client.port(), named, forwarding.passes_on(peer, named.ip()));
         let deadline = Instant::now() + self.timing.exit_connect;
-        let (dest, mss) =
-            if self.firewall.is_asked(&forwarding) { self.ask_firewall(syn, deadline).await? } else { (named, None) };
+        let permission = match self.firewall.is_asked(&forwarding) {
+            true => self.ask_firewall(syn, deadline).await?,
+            false => Permission::assumed(syn),
+        };
+        let dest = permission.dest();
         let is_translated = dest != named;
         if is_translated && self.host.forbids(dest) {
             return Err(StreamRefusal::ForbiddenDestination);
@@ -477,7 +473,11 @@ impl Exit {
         if !is_onward {
             self.counters.handshakes.with_servers.begin(handshake, Instant::now());
         }
-        let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, EdgeOptions { mark, mss }));
+        let options = match permission.followed.filter(|_| !is_onward) {
+            Some(way) => EdgeOptions { mark: mark | way.mark, mss: permission.mss, link: way.link },
+            None => EdgeOptions { mark, mss: permission.mss, link: None },
+        };
+        let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, options));
         let (server, dialled) = tokio::select! {
             biased;
             connected = dialling => connected.map_err(|_| StreamRefusal::ConnectionTimedOut)??,
@@ -490,17 +490,16 @@ impl Exit {
         if self.host.forbids_after_nat(&server, header.dest.port()) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        Ok((server, (dialled, permit), [Probe { dest, is_onward, is_established: true, ..syn }, syn]))
+        Ok((server, (dialled, permit), permission))
     }
 
-    /// Asks the host's firewall about a new connection. If it accepts, returns the destination after any port forward and the
-    /// clamped MSS. Otherwise returns the refusal that matches what the client would have seen with plain routing.
-    async fn ask_firewall(&self, syn: Probe, deadline: Instant) -> Result<(SocketAddr, Option<u16>), StreamRefusal> {
+    /// Asks the host's firewall about a new connection. A refusal matches what the client would have seen with plain routing.
+    async fn ask_firewall(&self, syn: Probe, deadline: Instant) -> Result<Permission, StreamRefusal> {
         let is_test = syn.client_port == 0;
         let deadline = if is_test { Instant::now() + TEST_VERDICT_WITHIN } else { deadline };
-        match timeout_at(deadline, self.firewall.judge(syn)).await {
-            Ok(Verdict::Accepted { dest, mss }) => Ok((dest, mss)),
-            Ok(Verdict::Unreachable) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
+        match timeout_at(deadline, self.firewall.admit(syn)).await {
+            Ok(Ok(permission)) => Ok(permission),
+            Ok(Err(Denial::Unreachable)) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
                 Err(StreamRefusal::Unreachable)
             }
             // A test connection must blame the firewall, not the server. It reuses this code, as older peers would not know a new

@@ -5,6 +5,7 @@
 //! that have passed. `treatment` finds a packet's flow and class. `tracking` and `saved` carry aliases and flows over to the next
 //! process. `origins` helps to tell TCP that is carried as packets from that for the proxy. `bursts` suggests offloads.
 
+mod answered;
 mod bursts;
 mod exchanges;
 mod origins;
@@ -30,7 +31,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{Handshake, TunnelState},
-    kernel::probe_alias,
+    kernel::probe_aliases,
 };
 use arctic_transport::{
     datagrams::Received,
@@ -142,9 +143,19 @@ impl Tunnel {
     fn with_output<T>(&self, device: &Device, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
         let (result, mut unflushed) = GRO_BATCH.with_borrow_mut(|gro_batch| {
             let (now, joins) = (self.sessions().now(), device.joins_datagrams());
-            let mut out = Output { now, gro_batch, joins, unflushed: Default::default(), fitting: None };
+            let mut out =
+                Output { now, gro_batch, joins, unflushed: Default::default(), fitting: None, may_be_blocked: false };
             let result = work(&mut out);
+
+            // A reload of the firewall can delete Arctic's rules, and the notification of that comes too late.
+            let lacks_rules = out.may_be_blocked && self.proxy.firewall.lacks_rules();
+            if lacks_rules {
+                lock(&self.packets).announced.clear();
+            }
             out.gro_batch.drain(|frame| {
+                if lacks_rules && needs_rules(frame) {
+                    return;
+                }
                 if let Err(e) = device.write(frame) {
                     // Either the kernel rejected this frame, or the device has disappeared, which the next read reports.
                     tracing::debug!("cannot write a frame of {} bytes to the TUN device: {e}", frame.len());
@@ -339,9 +350,15 @@ impl Tunnel {
     }
 }
 
+/// Returns whether a frame comes from an alias, or announces one.
+fn needs_rules(frame: &[u8]) -> bool {
+    let is_alias = |ip| alias_network(Family::of(ip)).contains(&ip);
+    Header::parse(&frame[FRAME_HEADER_BYTES..]).map_or(true, |header| is_alias(header.source) || is_alias(header.dest))
+}
+
 fn is_about_probe(header: &Header) -> bool {
     let family = Family::of(header.dest);
-    header.protocol != UDP && [false, true].into_iter().any(|is_onward| header.dest == probe_alias(family, is_onward))
+    header.protocol != UDP && probe_aliases(family).contains(&header.dest)
 }
 
 fn may_be_for_proxy(header: &Header) -> bool {

@@ -1,6 +1,7 @@
 //! Takes each IP packet through the gate (the tunnel's filter and alias translation) and its bandwidth limit, and counts it.
 
 use super::{
+    answered::AnsweredFlows,
     exchanges::{Exchanges, ends_of},
     origins::HostOrigins,
     treatment::treatment_of,
@@ -37,7 +38,7 @@ use tokio::sync::mpsc;
 /// IPv6 hosts ignore a smaller MTU, so the session splits packets of up to this size if they do not fit.
 const ADVERTISED_MTU_MIN: u16 = 1280;
 
-/// How often the nftables rules are told again which client has an alias, because they forget all aliases when they are replaced.
+/// How often the nftables rules are told again which client has an alias, because they forget all aliases when they are deleted.
 const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The IP tunnel's state, which survives when the TUN device is recreated.
@@ -58,7 +59,9 @@ pub(super) struct Packets {
     sent_last: BTreeMap<PeerId, ServiceId>,
     exchanges: Exchanges,
     /// When each alias was last announced, if that was in the current second.
-    announced: BTreeMap<IpAddr, Mono>,
+    pub announced: BTreeMap<IpAddr, Mono>,
+    /// The flows that have had a response in the current second.
+    answered: AnsweredFlows,
     origins: HostOrigins,
     /// The usage record to which the latest consecutive packets belong, and their bytes in each direction, not yet added to it.
     unaccounted: (Account, [u64; 2]),
@@ -73,6 +76,8 @@ pub(super) struct Output<'a> {
     /// Whether the device takes several datagrams in one frame.
     pub joins: bool,
     pub unflushed: Unflushed,
+    /// Whether the batch has a packet from an alias whose client the host's firewall may be blocking.
+    pub may_be_blocked: bool,
     /// The peer, IP protocol and packet size that were last found to fit the path, which saves the MTU check for further packets.
     pub fitting: Option<((PeerId, u8), usize)>,
 }
@@ -107,6 +112,7 @@ impl Packets {
             services,
             sent_last,
             exchanges,
+            answered: AnsweredFlows::default(),
             announced: BTreeMap::new(),
             origins,
             admit,
@@ -127,6 +133,7 @@ impl Packets {
     pub fn handle_second(&mut self) {
         self.exchanges.expire_idle();
         self.announced.clear();
+        self.answered = AnsweredFlows::default();
         self.origins.forget_addresses();
         self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
@@ -142,6 +149,9 @@ impl Packets {
     }
 
     pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
+        if self.is_judged(header.dest) {
+            self.answered.note_response(packet, &header);
+        }
         match gate::filter(&mut self.gate, None, &mut header, packet, out.now) {
             Ok(passed) if !self.gate.snapshot().ip_tunnel => self.drop_passed(TunnelRefusal::Unreachable, &passed),
             Ok(passed) if self.must_wait(&passed, passed.to_target) => self.wait(packet, header, passed),
@@ -178,12 +188,18 @@ impl Packets {
         }
         if verdict.is_ok() && header.source != as_sent.source {
             self.announce(out, peer, as_sent.source, header.source);
+            out.may_be_blocked |= self.is_judged(header.source) && !self.answered.covers_request(packet, &header);
         }
         match verdict {
             Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, header, passed),
             Ok(passed) => self.hand_to_device(out, &packet[..passed.len], &header, &passed),
             Err(stop) => self.stop(stop),
         }
+    }
+
+    /// Returns whether an address is an alias in whose place the host's firewall should see the client.
+    fn is_judged(&self, address: IpAddr) -> bool {
+        self.gate.snapshot().asks_firewall && number_of(address).is_some()
     }
 
     /// Tells Arctic's rules which client has an alias, so that they can show its real address to the host's firewall.

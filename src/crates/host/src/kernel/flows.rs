@@ -32,4 +32,6 @@ pub struct OpenFlow {
     /// Whether conntrack has missed the flow's beginning and takes the server for the client. The rules then exempt the client's
     /// packets as replies.
     pub is_reversed: bool,
+    /// Whether both ends have sent packets. For TCP, that means that the handshake is complete.
+    pub is_assured: bool,
 }

@@ -38,8 +38,9 @@ pub use routing_lock::{
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR, PROBED_CLIENT_OFFSET,
-    REINJECTED_PRIORITY, RENEWING_PRIORITY, TcpEntry, VERDICTS_GROUP, probe_alias, sets,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
+    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, TcpEntry, VERDICTS_GROUP, main_table_alias,
+    probe_alias, probe_aliases, sets,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
@@ -48,7 +49,7 @@ pub use captures::Shape;
 pub use flows::{FlowFilter, NewMark, OpenFlow, TrackedFlow};
 pub use interface::{DefaultRoute, Interface, InterfaceChange, Link, MACVLAN, Mac};
 pub use mark::MarkMask;
-pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, SamplePacket, Taken};
+pub use neighbours::{Barrier, BarrierHook, Expression, ForeignRule, Neighbours, RefusedRules, SamplePacket, Taken};
 pub use policy::{
     POLICY_LAST_RESORT, POLICY_PLACES, POLICY_PROTOCOL, POLICY_TABLES, PolicyChange, PolicyItem, PolicyRouting,
     PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
@@ -208,6 +209,16 @@ pub trait Kernel: Send + Sync {
 
     /// Returns whether rules can give labels to tracked connections.
     fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>>;
+
+    /// Returns whether conntrack's entries can be read and changed.
+    fn has_conntrack_netlink(&self) -> BoxFuture<'_, bool>;
+
+    /// Returns whether the kernel would accept the tables of `ruleset`. It installs nothing.
+    fn try_rules(&self, ruleset: &Ruleset) -> BoxFuture<'_, Result<Result<(), RefusedRules>, KernelError>>;
+
+    /// Ends the offloading of the flows that Arctic carries, and keeps their NAT. A flow that was offloaded while the rules were
+    /// missing would otherwise keep the route that it had then.
+    fn reroute_carried_flows(&self, mask: MarkMask) -> BoxFuture<'_, Result<(), KernelError>>;
 
     /// Returns which optional kernel features are available for letting the host's firewall filter the traffic from the tunnel.
     fn delivery_support(&self) -> BoxFuture<'_, Result<DeliverySupport, KernelError>>;

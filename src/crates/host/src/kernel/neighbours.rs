@@ -1,7 +1,7 @@
 //! The policy routing rules of other programs, and the kernel limitations, that affect Arctic's nftables and policy
 //! rules.
 
-use super::{Family, MarkMask};
+use super::{Family, KernelError, MarkMask};
 use arctic_core::model::words;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, fmt};
@@ -122,6 +122,14 @@ pub enum BarrierHook {
     Prerouting,
     Input,
     Forward,
+}
+
+/// Why the kernel cannot run Arctic's rules at all.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RefusedRules {
+    /// The name of an nftables expression that the kernel does not know, if that is the reason.
+    pub expression: Option<String>,
+    pub error: KernelError,
 }
 
 words! {

@@ -447,11 +447,11 @@ pub enum Action {
     /// Applies source NAT that maps the packet's source address to itself, which prevents later NAT rules from masquerading it.
     KeepSource(Family),
     /// Passes a copy of the packet, with its connection mark, to the process that listens on this nflog group, and
-    /// drops the original. Arctic uses this to hold back SYN-ACKs.
+    /// drops the original.
     HandOver {
         group: u16,
     },
-    /// Passes a copy of the packet to the process that listens on this nflog group, and drops the original.
+    /// Passes a copy of the packet to the process that listens on this nflog group.
     Report {
         group: u16,
     },

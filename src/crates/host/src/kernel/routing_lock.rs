@@ -16,7 +16,7 @@
 //!
 //! The reverse-path checks of firewalls must not see the lock. `linux/src/routing/decoy.rs` explains how it is hidden from them.
 
-use super::{Capture, Family, ForeignRule, LOOPBACK, OuterPackets, POLICY_PLACES, Ruleset};
+use super::{Capture, Family, ForeignRule, LOOPBACK, OuterPackets, POLICY_PLACES, Ruleset, main_table_alias};
 use arctic_core::{
     model::special_networks,
     routing::overlap,
@@ -56,6 +56,7 @@ const SKIP_WITHOUT_PORTS: u32 = 2;
 /// The ports that a policy rule can name.
 pub(super) const RULE_PORTS: RangeInclusive<u16> = 1..=65_534;
 const SSH_PORT: u16 = 22;
+const TABLE_MAIN: u32 = 254;
 const TABLE_LOCAL: u32 = 255;
 
 /// A policy rule of the routing lock.
@@ -134,7 +135,9 @@ impl RoutingLock {
         if let Some(tunnel) = &ruleset.tunnel {
             lock.tunnel = Some(tunnel.index);
             for family in Family::BOTH.into_iter().filter(|family| ruleset.intercept.of(*family).is_some()) {
-                Builder { ruleset, family, lock: &mut lock }.lead_into_tunnel(&tunnel.device);
+                let mut builder = Builder { ruleset, family, lock: &mut lock };
+                builder.lead_into_tunnel(&tunnel.device);
+                builder.lead_probes_to_main_table();
             }
         }
         lock
@@ -274,6 +277,16 @@ impl Builder<'_> {
                     lookup,
                 );
             }
+        }
+    }
+
+    /// Lets a target peer ask its firewall about the way of its own sockets. The fwmark tells the rule from those of
+    /// `PolicyRouting`, also for version 0.5.0, which deletes it after a downgrade.
+    fn lead_probes_to_main_table(&mut self) {
+        if self.ruleset.delivery.is_some() {
+            let source = Some(main_table_alias(self.family).into());
+            let mark = Some((0, self.ruleset.mask.tunnel_bit()));
+            self.add(0, LockSelector { source, mark, ..LockSelector::default() }, LockAction::Lookup(TABLE_MAIN));
         }
     }
 

@@ -25,6 +25,7 @@ pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, 
 pub use liveness::{Liveness, RENEWING};
 pub use support::{
     can_count, check_handing_over, delivery_support, has_connection_labels, has_flowtable, has_tftp_helper, lacks,
+    try_tables,
 };
 pub use written::Written;
 
@@ -129,6 +130,16 @@ impl Batch {
             refusal.of(format!("{attempted}{at}"))
         })
     }
+}
+
+/// Returns whether one of Arctic's tables has this chain. The kernel responds without waiting for a transaction.
+pub fn has_chain(netlink: &Netlink, table: &str, chain: &str) -> Result<bool, KernelError> {
+    let found = netlink.list((SUBSYSTEM << 8) | GETCHAIN, NLM_F_ACK, "looking for a chain", |w| {
+        w.raw(&[FAMILY_INET, 0, 0, 0]);
+        w.string(1, table);
+        w.string(3, chain);
+    });
+    Ok(!found?.is_empty())
 }
 
 /// Removes both of Arctic's nftables tables, and also succeeds if they do not exist.

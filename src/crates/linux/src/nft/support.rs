@@ -1,11 +1,14 @@
 //! Finds out which nftables expressions the kernel supports safely.
 
-use super::{Batch, DELTABLE, add_table};
-use crate::netlink::{NLM_F_ACK, Netlink};
+use super::{Batch, DELTABLE, NEWRULE, NEWTABLE, add_table, expressions};
+use crate::{
+    netlink::{NLM_F_ACK, NLM_F_CREATE, Netlink, attribute, attributes},
+    netlink_socket::text,
+};
 use arctic_core::wire::ip::TCP;
 use arctic_host::kernel::{
     ANSWERS_GROUP, Action, Base, Chain, ChainKind, DeliverySupport, Expression, Family, Hook, KernelError, Label,
-    Match, Origin, Rule, Table, VERDICTS_GROUP,
+    Match, Origin, RefusedRules, Rule, Table, VERDICTS_GROUP,
 };
 use std::collections::BTreeSet;
 
@@ -44,11 +47,48 @@ fn supports(netlink: &Netlink, tried: &[Expression]) -> Result<bool, KernelError
 }
 
 pub fn has_tftp_helper(netlink: &Netlink) -> bool {
-    let is_there = matches!(accepts(netlink, vec![Rule::new([], Action::FollowTftp, "")]), Ok(true));
-    if !is_there {
-        tracing::info!("peers cannot reach the TFTP servers of this site, because the kernel lacks nf_conntrack_tftp");
+    matches!(accepts(netlink, vec![Rule::new([], Action::FollowTftp, "")]), Ok(true))
+}
+
+/// Lets the kernel validate tables, without installing them.
+pub fn try_tables(netlink: &Netlink, tables: [Table; 2]) -> Result<Result<(), RefusedRules>, KernelError> {
+    for table in tables.map(|table| Table { name: TABLE, ..table }) {
+        let mut batch = Batch::new();
+        add_table(&mut batch, &table);
+        batch.add(NEWTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
+
+        match batch.send(netlink, "trying the rules") {
+            Err(error) if matches!(error.errno, Some(libc::ENOENT | libc::EOPNOTSUPP | libc::EINVAL)) => {
+                let expression = expression_names(&table).into_iter().find(|name| is_unknown(netlink, name));
+                return Ok(Err(RefusedRules { expression, error }));
+            }
+            tried => tried?,
+        }
     }
-    is_there
+    Ok(Ok(()))
+}
+
+fn expression_names(table: &Table) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for rule in table.chains.iter().flat_map(|chain| &chain.rules) {
+        let encoded = expressions(rule, false);
+        names.extend(attributes(&encoded).filter_map(|(_, expression)| attribute(expression, 1)).map(text));
+    }
+    names
+}
+
+/// Tries an expression without its arguments. The kernel looks up the name before it misses those.
+fn is_unknown(netlink: &Netlink, expression: &str) -> bool {
+    let chain = Chain { name: "probe".to_owned(), base: None, rules: vec![] };
+    let mut batch = Batch::new();
+    add_table(&mut batch, &Table { name: TABLE, sets: vec![], chains: vec![chain] });
+    batch.add(NEWRULE, NLM_F_CREATE | NLM_F_ACK, expression, |w| {
+        w.string(1, TABLE);
+        w.string(2, "probe");
+        w.nested(4, |w| w.nested(1, |w| w.string(1, expression)));
+    });
+
+    batch.send(netlink, "trying an expression").is_err_and(|e| e.is_missing())
 }
 
 pub fn has_connection_labels(netlink: &Netlink) -> Result<bool, KernelError> {
@@ -119,7 +159,7 @@ fn has_socket_fix(netlink: &Netlink) -> Result<bool, KernelError> {
         &mut batch,
         &Table { name: TABLE, sets: vec![], chains: vec![Chain { name: "hook".to_owned(), base, rules }] },
     );
-    batch.add(super::NEWTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
+    batch.add(NEWTABLE, NLM_F_ACK, TABLE, |w| w.string(1, TABLE));
     match batch.commit(netlink, attempted) {
         Err(e) if e.errno == Some(libc::EOPNOTSUPP) => return Ok(true),
         other => other?,

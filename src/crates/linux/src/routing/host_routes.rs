@@ -82,12 +82,14 @@ pub(crate) fn look_up(rtnl: &Rtnl, ip: IpAddr, mark: u32) -> Result<Option<Route
     request.attributes.push(RouteAttribute::Destination(ip.into()));
     request.attributes.extend((mark != 0).then_some(RouteAttribute::Mark(mark)));
     match rtnl.list("looking up a route", |handle| handle.route().get(request.clone()).execute()) {
-        // These stand for a missing route, and for routes of the types unreachable, prohibit and blackhole.
-        Err(KernelError {
-            errno: Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL), ..
-        }) => Ok(None),
+        Err(e) if means_no_route(&e) => Ok(None),
         found => Ok(found?.pop()),
     }
+}
+
+/// Returns whether a lookup has found no route, or one of the types unreachable, prohibit and blackhole.
+pub(super) fn means_no_route(error: &KernelError) -> bool {
+    matches!(error.errno, Some(libc::ENETUNREACH | libc::EHOSTUNREACH | libc::EACCES | libc::EINVAL))
 }
 
 /// Returns a request that restricts neither the table, nor the protocol, nor the type of the routes.

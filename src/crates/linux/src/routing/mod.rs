@@ -9,4 +9,5 @@ mod other_tables;
 pub mod policy;
 pub mod route;
 pub mod rule;
+pub(crate) mod socket_routes;
 pub mod spare_routes;

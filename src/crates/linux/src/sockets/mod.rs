@@ -244,16 +244,19 @@ pub struct EdgeOptions {
     pub mark: u32,
     /// The limit on the size of segments in both directions, if the host's firewall clamps it.
     pub mss: Option<u16>,
+    /// The index of the only interface by which the connection may leave.
+    pub link: Option<u32>,
 }
 
 impl From<u32> for EdgeOptions {
     fn from(mark: u32) -> Self {
-        Self { mark, mss: None }
+        Self { mark, mss: None, link: None }
     }
 }
 
 impl EdgeOptions {
-    fn clamp(self, socket: Socket) -> io::Result<Socket> {
+    fn apply(self, socket: Socket) -> io::Result<Socket> {
+        crate::egress::bind(&socket, self.link)?;
         self.mss
             .map_or(Ok(()), |mss| set_option(&socket, libc::SOL_TCP, libc::TCP_MAXSEG, i32::from(mss)))
             .map(|()| socket)
@@ -269,7 +272,7 @@ pub async fn connect_edge<T>(
     begun: impl Fn(SocketAddr) -> T,
 ) -> io::Result<(TcpStream, T)> {
     let options = options.into();
-    ports::connect_like(client_port, || options.clamp(tcp_socket(dest, options.mark)?), dest, begun).await
+    ports::connect_like(client_port, || options.apply(tcp_socket(dest, options.mark)?), dest, begun).await
 }
 
 /// Creates a socket from the target peer to a server that uses the client's address as its source. It uses the client's
@@ -294,7 +297,7 @@ pub async fn connect_edge_as<T>(
     use io::ErrorKind::{AddrInUse, AddrNotAvailable, PermissionDenied};
     let begun = &begun;
     let from = |source| async move {
-        ports::connect_socket(options.clamp(transparently_bound(source, options.mark)?)?, dest, begun).await
+        ports::connect_socket(options.apply(transparently_bound(source, options.mark)?)?, dest, begun).await
     };
     match from(client).await {
         Err(e) if matches!(e.kind(), AddrInUse | AddrNotAvailable | PermissionDenied) => {

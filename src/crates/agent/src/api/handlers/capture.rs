@@ -8,7 +8,11 @@ use crate::api::{
     responses::{CaptureModeView, sorted},
     transaction,
 };
-use arctic_core::model::{DeliveryMode, TcpCapture};
+use arctic_core::model::{DeliveryMode, PeerId, Refused, TcpCapture};
+
+const OPEN_DELIVERY: &str = "the delivery mode is output, so TCP from other sites bypasses this host's forward and input \
+    rules, and reaches every server and every port of this host that no policy refuses. Try `arctic capture set --delivery \
+    forward --dry-run`, or keep this mode with `arctic capture set --delivery output`.";
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     shown(&r, None, None).await
@@ -31,7 +35,7 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let answer = shown(&r, mode, delivery).await?;
     transaction::write(&r, move |tx| {
         mode.map(|mode| tx.set_tcp_capture(mode)).transpose()?;
-        delivery.map(|delivery| tx.set_delivery_mode(delivery)).transpose()?;
+        delivery.map(|delivery| tx.choose_delivery_mode(delivery)).transpose()?;
         Ok(())
     })
     .await?;
@@ -43,10 +47,33 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     wait_until_applied_locally(&r, answer).await
 }
 
+/// Returns the warning of `arctic status` for a target peer that has the delivery mode `output` without its operator's choice.
+pub(super) fn delivery_warning(r: &Request, own: PeerId) -> Result<Option<String>, Refused> {
+    r.node().store().read(|v| {
+        if v.delivery_mode()? != Some(DeliveryMode::Output) || v.is_delivery_mode_chosen()? {
+            return Ok(None);
+        }
+
+        let is_target = v.services()?.iter().any(|service| service.body.targets().any(|target| target == own));
+        Ok(is_target.then(|| OPEN_DELIVERY.to_owned()))
+    })
+}
+
 /// Describes the given modes, or the host's current ones in place of `None`.
 async fn shown(r: &Request, mode: Option<TcpCapture>, delivery: Option<DeliveryMode>) -> ApiResult {
     let doctor = r.node().doctor();
+    let asks_for_forward = mode == Some(TcpCapture::Forward) || delivery == Some(DeliveryMode::Forward);
     let (mode, delivery) = (mode.unwrap_or(doctor.tcp_capture()?), delivery.unwrap_or(doctor.delivery_mode()?));
-    let warnings = doctor.missing_rules(mode, delivery).await?;
-    ApiAnswer::ok(&sorted(&CaptureModeView { mode: mode.text(), delivery: Some(delivery.text()), warnings }))
+
+    let mut warnings = doctor.missing_rules(mode, delivery).await?;
+    if asks_for_forward {
+        warnings.extend(doctor.unseen_firewall_warning().await);
+    }
+    let unencrypted_connections = doctor.plain_connections().await.ok().map(|connections| connections.len());
+    ApiAnswer::ok(&sorted(&CaptureModeView {
+        mode: mode.text(),
+        delivery: Some(delivery.text()),
+        warnings,
+        unencrypted_connections,
+    }))
 }

@@ -174,8 +174,8 @@ fn explain_as_packets(
     if flow.protocol != TCP || !services.iter().any(|service| r.node().carries_tcp_as_packets(service.id)) {
         return None;
     }
-    // Only the proxy is hindered by br_netfilter.
-    let ruleset = Ruleset { bridged: Default::default(), ..Ruleset::clone(&status.ruleset) };
+    // Only the proxy is hindered by br_netfilter and by missing expressions.
+    let ruleset = Ruleset { bridged: Default::default(), lacks: Default::default(), ..Ruleset::clone(&status.ruleset) };
     let mut explanation = explain(services, &Status { ruleset: ruleset.into(), ..status.clone() }, host, flow);
     explanation.winner().filter(|route| r.node().carries_tcp_as_packets(route.service))?;
     if let CaptureVerdict::Captured { plane, mark } = &mut explanation.outcome {

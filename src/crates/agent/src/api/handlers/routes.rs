@@ -143,6 +143,7 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     new.body.routes.retain(|route| captured.contains(&route.id));
     warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &captured))?);
+    warnings.extend(r.node().doctor().kernel_warnings(&new)?);
     warnings.extend(r.node().doctor().missing_rules_for(&new).await?);
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });

@@ -193,6 +193,13 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     let Watching { protocol, dest, .. } = seen.of;
     if let Some(blockage) = &seen.blockage {
         outcome.refusal = Some(Refusal::at("target", probes.stop_at(&own_name(&r)?, protocol, blockage).await));
+    } else if seen.was_steered {
+        let message = format!(
+            "{} sends this client through a VPN, a line or a proxy that the agent's own connection would bypass; update \
+             the service with --tcp-as-packets",
+            own_name(&r)?
+        );
+        outcome.refusal = Some(Refusal::new("target", Some(BY_FIREWALL), message));
     } else if seen.went_on && hubs_left > 0 {
         let source = own_address_towards(&r, dest).await?;
         outcome = Test::run(&r, protocol, source, dest, hubs_left - 1).await?.outcome;

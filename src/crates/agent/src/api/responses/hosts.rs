@@ -53,6 +53,8 @@ view! {
         delivery: Option<&'static str> = nullable(one_of(DeliveryMode::ALL.map(DeliveryMode::text))),
         /// Rules that the host's firewall lacks in these modes
         warnings: Vec<String>,
+        /// Number of open TCP connections that take plain routing although a route covers them, or null if that is unknown
+        unencrypted_connections: Option<usize>,
     }
 
     pub struct PauseView => Pause {

@@ -1,6 +1,9 @@
 //! Runs the engines and the reconcilers, which turn the contents of the store into kernel state and a forwarding table.
 
-use super::boot::{keep_exclusions, remove_routing_lock};
+use super::{
+    boot::{keep_exclusions, remove_routing_lock},
+    without_proxy::announce_packets,
+};
 use crate::{
     node::{
         process::{
@@ -196,6 +199,7 @@ impl Applier {
             () = self.resolve_endpoints(addresses) => {}
             () = self.paths.watch_paths(forwarded, tunnel.subscribe(), paths, cut_off) => {}
             () = engines => {}
+            () = announce_packets(&self.store, &self.local, self.status.subscribe()) => {}
             () = keep_exclusions(&*env.kernel, &self.guards, self.status.subscribe()) => {}
         }
         if self.lifecycle.has_older_successor() {

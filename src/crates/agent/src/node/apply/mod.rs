@@ -5,6 +5,7 @@ pub mod applied;
 pub mod boot;
 pub mod confirm;
 pub mod kernel;
+pub mod without_proxy;
 
 use super::{process::handover::Predecessors, reachability::Reachability, state::Shared, uplinks::Uplinks};
 use applied::ApplyProgress;

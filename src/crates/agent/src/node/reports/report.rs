@@ -11,7 +11,7 @@ const PROBLEMS_PER_CHECK_MAX: usize = 8;
 const TEXT_MAX_BYTES: usize = 400;
 const WORD_MAX_BYTES: usize = 32;
 /// The checks whose warnings describe how a host was set up, and not something that has gone wrong.
-const ADVISORY: [&str; 13] = [
+const ADVISORY: [&str; 14] = [
     "route.paused",
     "member.administrators",
     "member.endpoints",
@@ -23,6 +23,7 @@ const ADVISORY: [&str; 13] = [
     "api.exposed",
     "license.limits",
     "recovery.token",
+    "kernel.feature",
     "kernel.buffers",
     "kernel.offload",
 ];

@@ -78,8 +78,8 @@ impl<S: Source> Reconcile<S> {
         let coverage = Coverage { ruleset: ruleset.clone(), carried, guarded };
         if let Err(e) = self.plain_flows.follow(&*self.kernel, coverage).await {
             self.reports.firewall.warn(&format!(
-                "flows that were already open may stay unencrypted ({e}); check that the kernel module \
-                 nf_conntrack_netlink is available"
+                "flows that were already open may stay unencrypted ({e}); check that the kernel modules \
+                 nf_conntrack_netlink and tcp_diag are available"
             ));
         }
     }

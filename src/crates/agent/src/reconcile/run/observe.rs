@@ -6,6 +6,7 @@ use crate::{
         Desired, Source,
         adaptation::{Surroundings, SurroundingsQuery, read_ways_out},
         capture::Situation,
+        features::Needs,
         tcp_entry,
     },
     store::StoreError,
@@ -120,21 +121,14 @@ impl<S: Source> Reconcile<S> {
     pub(super) async fn observe_features(&mut self) -> Result<(), KernelError> {
         let desired = &self.observed.desired;
         let is_source = desired.services.iter().any(|service| desired.is_source_of(service));
-        let is_target = desired.services.iter().any(|service| Some(service.body.target_peer_id) == desired.local);
+        let is_target =
+            desired.services.iter().any(|service| service.body.targets().any(|peer| Some(peer) == desired.local));
 
-        let features = &mut self.observed.features;
-        features.can_forward_tcp = self.kernel.can_forward_tcp().await;
-        features.has_labels = self.kernel.has_connection_labels().await?;
-        if self.observed.device.is_some() && (is_source || is_target) {
-            features.has_tftp_helper = self.kernel.has_tftp_helper().await;
-        }
-        if self.observed.asks_firewall && is_target {
-            features.delivery = Some(self.kernel.delivery_support().await?);
-        }
-        if let Some(observer) = self.kernel.observer() {
-            features.can_count = observer.can_count().await?;
-        }
-        Ok(())
+        let needs = Needs {
+            tunnel: self.observed.device.is_some() && (is_source || is_target),
+            delivery: self.observed.asks_firewall && is_target,
+        };
+        self.observed.features.update(&*self.kernel, &self.observed.neighbours.lacks, needs).await
     }
 
     /// Returns whether the delivery mode is `forward`. If the store cannot be read, the last value holds.

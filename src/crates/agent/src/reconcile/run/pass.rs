@@ -164,6 +164,9 @@ impl<S: Source> Reconcile<S> {
                     outcome.written.transactions += u32::from(outcome.rules.is_ok());
                     self.renew_for_applied_rules();
                 }
+                Step::Lock if outcome.rules.is_err() && self.observed.features.refuses_rules() => {
+                    outcome.routes = self.firewall.lock_routing(kernel, &ruleset.failing_closed()).await.map(drop);
+                }
                 Step::Lock => {
                     let locked = self.firewall.lock_routing(kernel, ruleset).await;
                     outcome.routes = locked.map(|is_repair| outcome.has_repaired_lock = is_repair);

@@ -54,10 +54,19 @@ async fn get(session: &CliSession) -> Result<CaptureMode, CliError> {
     session.send(ApiRequest::get(PATH).no_failover()).await
 }
 
-/// Names the rules that the host's firewall lacks. An agent of 0.3.0 or earlier cannot tell.
+/// Names the rules that the host's firewall lacks, and counts the connections that bypass its routes. An agent of 0.3.0 or
+/// earlier can tell neither.
 pub async fn warn_of_missing_rules(session: &CliSession) {
     match get(session).await {
-        Ok(capture) => session.log.warn_all(&capture.warnings),
+        Ok(capture) => {
+            session.log.warn_all(&capture.warnings);
+            let still_plain = match capture.unencrypted_connections {
+                None | Some(0) => return,
+                Some(1) => "1 open TCP connection stays unencrypted until its client reconnects".to_owned(),
+                Some(count) => format!("{count} open TCP connections stay unencrypted until their clients reconnect"),
+            };
+            session.log.warn(&format!("{still_plain}; see `arctic doctor`"));
+        }
         Err(e) if e.code == "NOT_FOUND" => {}
         Err(e) => session.log.warn(&format!("cannot check the host's firewall: {}; run `arctic doctor`", e.text)),
     }

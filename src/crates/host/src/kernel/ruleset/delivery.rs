@@ -29,6 +29,8 @@ pub const ANNOUNCEMENT_PROTOCOL: u8 = 253;
 pub const ANNOUNCED_FOR: Duration = Duration::from_secs(4);
 /// The offset of the client's address in the TCP header of a probe.
 pub const PROBED_CLIENT_OFFSET: u8 = 28;
+/// The rules are installed if either of these chains exists. Those of version 0.5.0, which serve during a reload, lack the first.
+pub const DELIVERY_CHAINS: [&str; 2] = ["delivered", "show_client"];
 
 /// The optional kernel features with which the firewall judges deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,6 +51,15 @@ pub fn probe_alias(family: Family, is_onward: bool) -> IpAddr {
             IpAddr::V6(first) => IpAddr::V6((first.to_bits() - 1).into()),
         },
     }
+}
+
+/// Returns the source address of the probes that skip the host's policy rules. No client has it either.
+pub fn main_table_alias(family: Family) -> IpAddr {
+    onward_network(family).network()
+}
+
+pub fn probe_aliases(family: Family) -> [IpAddr; 3] {
+    [probe_alias(family, false), probe_alias(family, true), main_table_alias(family)]
 }
 
 impl Ruleset {
@@ -81,6 +92,10 @@ impl Ruleset {
 
     pub(super) fn dispatch_deliveries(&self) -> Option<Rule> {
         self.leaves_tunnel().filter(|_| self.shows_clients()).map(|leaves| goto([leaves], "show_client"))
+    }
+
+    pub(super) fn skip_probes(&self) -> Option<Rule> {
+        self.delivery.and(self.leaves_tunnel()).map(|probe| accept([probe], "do not capture the probes of the agent"))
     }
 
     pub(super) fn return_rejections(&self) -> Option<Rule> {
@@ -149,13 +164,21 @@ impl Ruleset {
                 accept([kind.clone()], "deliver the packet")
             ]
         };
-        let report = if support.can_log { Action::Report { group: VERDICTS_GROUP } } else { Action::Drop };
+        let report = [
+            rule([], [Action::Report { group: VERDICTS_GROUP }], "tell the agent that the firewall accepts its probe"),
+            rule(
+                [Match::ConnectionMarkIsNot { value: 0, mask: !self.mask.bits() }],
+                [Action::HandOver { group: VERDICTS_GROUP }],
+                "tell the agent how the firewall has marked the connection",
+            ),
+        ];
 
         rules![
             self.count(Place::Delivered, &[]),
             pass(IS_NOT_TCP),
             self.has_tcp_packets().then(|| pass(Match::Label(Label::Packets))),
-            rule([], [report], "tell the agent that the firewall accepts its probe"),
+            support.can_log.then_some(report),
+            discard([], "end the probe"),
         ]
     }
 }

@@ -22,7 +22,8 @@ mod tunnel;
 mod uplinks;
 
 pub use delivery::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP, probe_alias,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP,
+    main_table_alias, probe_alias, probe_aliases,
 };
 pub use gauges::Gauge;
 pub use tables::RENEWING_PRIORITY;
@@ -331,6 +332,13 @@ impl Ruleset {
         })
     }
 
+    /// Returns the ruleset for a kernel on which only the routing lock works. It also locks the ordinary routes, except those for
+    /// everything, which would cut the site off from the Internet.
+    pub fn failing_closed(&self) -> Self {
+        let narrow = self.captures.iter().filter(|capture| !capture.is_for_everything());
+        Self { guards: self.guards.iter().chain(narrow).cloned().collect(), ..self.clone() }
+    }
+
     /// Returns the highest fwmark number among the services whose routes are captured, or 0 if there are none.
     fn last_mark(&self) -> u32 {
         self.captures.iter().map(|capture| capture.mark).max().unwrap_or(0)
@@ -371,10 +379,6 @@ impl Ruleset {
     /// Returns whether this host has a route, or may still have connections that one has captured.
     fn is_source(&self) -> bool {
         !self.captures.is_empty() || self.highest_mark > 0 && self.intercept != Intercept::default()
-    }
-
-    fn carries_tcp(&self) -> bool {
-        self.is_source() && (self.tcp_lacks().is_none() || self.has_tcp_packets())
     }
 
     fn can_proxy(&self, family: Family) -> bool {

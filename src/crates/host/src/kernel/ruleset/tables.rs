@@ -29,8 +29,7 @@ impl Ruleset {
 
     fn tcp_table(&self, shape: Shape) -> Table {
         let mut table = self.table_with_sets(TABLE_TCP);
-        let routed =
-            if self.carries_tcp() { dispatch::conditions(&mut table, "routed", &self.captures) } else { vec![] };
+        let routed = if self.is_source() { dispatch::conditions(&mut table, "routed", &self.captures) } else { vec![] };
         let guarded = dispatch::conditions(&mut table, "guarded", &self.guards);
 
         self.write_arriving_tcp(&mut table, &routed, shape);

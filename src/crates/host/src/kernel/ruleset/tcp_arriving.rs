@@ -55,7 +55,7 @@ impl Ruleset {
 
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
         // A target peer has transparent sockets too, with which it connects from the addresses of clients.
-        let carried = match self.carries_tcp() {
+        let carried = match self.is_source() {
             true => rules![
                 goto([self.is_remembered()], "carried"),
                 rule([self.is_marked()], [self.remember(), Action::goto("carried")], ""),
@@ -73,7 +73,7 @@ impl Ruleset {
     }
 
     fn first_seen(&self) -> Vec<Rule> {
-        let reinjects = self.carries_tcp() && (self.tcp_device().is_some() || self.has_tcp_packets());
+        let reinjects = self.is_source() && (self.tcp_device().is_some() || self.has_tcp_packets());
         // Such a connection would be proxied to itself. Captured segments keep their destination, so they do not match.
         let refuse = |to: SocketAddr| {
             let address = if to.ip().is_unspecified() { Match::DestNotForwarded } else { Match::Dest(to.ip().into()) };
@@ -84,7 +84,7 @@ impl Ruleset {
         rules![
             reinjects.then(|| goto([Match::Untracked, from_loopback(), Match::DestForwarded], "to_listener")),
             self.listeners().map(refuse),
-            self.carries_tcp().then(|| jump(HAS_PROXY_SOCKET, "adopt")),
+            self.is_source().then(|| jump(HAS_PROXY_SOCKET, "adopt")),
         ]
     }
 
@@ -106,9 +106,7 @@ impl Ruleset {
 
     fn capture_tcp(&self) -> Vec<Rule> {
         rules![
-            self.delivery
-                .and(self.leaves_tunnel())
-                .map(|probe| accept([probe], "do not capture the probes of the agent")),
+            self.skip_probes(),
             // A connection of an earlier release has no label, so only its socket shows it once its mark is overwritten.
             jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
             jump([], "plain_tcp"),
@@ -210,6 +208,7 @@ impl Ruleset {
                 [self.mark(established), to_socket],
                 "deliver the segment to its transparent socket"
             ),
+            self.skip_probes(),
             accept(
                 [from_loopback(), Match::DestNotForwarded],
                 "deliver a segment of the proxy to a program on this host"

@@ -18,7 +18,7 @@ pub const REINJECTED_PRIORITY: u32 = 0xa7c8_0000;
 impl Ruleset {
     /// Writes the chains. `routed` has the conditions for the packets that a route might match.
     pub(super) fn write_tcp_output(&self, table: &mut Draft, routed: &[Match], shape: Shape) {
-        if !self.carries_tcp() {
+        if !self.is_source() {
             return;
         }
 

@@ -8,7 +8,7 @@ use super::{
     draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
     gauges::Place,
     marks::{AS_PACKETS, IS_TCP},
-    probe_alias,
+    probe_aliases,
 };
 use crate::kernel::{Action, Family, Label, Match, Rule, alias_network, captures::Take, onward_network};
 
@@ -23,7 +23,7 @@ impl Ruleset {
             "as_packets"
         } else if self.can_proxy(family) {
             for_proxy
-        } else if self.has_tcp_packets() {
+        } else if self.has_tcp_packets() || self.tcp_lacks().is_some() {
             "without_proxy"
         } else {
             return None;
@@ -39,7 +39,7 @@ impl Ruleset {
         }
         rules![
             self.leaves_tunnel().map(|leaves| goto([leaves], "packets_from_tunnel")),
-            self.carries_tcp().then(|| goto([AS_PACKETS, Match::EnteredFromOutside], "packets_arriving")),
+            self.is_source().then(|| goto([AS_PACKETS, Match::EnteredFromOutside], "packets_arriving")),
         ]
     }
 
@@ -54,20 +54,21 @@ impl Ruleset {
         let to_alias = in_both_families(|family| {
             accept([Match::Dest(alias_network(family))], "do not capture a reply to a remote client")
         });
-        let plain =
-            rule([], [self.accept_with_mark(0)], "use plain routing, because this host cannot proxy the segment");
+        let uncarried = match self.tcp_lacks() {
+            Some(_) => discard([], "discard TCP that this kernel cannot carry"),
+            None => rule([], [self.accept_with_mark(0)], "use plain routing, because the proxy does not listen"),
+        };
 
         table.chain("packets_from_tunnel", self.packets_from_tunnel());
         table.chain("packets_arriving", rules![to_alias.clone(), jump([], "exclusions"), goto([], "routes")]);
         table.chain("packets_output", rules![to_alias, jump([], "exclusions"), goto([], "routes_output")]);
         table.chain("as_packets", self.as_packets());
-        table.chain("without_proxy", rules![self.keep_as_packets(), plain]);
+        table.chain("without_proxy", rules![self.keep_as_packets(), uncarried]);
     }
 
     fn packets_from_tunnel(&self) -> Vec<Rule> {
         let probes = in_both_families(|family| {
-            [false, true]
-                .map(|half| accept([Match::Source(probe_alias(family, half).into())], "skip a probe of the agent"))
+            probe_aliases(family).map(|alias| accept([Match::Source(alias.into())], "skip a probe of the agent"))
         });
         let onward =
             in_both_families(|family| goto([AS_PACKETS, Match::Source(onward_network(family))], "packets_arriving"));
@@ -81,7 +82,7 @@ impl Ruleset {
                 "keep the clients of other peers from the ports of the agent",
             ),
             self.receive_from_tunnel(),
-            self.carries_tcp().then_some(onward),
+            self.is_source().then_some(onward),
             accept([AS_PACKETS], "deliver the segment"),
             // NAT skips an invalid segment, which would therefore reach the server with an alias as its source.
             discard([], "discard a segment that conntrack does not track"),

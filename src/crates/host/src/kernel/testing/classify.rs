@@ -228,7 +228,7 @@ impl<'a> Walk<'a> {
             | Action::KeepSource(_)
             | Action::SetSource(..)
             | Action::ReturnToOpener(_) => return Next::Accepted,
-            Action::Drop | Action::HandOver { .. } | Action::Report { .. } | Action::LearnClient(_) => {
+            Action::Drop | Action::HandOver { .. } | Action::LearnClient(_) => {
                 return Next::Dropped;
             }
             Action::Return => return Next::Caller,
@@ -258,6 +258,7 @@ impl<'a> Walk<'a> {
             Action::Untrack => self.connection_mark = None,
             Action::FollowTftp
             | Action::Count(_)
+            | Action::Report { .. }
             | Action::NoteJudged(_)
             | Action::Vouch(_)
             | Action::RenewLiveness => {}

@@ -211,7 +211,7 @@ fn action(action: &Action, rule: &Rule) -> String {
             format!("fib daddr type local snat {0} to {0} daddr fully-random", ip(*family))
         }
         Action::HandOver { group } => format!("meta mark set ct mark log group {group} drop"),
-        Action::Report { group } => format!("log group {group} drop"),
+        Action::Report { group } => format!("log group {group}"),
         Action::LearnClient(family) => {
             format!("update @{} {{ {1} daddr : {1} saddr }} drop", sets::clients(*family), ip(*family))
         }

@@ -346,9 +346,8 @@ impl Expressions {
         });
     }
 
-    fn log_and_drop(&mut self, group: u16) {
+    fn log(&mut self, group: u16) {
         self.expression("log", |w| w.bytes(1, &group.to_be_bytes()));
-        self.verdict(NF_DROP);
     }
 
     fn network(&mut self, net: IpNet, of: Offsets, op: u32) {
@@ -615,9 +614,10 @@ impl Expressions {
             Action::HandOver { group } => {
                 self.connection(CT_MARK, REG_1);
                 self.write_mark();
-                self.log_and_drop(*group);
+                self.log(*group);
+                self.verdict(NF_DROP);
             }
-            Action::Report { group } => self.log_and_drop(*group),
+            Action::Report { group } => self.log(*group),
             Action::LearnClient(family) => {
                 self.address(REG_1, *family, DEST);
                 self.address(REG_2, *family, SOURCE);

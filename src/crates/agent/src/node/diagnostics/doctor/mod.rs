@@ -8,6 +8,7 @@ mod endpoints;
 mod exposure;
 mod firewall;
 mod paths;
+mod uncarried;
 
 pub use firewall::{Occasion, REPORTED_FOR, RuleChange};
 
@@ -134,8 +135,14 @@ impl Doctor {
         let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
+        found.extend(self.plain_connections_check().await);
         found.extend(self.configuration_checks(Occasion::Command).await?);
         Ok(found)
+    }
+
+    /// Returns whether the proxy has recently refused a connection because it could not take the way of its probe.
+    pub fn has_seen_steering(&self) -> bool {
+        self.findings.all().iter().any(|finding| finding.id == "fw.steering")
     }
 
     /// Runs the checks of this host that cost next to nothing.

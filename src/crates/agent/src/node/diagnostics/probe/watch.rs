@@ -76,6 +76,8 @@ pub struct Sighting {
     pub blockage: Option<Blockage>,
     /// Whether a datagram has passed the firewall.
     pub was_delivered: bool,
+    /// Whether the firewall has accepted a connection on a way that the proxy cannot take.
+    pub was_steered: bool,
     /// Whether the probe has continued through one of this host's own services.
     pub went_on: bool,
 }
@@ -138,6 +140,11 @@ impl ProbeRunner {
         running.tracer.close().await;
         self.doctor.note_drops().await;
         let counts = counts.map_err(|e| Refused::new(Code::Conflict, e.to_string()))?;
+        let has_reached = |milestone| Trace::reached(&counts, milestone) > 0;
+        let was_delivered =
+            [Milestone::Forwarded, Milestone::Delivered, Milestone::IntoTunnel].into_iter().any(has_reached);
+        let was_steered = passage == Passage::Forbidden && was_delivered && self.doctor.has_seen_steering();
+
         let request = (Watched::Request, &Hook::ALL[..], Leg::OutOfTunnel);
         let steps: &[Step<'_>] = match (passage, of.protocol) {
             (Passage::Answered, _) => &[],
@@ -145,11 +152,10 @@ impl ProbeRunner {
             (Passage::Failed, TCP) => &DIAL_STEPS,
             (Passage::Failed, _) => &[request, (Watched::Reply, &Hook::ALL, Leg::ReplyIntoTunnel)],
         };
-        let blockage = running.blockage(&counts, steps);
+        let blockage = running.blockage(&counts, steps).filter(|_| !was_steered);
         if let Some(blockage) = &blockage {
             self.doctor.note_dropped_probe(of.protocol, blockage).await;
         }
-        let has_reached = |milestone| Trace::reached(&counts, milestone) > 0;
         let forwarding = self.engines.forwarding.borrow().clone();
         let is_hub = forwarding.passes_on(peer, of.dest.ip());
         // A hub's own SYN-ACK may have come early, so only a datagram's reply shows that the server was reached.
@@ -158,13 +164,6 @@ impl ProbeRunner {
             TCP => has_reached(Milestone::Onward),
             _ => passage != Passage::Answered && has_reached(Milestone::Onward),
         };
-        Ok(Some(Sighting {
-            of: *of,
-            blockage,
-            was_delivered: [Milestone::Forwarded, Milestone::Delivered, Milestone::IntoTunnel]
-                .into_iter()
-                .any(has_reached),
-            went_on: is_hub && went_on,
-        }))
+        Ok(Some(Sighting { of: *of, blockage, was_delivered, was_steered, went_on: is_hub && went_on }))
     }
 }

@@ -19,18 +19,18 @@ use crate::{
 use arctic_agent::{
     api::tls::supplied_certificate,
     node::{Config, StartError, check_data_dir},
-    reconcile::lacking,
+    reconcile::{OPTIONAL_FEATURE, examine_kernel},
 };
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Check, Finding, UnixTime, with_causes};
 use arctic_dataplane::{examine_answers, examine_buffers};
 use arctic_host::{
     env::{Clock, SystemClock},
-    kernel::{Expression, Kernel, KernelError},
+    kernel::KernelError,
 };
 use arctic_linux::{LinuxKernel, capability, tun};
 use serde_json::{Value, json};
-use std::{collections::BTreeSet, fs, io, net::SocketAddr, time::Duration};
+use std::{fs, io, net::SocketAddr, time::Duration};
 
 const CAPABILITIES: [(u32, &str); 2] = [(capability::NET_ADMIN, "CAP_NET_ADMIN"), (capability::NET_RAW, "CAP_NET_RAW")];
 /// How far the system clock may be behind the binary's modification time before `arctic agent check` reports a wrong
@@ -192,20 +192,25 @@ fn privileges(status: &str) -> Line {
     Line::wrong("privileges", format!("this user lacks {lacking}"), fix)
 }
 
-async fn lacks() -> Result<BTreeSet<Expression>, KernelError> {
-    Ok(LinuxKernel::open()?.read_neighbours().await?.lacks)
+async fn lacks() -> Result<Vec<Finding>, KernelError> {
+    examine_kernel(&LinuxKernel::open()?).await
 }
 
-fn expressions(lacks: Result<BTreeSet<Expression>, KernelError>) -> Vec<Line> {
+fn expressions(lacks: Result<Vec<Finding>, KernelError>) -> Vec<Line> {
     match lacks {
         Err(e) => {
             let fix = "Check that the kernel supports nftables: `modprobe nf_tables` must succeed.";
             vec![Line::wrong("kernel", format!("cannot read the nftables state: {e}"), fix)]
         }
-        Ok(lacks) if lacks.is_empty() => {
-            vec![Line::ok("kernel", "the kernel supports every nftables expression that the agent needs")]
+        Ok(lacks) => {
+            let can_run = lacks.iter().all(|finding| finding.id == OPTIONAL_FEATURE);
+            let summary = Line::ok("kernel", "the kernel supports every nftables expression that the agent needs");
+            let line = |Finding { id, cause, fix }| match id {
+                OPTIONAL_FEATURE => Line::ok("feature", format!("{cause}. {fix}")),
+                _ => Line::wrong("kernel", cause, fix),
+            };
+            can_run.then_some(summary).into_iter().chain(lacks.into_iter().map(line)).collect()
         }
-        Ok(lacks) => lacks.into_iter().map(lacking).map(|f| Line::wrong("kernel", f.cause, f.fix)).collect(),
     }
 }
 
@@ -316,6 +321,8 @@ fn supervisor() -> Line {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::reconcile::lacking;
+    use arctic_host::kernel::Expression;
 
     #[test]
     fn reports_each_missing_capability_with_its_fix() {
@@ -333,8 +340,8 @@ mod tests {
     #[test]
     fn fails_if_the_kernel_lacks_an_expression_or_nftables_is_unreadable() {
         let fixes = |lacks| expressions(lacks).into_iter().map(|line| line.fix).collect::<Vec<_>>();
-        assert_eq!(fixes(Ok(BTreeSet::new())), [None]);
-        let lacks = [Expression::Socket, Expression::Tproxy].into();
+        assert_eq!(fixes(Ok(vec![])), [None]);
+        let lacks = [Expression::Socket, Expression::Tproxy].map(lacking).into();
         let commands = |lacks| -> Vec<String> {
             fixes(lacks).iter().flatten().map(|fix| fix.split('`').nth(1).unwrap().to_owned()).collect()
         };

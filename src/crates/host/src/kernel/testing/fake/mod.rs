@@ -7,7 +7,7 @@ use crate::kernel::{
     Barrier, BoxFuture, DefaultRoute, DeliverySupport, Expression, Family, Fingerprint, FirewallObserver, FlowFilter,
     ForeignRule, FramePort, Hints, HostFacts, HostRouting, HostSetting, HostView, Interface, InterfaceChange,
     IpForwarding, Kernel, KernelError, Link, LogicalInterface, MACVLAN, Mac, MarkMask, Neighbours, NewMark, Obstacle,
-    OpenFlow, OuterPackets, Owned, PolicyChange, PolicyItem, PolicyRouting, RoutingLock, Ruleset, Sample,
+    OpenFlow, OuterPackets, Owned, PolicyChange, PolicyItem, PolicyRouting, RefusedRules, RoutingLock, Ruleset, Sample,
     SettingsChange, Table, Taken, TcpEntry, TrackedFlow,
 };
 use arctic_core::model::lock;
@@ -577,7 +577,7 @@ impl Kernel for FakeKernel {
     }
 
     fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
-        Box::pin(async { false })
+        Box::pin(async { true })
     }
 
     fn set_direct_line(&self, _link: Option<u32>) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -612,6 +612,18 @@ impl Kernel for FakeKernel {
         Box::pin(async { Ok(false) })
     }
 
+    fn has_conntrack_netlink(&self) -> BoxFuture<'_, bool> {
+        Box::pin(async { true })
+    }
+
+    fn try_rules(&self, _: &Ruleset) -> BoxFuture<'_, Result<Result<(), RefusedRules>, KernelError>> {
+        Box::pin(async { Ok(Ok(())) })
+    }
+
+    fn reroute_carried_flows(&self, _: MarkMask) -> BoxFuture<'_, Result<(), KernelError>> {
+        Box::pin(async { Ok(()) })
+    }
+
     fn has_connection_labels(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
         Box::pin(async { Ok(true) })
     }
@@ -642,7 +654,7 @@ impl Kernel for FakeKernel {
 
     fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
         let selected = self.state().flows.clone().into_iter().filter(is_selected);
-        let open = selected.map(|flow| OpenFlow { flow, is_reversed: false }).collect();
+        let open = selected.map(|flow| OpenFlow { flow, is_reversed: false, is_assured: true }).collect();
         Box::pin(async { Ok(open) })
     }
 

@@ -112,7 +112,8 @@ pub(super) fn plan(
     delete.extend(surplus);
     for Service { id, body, .. } in services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == own) {
         let is_written = delete.contains(id) || update.iter().any(|(updated, _)| updated == id);
-        if !is_written && membership::stored_options(view, own, *id)? != stored.state.record.options.classes() {
+        let options = ServiceOptions { lacks_proxy: false, ..membership::stored_options(view, own, *id)? };
+        if !is_written && options != stored.state.record.options.classes() {
             update.push((*id, ServiceBody { updated_at: now, ..body.clone() }));
         }
     }
@@ -248,7 +249,9 @@ fn write_services(
     let put = |id, mut body: ServiceBody| {
         let version = tx.own_version()? + 1;
         body.routes.iter_mut().filter(|route| route.version == 0).for_each(|route| route.version = version);
-        tx.put_service_record(author, ServiceRecord::new(id, body, classes.clone())).map(|record| record.service)
+        let lacks_proxy = membership::stored_options(tx, author.peer_id, id)?.lacks_proxy;
+        let options = ServiceOptions { lacks_proxy, ..classes.clone() };
+        tx.put_service_record(author, ServiceRecord::new(id, body, options)).map(|record| record.service)
     };
     plan.delete.iter().try_for_each(|id| tx.delete_service(author, *id))?;
     let (mut services, peers) = (tx.services()?.to_vec(), tx.trusted_peers()?);

@@ -1,8 +1,12 @@
 //! Reads and deletes entries of the connection tracking table. The constants come from `linux/netfilter/nfnetlink_conntrack.h`.
 
-use super::netlink::{
-    Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, NLM_F_REQUEST, Netlink, Writer, attribute,
-};
+mod offloading;
+mod probes;
+
+pub(crate) use offloading::reroute_carried;
+pub use probes::ProbedConnection;
+
+use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
 use arctic_host::kernel::{FlowFilter, KernelError, Label, MarkMask, NewMark, OpenFlow, TrackedFlow};
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -17,6 +21,12 @@ const TUPLE_ORIGINAL: u16 = 1;
 const TUPLE_REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOCOL_INFO: u16 = 4;
+const NAT_SOURCE: u16 = 6;
+const NAT_DEST: u16 = 13;
+/// The attribute types of the first address of a NAT range, for IPv4 and for IPv6.
+const NAT_ADDRESS: [u16; 2] = [1, 4];
+const NAT_PORTS: u16 = 3;
+const NAT_FIRST_PORT: u16 = 1;
 const TIMEOUT: u16 = 7;
 const MARK: u16 = 8;
 const MARK_MASK: u16 = 21;
@@ -26,17 +36,14 @@ const TCP_STATE: u16 = 1;
 const FLAGS_OF_EACH_DIRECTION: [u16; 2] = [4, 5];
 const BE_LIBERAL: u8 = 0x08;
 const TCP_ESTABLISHED: u8 = 3;
+const TCP_TIME_WAIT: u8 = 7;
 /// The states `TIME_WAIT` and `CLOSE`.
-const TCP_CLOSED: [u8; 2] = [7, 8];
+const TCP_CLOSED: [u8; 2] = [TCP_TIME_WAIT, 8];
 /// The status bits that a replaced entry keeps: `IPS_SEEN_REPLY`, `IPS_ASSURED` and `IPS_CONFIRMED`.
 const STATUS_KEPT: u32 = 0x0e;
 const STATUS_ASSURED: u32 = 0x04;
 const STATUS_NAT: u32 = 0x30;
 const STATUS_OFFLOADED: u32 = 1 << 14;
-/// The lifetime of an entry that replaces an offloaded one, until its next packet renews it.
-const REPLACED_FOR_SECONDS: u32 = 300;
-/// The most attempts to replace an entry. An attempt fails if a packet recreates the entry right after its deletion.
-const REPLACEMENTS_MAX: usize = 3;
 const ID: u16 = 12;
 const ZONE: u16 = 18;
 const TUPLE_ADDRESSES: u16 = 1;
@@ -141,12 +148,13 @@ fn parse_from_client(message: &Message) -> Option<OpenFlow> {
         ip::UDP => status(message) & STATUS_ASSURED == 0,
         _ => false,
     };
+    let is_assured = status(message) & (STATUS_ASSURED | STATUS_OFFLOADED) != 0;
     Some(match flow.ports {
         Some((from, to)) if may_be_reversed && from < to && status(message) & STATUS_NAT == 0 => {
             let flow = TrackedFlow { source: flow.dest, dest: flow.source, ports: Some((to, from)), ..flow };
-            OpenFlow { flow, is_reversed: true }
+            OpenFlow { flow, is_reversed: true, is_assured }
         }
-        _ => OpenFlow { flow, is_reversed: false },
+        _ => OpenFlow { flow, is_reversed: false, is_assured },
     })
 }
 
@@ -163,42 +171,24 @@ pub(crate) fn read_open(netlink: &Netlink, is_selected: &FlowFilter) -> Result<V
 /// Deletes the selected entries or gives them a new mark. This implements `kernel::Kernel::reclaim_flows`.
 pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> Result<(), KernelError> {
     let selected = |message: &Message| {
-        let OpenFlow { flow, is_reversed } = parse_from_client(message)?;
+        let OpenFlow { flow, is_reversed, .. } = parse_from_client(message)?;
         // In a reversed entry the client's packets count as replies, and the rules capture those only with the mark `carried`.
         new_mark(&flow).map(|mark| (flow, if is_reversed { mask.carried() } else { mark }))
     };
     for message in list(netlink, |message| selected(message).is_some())? {
         let Some((flow, mark)) = selected(&message) else { continue };
-        let (header, entry) = message.payload.split_at(HEADER_BYTES);
         let status = status(&message);
-        let name = |w: &mut Writer, kinds: &[u16]| {
-            w.raw(header);
-            kinds.iter().for_each(|kind| attribute(entry, *kind).into_iter().for_each(|value| w.bytes(*kind, value)));
-        };
         let attempted = || "taking a tracked connection from plain routing".to_owned();
         let done = if status & STATUS_NAT != 0 {
-            netlink.change(DELETE, 0, attempted(), |w| name(w, &[TUPLE_ORIGINAL, ZONE, ID]))
+            netlink.change(DELETE, 0, attempted(), |w| copy_attributes(w, &message, &[TUPLE_ORIGINAL, ZONE, ID]))
         } else if status & STATUS_OFFLOADED == 0 {
             netlink.change(CHANGE, 0, attempted(), |w| {
-                name(w, &[TUPLE_ORIGINAL, ZONE]);
+                copy_attributes(w, &message, &[TUPLE_ORIGINAL, ZONE]);
                 w.be32(MARK, mark);
                 w.be32(MARK_MASK, mask.bits());
             })
         } else {
-            // Only the deletion of its entry ends a flow's offloading. One request does both steps, so that hardly any
-            // packet comes between them.
-            let mut w = Writer::default();
-            w.message(DELETE, NLM_F_REQUEST, 0, |w| name(w, &[TUPLE_ORIGINAL, ZONE]));
-            w.message(CHANGE, NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | libc::NLM_F_EXCL as u16, 1, |w| {
-                name(w, &[TUPLE_ORIGINAL, TUPLE_REPLY, ZONE]);
-                w.be32(STATUS, status & STATUS_KEPT);
-                w.be32(TIMEOUT, REPLACED_FOR_SECONDS);
-                w.be32(MARK, flow.mark & !mask.bits() | mark);
-                if flow.protocol == ip::TCP {
-                    w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));
-                }
-            });
-            replace(netlink, &w.bytes, &attempted())
+            offloading::replace(netlink, &message, flow.mark & !mask.bits() | mark)
         };
         // The entry may have expired since it was listed.
         done.or_else(|e| if e.is_missing() { Ok(()) } else { Err(e) })?;
@@ -206,14 +196,26 @@ pub(crate) fn reclaim(netlink: &Netlink, mask: MarkMask, new_mark: &NewMark) -> 
     Ok(())
 }
 
-fn replace(netlink: &Netlink, request: &[u8], attempted: &str) -> Result<(), KernelError> {
-    for _ in 0..REPLACEMENTS_MAX {
-        match netlink.request(request).map_err(|e| super::failed(attempted, &e))? {
-            Err(refusal) if refusal.errno == libc::EEXIST => {}
-            done => return done.map_err(|refusal| refusal.of(attempted.to_owned())),
-        }
-    }
-    Err(KernelError::from_errno(attempted, libc::EEXIST))
+/// Begins a request about a listed entry with these of its attributes.
+fn copy_attributes(w: &mut Writer, entry: &Message, kinds: &[u16]) {
+    let (header, attributes) = entry.payload.split_at(HEADER_BYTES);
+    w.raw(header);
+    kinds.iter().for_each(|kind| attribute(attributes, *kind).into_iter().for_each(|value| w.bytes(*kind, value)));
+}
+
+/// Makes a new entry translate its source or its destination to exactly this address and port.
+fn write_nat(w: &mut Writer, kind: u16, to: SocketAddr) {
+    w.nested(kind, |w| {
+        w.bytes(NAT_ADDRESS[usize::from(to.is_ipv6())], &ip::octets(to.ip()));
+        w.nested(NAT_PORTS, |w| w.bytes(NAT_FIRST_PORT, &to.port().to_be_bytes()));
+    });
+}
+
+/// Returns whether the kernel responds to requests about conntrack.
+pub(crate) fn is_available(netlink: &Netlink) -> bool {
+    let nobody = SocketAddr::from(([0; 4], 0));
+    let select = |w: &mut Writer| select_tcp(w, TUPLE_ORIGINAL, nobody, nobody);
+    netlink.list(GET, NLM_F_ACK, "reading a tracked connection", select).is_ok()
 }
 
 /// Describes an established TCP connection whose sequence numbers are unknown.
@@ -270,12 +272,7 @@ pub(crate) fn skip_window_checks(netlink: &Netlink, server: SocketAddr, client: 
     })
 }
 
-/// Creates the entry of an established TCP connection, unless there is one.
-pub(crate) fn create_established(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
-    netlink.change(CHANGE, NLM_F_CREATE, "creating a tracked connection".to_owned(), |w| write_entry(w, source, dest))
-}
-
-/// Like [`create_established`], with a connection mark. An existing entry stays as it is.
+/// Creates the entry of an established TCP connection with a connection mark. An existing entry stays as it is.
 pub(crate) fn create_marked(
     netlink: &Netlink,
     source: SocketAddr,
@@ -300,7 +297,6 @@ fn write_entry(w: &mut Writer, source: SocketAddr, dest: SocketAddr) {
 pub(crate) fn delete_tcp(netlink: &Netlink, source: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
     let select = |w: &mut Writer| select_tcp(w, TUPLE_ORIGINAL, source, dest);
     match netlink.change(DELETE, 0, "deleting a tracked connection".to_owned(), select) {
-        // The reset with which a firewall rejects a segment can end the entry.
         Err(e) if e.is_missing() => Ok(()),
         deleted => deleted,
     }
@@ -314,6 +310,10 @@ fn select_tcp(w: &mut Writer, direction: u16, source: SocketAddr, dest: SocketAd
 }
 
 fn write_tcp_tuple(w: &mut Writer, direction: u16, source: SocketAddr, dest: SocketAddr) {
+    write_tuple(w, direction, ip::TCP, source, dest);
+}
+
+fn write_tuple(w: &mut Writer, direction: u16, protocol: u8, source: SocketAddr, dest: SocketAddr) {
     let (from, to) = (source.ip().to_canonical(), dest.ip().to_canonical());
     let index = usize::from(to.is_ipv6());
     w.nested(direction, |w| {
@@ -322,7 +322,7 @@ fn write_tcp_tuple(w: &mut Writer, direction: u16, source: SocketAddr, dest: Soc
             w.bytes(DEST[index], &ip::octets(to));
         });
         w.nested(TUPLE_PROTOCOL, |w| {
-            w.bytes(PROTOCOL_NUMBER, &[ip::TCP]);
+            w.bytes(PROTOCOL_NUMBER, &[protocol]);
             w.bytes(SOURCE_PORT, &source.port().to_be_bytes());
             w.bytes(DEST_PORT, &dest.port().to_be_bytes());
         });
