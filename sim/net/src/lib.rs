@@ -6,12 +6,13 @@
 //! | `path`, `trace` | Decide the fate of each packet in one direction of a link, whose conditions may vary. |
 //! | `link`, `generator` | Both directions of a link, the links that have names, and random links from a seed. |
 //! | `line` | A host's Internet connection, with its NAT and its faults. |
-//! | `cubic`, `bbr` | Models of the TCP flows that compete with a session. |
+//! | `cubic`, `bbr`, `neighbour` | Models of the TCP flows that compete with a session. |
 //! | `world` | Hosts that run `session::Peer`, and the event loop of all the scenarios below. |
-//! | `load` | The streams and datagrams between a site and its peers, which the next four measure. |
+//! | `load` | The streams and datagrams between a site and its peers, which the next five measure. |
 //! | `transfer` | A download over one or several uplinks. |
 //! | `crowd` | Several senders at one bottleneck. |
 //! | `office` | A call beside transfers and pages on one link. |
+//! | `shared_line` | A transfer beside other people's pages and transfers, which do not pass through Arctic. |
 //! | `flows` | A download, a stream or a mixture in one flow, compared with plain routing. |
 //! | `timeline` | The mode, the rate and the window of a download over time. |
 //! | `mesh` | Two sites and two relays under random faults. |
@@ -27,9 +28,11 @@ pub mod line;
 mod link;
 mod load;
 pub mod mesh;
+mod neighbour;
 mod office;
 pub mod path;
 mod random;
+mod shared_line;
 #[cfg(test)]
 mod tests;
 mod timeline;
@@ -43,5 +46,6 @@ pub use flows::{Controller, Download, FlowCase, FlowComparison, FlowFigures, Med
 pub use link::Link;
 pub use load::{DatagramFlow, FlowOutcome};
 pub use office::{Office, OfficeOutcome};
+pub use shared_line::{SharedLine, SharedLineOutcome};
 pub use timeline::Timeline;
 pub use transfer::{Outcome, Transfer};

@@ -55,6 +55,8 @@ pub struct Line {
     pub expedited_delay: Option<Duration>,
     /// The size of all IP packets that have left and arrived.
     pub bytes: u64,
+    /// The payload of other people's connections that has left and arrived.
+    pub other_bytes: [u64; 2],
     /// The host's port for each public port and remote address, if there is one, and the time of the last packet.
     flows: BTreeMap<(u16, SocketAddr), (Option<u16>, Mono)>,
     /// The flows from the host whose NAT entry is stale, with the time of their last packet.
@@ -77,6 +79,7 @@ impl Line {
             condition: Condition::Good,
             expedited_delay: None,
             bytes: 0,
+            other_bytes: [0; 2],
             flows: BTreeMap::new(),
             stale: BTreeMap::new(),
             free_at: Default::default(),

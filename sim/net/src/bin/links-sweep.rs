@@ -2,7 +2,8 @@
 //! `scripts/sweep --sessions` runs it under random faults.
 
 use arctic_links::{
-    CallQuality, Crowd, CrowdOutcome, FlowCase, FlowComparison, Link, Office, Outcome, Sender, Timeline, Transfer, mesh,
+    CallQuality, Crowd, CrowdOutcome, FlowCase, FlowComparison, Link, Office, Outcome, Sender, SharedLine, Timeline,
+    Transfer, mesh,
 };
 use clap::Parser;
 use std::{
@@ -39,10 +40,13 @@ struct Options {
     #[arg(long, conflicts_with_all = ["trace", "shared"])]
     office: bool,
     /// Compare downloads, streams, games, calls and mixtures inside UDP with plain routing instead
-    #[arg(long, conflicts_with_all = ["shared", "office", "timeline"])]
+    #[arg(long, group = "cases", conflicts_with_all = ["shared", "office", "timeline"])]
     flows: bool,
-    /// Run only the flows whose name contains this text
-    #[arg(long, value_name = "TEXT", default_value = "", requires = "flows")]
+    /// Run a transfer beside other people's pages and transfers on an office's line instead
+    #[arg(long, group = "cases", conflicts_with_all = ["trace", "shared", "office", "timeline", "sessions", "seconds"])]
+    neighbours: bool,
+    /// Run only the cases of --flows or --neighbours whose name contains this text
+    #[arg(long, value_name = "TEXT", default_value = "", requires = "cases")]
     only: String,
     /// Run the sessions of two sites and two relays under random faults and attacks instead
     #[arg(long, conflicts_with_all = ["generated", "named", "trace", "shared", "office", "flows", "runs", "seconds", "up_to", "worst"])]
@@ -108,6 +112,9 @@ fn main() -> ExitCode {
     let options = Options::parse();
     if options.sessions {
         return report_sessions(&options);
+    }
+    if options.neighbours {
+        return report_neighbours(&options);
     }
     if options.office {
         return report_offices(&options);
@@ -221,6 +228,37 @@ fn report_offices(options: &Options) -> ExitCode {
     let constant = results.len();
     results.retain(|(_, call, [up, down], _)| call.median_ms <= 15.0 && call.p99_ms <= 50.0 && up.min(*down) >= 0.75);
     println!("\nIn {} of {constant} runs on constant links, the delay and the shares meet their goals.", results.len());
+    ExitCode::SUCCESS
+}
+
+fn report_neighbours(options: &Options) -> ExitCode {
+    let generated = (0..options.generated).map(|n| SharedLine::generated(options.from.wrapping_add(n)));
+    let cases: Vec<_> = (SharedLine::named().into_iter().filter(|_| options.named).chain(generated))
+        .filter(|office| office.line.capacity_bytes(Duration::from_secs(80)) <= options.up_to * 1e7)
+        .flat_map(|office| [office.uploading(), office])
+        .flat_map(|office| [office.in_background(), office])
+        .filter(|office| office.to_string().contains(&options.only))
+        .flat_map(|office| (1..=options.runs.get()).map(move |seed| (office.clone(), seed)))
+        .collect();
+    if cases.is_empty() {
+        eprintln!("Error: no line is selected. Raise --generated or --up-to, change --only, or add --named.");
+        return ExitCode::from(2);
+    }
+
+    let mut results = run_all(&cases, |(office, seed)| (office, office.run(*seed)));
+    results.sort_by_cached_key(|(office, outcome)| (office.missed_goals(outcome).is_empty(), office.to_string()));
+    println!(
+        "The columns are Arctic's share of the line alone and beside pages, a page's time to that on the idle line, the"
+    );
+    println!(
+        "shares of Arctic and of another transfer, the seconds until Arctic has recovered, and the missed goals.\n"
+    );
+    for (office, outcome) in results.iter().take(options.worst) {
+        println!("{outcome}  [{}]  {office}", office.missed_goals(outcome).join(", "));
+    }
+
+    let met = results.iter().filter(|(office, outcome)| office.missed_goals(outcome).is_empty()).count();
+    println!("\nIn {met} of {} runs, all goals are met.", results.len());
     ExitCode::SUCCESS
 }
 

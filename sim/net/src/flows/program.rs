@@ -69,7 +69,7 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    pub(super) fn new(mix: Mix, now: u64, rtt: Duration, seed: u64) -> Self {
+    pub fn new(mix: Mix, now: u64, rtt: Duration, seed: u64) -> Self {
         // The site asks first, and repeats its request in case it is lost.
         let start_ns = now + rtt.as_nanos() as u64;
         Self {
@@ -85,6 +85,10 @@ impl Program {
             messages: vec![],
             random: SplitMix(seed),
         }
+    }
+
+    pub fn downloaded_bytes(&self) -> usize {
+        self.transfer.as_ref().map_or(0, |transfer| transfer.delivered * transfer.download.bytes)
     }
 
     /// Returns when an end's next frame or answer is due.

@@ -13,7 +13,7 @@ use crate::{
     random::SplitMix,
     world::{Application, End, PORT, TIMER_NS, Timing, World, ns, rng},
 };
-use arctic_core::model::{Mono, UplinkRole};
+use arctic_core::model::{Mono, TrafficClass, UplinkRole};
 use arctic_transport::{
     multiplexer::{Multiplexer, Progress},
     packet::frame::StreamId,
@@ -53,6 +53,7 @@ pub enum Kind {
 pub struct Stream {
     pub kind: Kind,
     pub opener: usize,
+    pub class: TrafficClass,
     pub id: Option<StreamId>,
     written: [usize; 2],
     pub read: [usize; 2],
@@ -109,6 +110,9 @@ impl Stream {
             if side == SITE {
                 (self.pause, self.read_at) = (self.pause.max(now - self.read_at), now);
             }
+        }
+        if self.written[side] == 0 {
+            session.streams.set_class(id, self.class);
         }
         while let left @ 1.. = self.size(side).saturating_sub(self.written[side]) {
             let rest = &CONTENT[self.written[side] % CONTENT.len()..];

@@ -4,6 +4,7 @@ mod datagrams;
 mod flows;
 mod offices;
 mod programs;
+mod shared_lines;
 mod transfers;
 mod uplinks;
 

@@ -7,7 +7,7 @@ mod witness;
 
 pub use attacker::Attacker;
 pub use network::Rival;
-pub use timing::{TIMER_NS, Timing, mono, ns};
+pub use timing::{Queue, TIMER_NS, Timing, mono, ns};
 
 use crate::line::Line;
 use arctic_core::model::{HostUplinks, Mono, Path, PeerId, Rng, SigningKey, Uplink, UplinkRole};
@@ -21,7 +21,6 @@ use std::{
     sync::{Arc, OnceLock},
     time::Duration,
 };
-use timing::Queue;
 use witness::Witness;
 
 pub const PORT: u16 = 51840;
@@ -49,6 +48,7 @@ pub trait Application {
 
 struct Process {
     number: usize,
+    identity: Arc<Identity>,
     responder: Responder,
     peers: BTreeMap<usize, Box<Peer>>,
 }
@@ -122,6 +122,10 @@ fn new_peer(now: Mono, identity: Arc<Identity>, process: usize, other: usize, rn
 }
 
 impl Host {
+    pub fn identity(&self) -> &Identity {
+        &self.processes.last().expect("the host runs").identity
+    }
+
     /// Returns what all processes have for each other host.
     pub fn peers(&mut self) -> impl Iterator<Item = (&usize, &mut Box<Peer>)> {
         self.processes.iter_mut().flat_map(|process| &mut process.peers)
@@ -171,7 +175,7 @@ impl<A: Application> World<A> {
             peer.retire();
             peer.leave();
         }
-        earlier.push(Process { number, responder: Responder::new(identity, self.rng.fork()), peers });
+        earlier.push(Process { number, responder: Responder::new(identity.clone(), self.rng.fork()), identity, peers });
         if !is_reload {
             self.close_sockets(host);
         }
@@ -292,7 +296,7 @@ impl<A: Application> World<A> {
 
     /// Hands a datagram to the newest process that accepts it.
     pub fn receive(&mut self, host: usize, path: Path, datagram: &[u8]) {
-        for Process { number, responder, peers } in self.hosts[host].processes.iter_mut().rev() {
+        for Process { number, responder, peers, .. } in self.hosts[host].processes.iter_mut().rev() {
             let (other, handled) = match addressee(datagram) {
                 Some(Addressee::Responder) => {
                     let Ok(initiation) = responder.read(self.now, path, datagram) else { return };

@@ -8,6 +8,7 @@ use crate::{
     bbr::Bbr,
     cubic::Cubic,
     line::{Condition, Line},
+    neighbour::Neighbour,
 };
 use arctic_core::model::{LocalPort, Mono, Path};
 use arctic_transport::session::Transmit;
@@ -23,6 +24,8 @@ const PORTAL_DELAY: Duration = Duration::from_millis(20);
 pub enum Rival {
     Cubic(Cubic),
     Bbr(Box<Bbr>),
+    /// This one names its own line and direction.
+    Neighbour(Box<Neighbour>),
 }
 
 /// A datagram that has left its sender's line for the host of `task`.
@@ -63,11 +66,17 @@ impl<A: Application> World<A> {
         self.network.rivals.push((0, host, rival));
     }
 
+    /// Ends all rivals, and returns them in the order of their start.
+    pub fn take_rivals(&mut self) -> Vec<Rival> {
+        self.network.rivals.drain(..).map(|(.., rival)| rival).collect()
+    }
+
     /// Returns the bytes that each rival has delivered.
     pub fn rival_bytes(&self) -> impl Iterator<Item = f64> {
         self.network.rivals.iter().map(|(.., rival)| match rival {
             Rival::Cubic(cubic) => cubic.delivered_bytes as f64,
             Rival::Bbr(bbr) => bbr.delivered_bytes() as f64,
+            Rival::Neighbour(neighbour) => neighbour.delivered_bytes as f64,
         })
     }
 
@@ -91,6 +100,10 @@ impl<A: Application> World<A> {
                 // With exact timing, the flow would take each place in a full queue the moment that it becomes free.
                 Rival::Cubic(cubic) => cubic.run(now, path).next_multiple_of(BATCH_NS),
                 Rival::Bbr(bbr) => bbr.run(now, path),
+                Rival::Neighbour(neighbour) => {
+                    let due = neighbour.run(now, &mut self.hosts[*host].lines[neighbour.line]);
+                    due.checked_next_multiple_of(BATCH_NS).unwrap_or(due)
+                }
             };
         }
     }

@@ -79,7 +79,7 @@ impl Timing {
 }
 
 /// Items in the order of their times. Most are added in that order, which makes this quicker than a heap.
-pub(super) struct Queue<T>(VecDeque<(u64, T)>);
+pub struct Queue<T>(VecDeque<(u64, T)>);
 
 impl<T> Default for Queue<T> {
     fn default() -> Self {

@@ -8,6 +8,7 @@
 //! | [`datagrams`] | Queues, repairs and reorders the IP packets of all other traffic. |
 //! | [`packet`] | The frames of a packet, loss detection, parity and MTU discovery. |
 //! | [`congestion`] | Decides how fast a path sends. |
+//! | [`other_traffic`] | Finds the traffic of other people in an uplink's counters. |
 //! | [`iptun`] | Decides which IP packets may pass, and translates their addresses. |
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
@@ -23,6 +24,7 @@ mod field;
 pub mod iptun;
 pub mod multiplexer;
 pub mod noise;
+pub mod other_traffic;
 pub mod packet;
 pub mod processor;
 pub mod recent;

@@ -63,8 +63,8 @@ pub use key::{KeyError, PublicKey, SIGNATURE_BYTES, Signature, SigningKey, X2551
 pub use name::{NAME_MAX_CHARS, NameError, check_peer_name, check_service_name, name_key, same_name};
 pub use options::{OptionsByService, RouteKind, ServiceRecord};
 pub use path::{
-    Congestion, CongestionMode, Degradation, HostUplinks, InterfaceId, LocalPort, Path, PathChange, PathHealth,
-    PathReport, SessionReport,
+    Congestion, CongestionMode, Degradation, GivingWay, HostUplinks, InterfaceId, LocalPort, Path, PathChange,
+    PathHealth, PathReport, SessionReport,
 };
 pub use peer::{ApiAccess, DataPorts, PeerSettings, PeerStatus, SiteSettings};
 pub use policy::{

@@ -101,6 +101,7 @@ json_words! {
         Call, "call";
         Crowd, "crowd";
         Competing, "competing";
+        Background, "background";
     }
 }
 
@@ -112,8 +113,18 @@ impl CongestionMode {
             Self::Bounded => "the bottleneck's queue keeps overflowing",
             Self::Call => "a call needs a short queue",
             Self::Crowd => "several peers share a full link",
+            Self::Background => "the class background leaves the queue to other traffic",
             Self::Competing => "a short queue would leave the link unused, or to traffic that does not yield",
         }
+    }
+}
+
+json_words! {
+    /// The direction in which a session leaves part of a line to traffic that does not pass through it.
+    pub enum GivingWay {
+        Sending, "sending";
+        Receiving, "receiving";
+        Both, "both";
     }
 }
 
@@ -167,6 +178,7 @@ pub struct SessionReport {
     pub uplink_bytes: BTreeMap<InterfaceId, u64>,
     /// The congestion control of the preferred path.
     pub congestion: Option<Congestion>,
+    pub giving_way: Option<GivingWay>,
     /// How the session treats each recent flow of the IP tunnel. It is costly to list, so only reports for the agent have it.
     pub treatments: BTreeMap<ExchangeId, Treatment>,
 }

@@ -14,11 +14,13 @@
 //! | `probing` | Decides how often and how hard the control loop probes for more bandwidth. |
 //! | `resume` | Starts at a rate that a packet train or an earlier session suggests. |
 //! | `one_way` | Measures the queue in the sender's direction from the receiver's timestamps. |
-//! | `low_delay` | The control loop that replaces `bbr` beside a call, or beside other peers' transfers. |
+//! | `low_delay` | The control loop that replaces `bbr` beside a call or other peers' transfers, and for the class `background`. |
 //! | `mode` | Chooses between the two loops. |
+//! | `ceiling` | Caps the rate of either loop while other people need the line. |
 //! | `pacer` | Spreads packets over time. |
 
 mod bbr;
+mod ceiling;
 mod low_delay;
 mod max_bw;
 mod mode;
@@ -39,9 +41,10 @@ use crate::packet::{
     MTU_BYTES,
     frame::{CrossTraffic, Feedback},
 };
-use arctic_core::model::{Congestion, Mono};
+use arctic_core::model::{Congestion, Mono, TrafficClass};
 use bbr::Bbr;
 pub(crate) use bbr::TIMER;
+use ceiling::{Ceiling, Observation};
 use mode::Mode;
 use pacer::Pacer;
 use random_loss::Tally;
@@ -51,6 +54,8 @@ use std::time::Duration;
 
 const PACKET_BYTES: f64 = MTU_BYTES as f64;
 const INITIAL_WINDOW: f64 = 32.0 * PACKET_BYTES;
+/// Nobody fills a queue whose packets arrive in less than this share of the time in which they were sent.
+const DRAINING_STRETCH: f64 = 0.8;
 
 /// A packet in flight, and the state of the sender when it was sent.
 #[derive(Debug, Clone, Copy)]
@@ -71,6 +76,9 @@ pub(crate) struct SentPacket {
     is_below_rate: bool,
     /// Whether the sender had emptied the queue in order to measure the RTT with this packet.
     probes_rtt: bool,
+    /// The other traffic on this host's uplink in kB/s, and whether the sender was slower than BBR in order to give way.
+    other_kbytes: u32,
+    is_held_back: bool,
 }
 
 /// The packets that one ACK frame newly acknowledged.
@@ -96,6 +104,14 @@ pub(crate) struct CongestionController {
     sampler: RateSampler,
     bbr: Bbr,
     mode: Mode,
+    ceiling: Ceiling,
+    /// Whether the ceiling is in force, and the bytes per second below which it would harm videos and games.
+    gives_way: bool,
+    pub live_rate: f64,
+    /// This path's part of the other traffic in kB/s, on this host's uplink and on the peer's.
+    other_kbytes: [u32; 2],
+    /// Whether the ceiling or the class `background` keeps the sender slower than BBR would.
+    is_held_back: bool,
     paced_bytes: u64,
     exempt_in_flight: u64,
     pacer: Pacer,
@@ -114,6 +130,11 @@ impl CongestionController {
             sampler: RateSampler::new(now),
             bbr: Bbr::new(now, rtt, saved),
             mode: Mode::default(),
+            ceiling: Ceiling::new(),
+            gives_way: false,
+            live_rate: 0.0,
+            other_kbytes: [0; 2],
+            is_held_back: false,
             paced_bytes: 0,
             exempt_in_flight: 0,
             pacer: Pacer::new(now),
@@ -129,6 +150,7 @@ impl CongestionController {
     /// Forgets the path's rate, because the peer has moved to another path (RFC 9000 §9.4).
     pub fn on_new_path(&mut self, now: Mono) {
         self.bbr = Bbr::new(now, self.rtt.smoothed(), None);
+        self.ceiling = Ceiling::new();
         self.update_pacer();
     }
 
@@ -248,6 +270,8 @@ impl CongestionController {
             paced_bytes,
             is_below_rate,
             probes_rtt,
+            other_kbytes: self.other_kbytes[0],
+            is_held_back: self.is_held_back,
         }
     }
 
@@ -264,11 +288,26 @@ impl CongestionController {
         self.bbr.on_download();
     }
 
+    /// Records the class of data that the path carries.
+    pub fn on_class(&mut self, class: TrafficClass, bytes: usize) {
+        self.ceiling.background.on_sent(class, bytes);
+    }
+
+    /// Returns whether the path leaves part of its line to traffic that does not pass through the sessions.
+    pub fn gives_way(&self) -> bool {
+        self.gives_way
+    }
+
+    fn count(&mut self, packet: &SentPacket, tally: Tally) {
+        self.bbr.count(packet, tally);
+        self.ceiling.count(tally);
+    }
+
     pub fn on_lost(&mut self, packet: &SentPacket) {
         self.leave_flight(packet);
         if !packet.is_mtu_probe {
             self.mode.loss.on_lost(1);
-            self.bbr.count(packet, Tally { packets: 1.0, lost: 1.0 });
+            self.count(packet, Tally { packets: 1.0, lost: 1.0 });
         }
     }
 
@@ -276,10 +315,10 @@ impl CongestionController {
     pub fn on_acked(&mut self, now: Mono, packet: &SentPacket, was_lost: bool) {
         if !was_lost {
             self.leave_flight(packet);
-            self.bbr.count(packet, Tally { packets: 1.0, lost: 0.0 });
+            self.count(packet, Tally { packets: 1.0, lost: 0.0 });
         } else if !packet.is_mtu_probe {
             self.mode.loss.on_late();
-            self.bbr.count(packet, Tally { packets: 0.0, lost: -1.0 });
+            self.count(packet, Tally { packets: 0.0, lost: -1.0 });
         }
         if packet.is_aside {
             return self.acked_aside += packet.bytes;
@@ -292,8 +331,11 @@ impl CongestionController {
         }
     }
 
-    /// Records the feedback of the next ACK frame. `own` is the cross traffic on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: CrossTraffic) {
+    /// Records the feedback of the next ACK frame. `own` and `other_kbytes` are the traffic on this host's uplink.
+    pub fn on_feedback(&mut self, now: Mono, feedback: Feedback, own: CrossTraffic, other_kbytes: u32) {
+        // Each peer that has a transfer makes room for its part of the other traffic.
+        let part = |kbytes: u32, uplink: CrossTraffic| kbytes / u32::from(uplink.peers.max(1));
+        self.other_kbytes = [part(other_kbytes, own), part(feedback.other_kbytes, feedback.cross_traffic)];
         self.mode.on_feedback(now, feedback, own);
     }
 
@@ -325,15 +367,19 @@ impl CongestionController {
     /// Updates the estimates after all packets of an ACK frame have been recorded. The peer held the frame back for
     /// `delay`. It rebuilt `rebuilt` of the `packets` from parity, so the path lost those and did not deliver them.
     pub fn on_ack_frame(&mut self, now: Mono, delay: Duration, packets: u64, rebuilt: u64) {
-        let Some((newest, bytes)) = self.newly_acked.take() else { return };
+        let Some((mut newest, bytes)) = self.newly_acked.take() else { return };
         let rebuilt = rebuilt.min(packets);
-        self.bbr.count(&newest, Tally { packets: 0.0, lost: rebuilt as f64 });
+        self.count(&newest, Tally { packets: 0.0, lost: rebuilt as f64 });
         self.mode.loss.on_lost(rebuilt);
         self.mode.loss.on_ack_frame(packets - rebuilt);
         let delivered = bytes - bytes * rebuilt / packets;
         let min_rtt = self.rtt.min();
         let sample = self.sampler.on_acked(now, &newest, delivered, min_rtt);
         let arrived = Mono::from_duration(now.since_start().saturating_sub(delay));
+
+        self.review_ceiling(now, &newest, delivered);
+        // BBR keeps its estimate while the sender gives way, so that it can return to the full rate at once.
+        newest.delivery.is_app_limited |= newest.is_held_back;
         self.bbr.on_ack_frame(&Ack {
             now,
             arrived,
@@ -344,12 +390,35 @@ impl CongestionController {
             sample,
             in_flight: self.in_flight,
         });
-        self.mode.on_ack_frame(now, &mut self.bbr);
+        self.mode.on_ack_frame(now, &mut self.bbr, &self.ceiling);
         self.update_pacer();
     }
 
+    fn review_ceiling(&mut self, now: Mono, newest: &SentPacket, delivered_bytes: u64) {
+        let reading = self.mode.one_way.reading();
+        let packet_time = PACKET_BYTES / self.bbr.max_bw().max(1.0);
+        let seen = Observation {
+            sent_at: newest.at,
+            delivered_bytes,
+            others: [newest.other_kbytes, self.other_kbytes[1]].map(|kbytes| 1e3 * f64::from(kbytes)),
+            queue: if reading.stretch < DRAINING_STRETCH { 0.0 } else { reading.queue - packet_time },
+            tolerance: self.mode.one_way.present_tolerance(),
+            // A download inside UDP has its own window, so it looks application-limited even while it fills the path.
+            is_backlogged: !newest.delivery.is_app_limited || self.bbr.has_download(),
+        };
+        self.ceiling.on_ack_frame(now, &seen, self.bbr.max_bw());
+    }
+
     fn update_pacer(&mut self) {
-        let limits = self.mode.limits().unwrap_or_else(|| self.bbr.limits());
+        let mut limits = self.mode.limits().unwrap_or_else(|| self.bbr.limits());
+        let ceiling = self.ceiling.get().map(|rate| rate.max(self.live_rate));
+        self.gives_way = ceiling.is_some();
+        self.is_held_back = self.ceiling.background.is_active();
+        if let Some(rate) = ceiling.filter(|rate| *rate < limits.rate) {
+            self.is_held_back = true;
+            limits.burst *= rate / limits.rate;
+            limits.rate = rate;
+        }
         self.pacer.set_limits(limits, self.in_window());
     }
 }

@@ -3,6 +3,7 @@
 use super::{
     SentPacket,
     bbr::Bbr,
+    ceiling::Ceiling,
     low_delay::{LossSignal, LowDelay},
     one_way::{OneWay, Reading},
     pacer::Limits,
@@ -31,6 +32,7 @@ pub(super) struct Mode {
     pub finds_crowd: bool,
     pub arrived_us: Option<u32>,
     has_reading: bool,
+    has_ceiling: bool,
     /// The clock of the host with the most peers. By it, all peers leave BBR at the same moment. Otherwise each would find
     /// the link contested by those that still use BBR, and return to it.
     shared_clock_us: u32,
@@ -74,7 +76,8 @@ impl Mode {
     pub fn report(&self, bbr: &Bbr) -> CongestionMode {
         match self.regime {
             Regime::LowDelay(_) if self.cross_traffic.has_call => CongestionMode::Call,
-            Regime::LowDelay(_) => CongestionMode::Crowd,
+            Regime::LowDelay(_) if self.cross_traffic.is_crowded => CongestionMode::Crowd,
+            Regime::LowDelay(_) => CongestionMode::Background,
             Regime::Contested | Regime::Underused => CongestionMode::Competing,
             Regime::Bbr if bbr.is_bounded() => CongestionMode::Bounded,
             Regime::Bbr if bbr.known_rate().is_none() => CongestionMode::Startup,
@@ -83,7 +86,7 @@ impl Mode {
     }
 
     /// Records the feedback of the next ACK frame. `own` is the cross traffic on this host's uplink.
-    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, cross_traffic }: Feedback, own: CrossTraffic) {
+    pub fn on_feedback(&mut self, now: Mono, Feedback { arrived_us, cross_traffic, .. }: Feedback, own: CrossTraffic) {
         let own_clock = now.since_start().as_micros() as u32;
         let (busier, clock) =
             if cross_traffic.peers >= own.peers { (cross_traffic, arrived_us) } else { (own, own_clock) };
@@ -100,15 +103,16 @@ impl Mode {
         self.has_reading = self.arrived_us.is_some_and(|at| self.one_way.on_arrival(now, packet, at));
     }
 
-    pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr) {
+    pub fn on_ack_frame(&mut self, now: Mono, bbr: &mut Bbr, ceiling: &Ceiling) {
+        let is_background = ceiling.background.is_active();
         let (cross_traffic, reading) = (self.cross_traffic, self.one_way.reading());
-        if cross_traffic.has_call && matches!(self.regime, Regime::Underused) {
+        if is_background || (cross_traffic.has_call && matches!(self.regime, Regime::Underused)) {
             self.competes_until = None;
         }
         if !self.keeps_queue_short() && self.competes_until.is_none_or(|until| now >= until) {
             self.regime = Regime::Bbr;
         }
-        if !cross_traffic.has_call && !cross_traffic.is_crowded {
+        if !cross_traffic.has_call && !cross_traffic.is_crowded && !is_background {
             let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
             self.finds_crowd = self.has_reading && cross_traffic.peers > 1 && !reading.is_app_limited && is_overloaded;
             self.leave_low_delay();
@@ -127,7 +131,30 @@ impl Mode {
                 .loss
                 .skip(reading.paced_rate == 0.0 && reading.standing_for == 0.0 && cross_traffic.peers == 0);
         };
-        low_delay.on_reading(now, cross_traffic, &mut self.one_way, &mut self.loss);
+
+        // Below a ceiling, the class `background` has made room already. Further cuts would not shorten the others' queue, and the
+        // loop would then take that for a longer route.
+        let follows_ceiling = is_background && !cross_traffic.has_call;
+        let had_ceiling = std::mem::replace(&mut self.has_ceiling, ceiling.get().is_some());
+        match ceiling.get() {
+            Some(rate) if follows_ceiling => {
+                low_delay.set_rate(rate);
+                self.loss.skip(false);
+                if ceiling.shows_longer_route() {
+                    self.one_way.rebase();
+                }
+            }
+            None if follows_ceiling && had_ceiling => low_delay.set_rate(ceiling.background.resumed_rate()),
+            most => {
+                low_delay.on_reading(now, cross_traffic, &mut self.one_way, &mut self.loss);
+                low_delay.limit_rate(most.unwrap_or(f64::MAX));
+            }
+        }
+        // The class `background` never competes.
+        if is_background {
+            return;
+        }
+
         let was_contested = self.competes_until.is_some_and(|until| now < until + RECURS_WITHIN);
         let is_contested = low_delay.is_contested(cross_traffic, was_contested);
         if is_contested || low_delay.wastes_link(cross_traffic) {

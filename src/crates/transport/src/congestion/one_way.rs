@@ -120,6 +120,12 @@ impl OneWay {
         Duration::try_from_secs_f64((self.latest?.1 - self.base).max(0.0)).ok()
     }
 
+    /// Returns the queueing delay that the present noise explains. Unlike a reading's tolerance, it ignores the noise of the idle
+    /// path, which other people's traffic may have caused.
+    pub fn present_tolerance(&self) -> f64 {
+        TOLERANCE + TOLERANCE_NOISES * self.noise.value
+    }
+
     pub fn reading(&self) -> Reading {
         Reading { rtt: self.rtt.value, rtt_deviation: self.rtt_deviation.value, ..self.reading }
     }

@@ -23,6 +23,12 @@ impl Rate {
         self.bytes > LIGHT_RATE as f64 * SETTLING.as_secs_f64()
     }
 
+    /// Returns the rate that a path needs for these flows to stay live.
+    pub fn needed(&self, now: Mono) -> f64 {
+        let is_recent = self.at.is_some_and(|at| now - at < SETTLING);
+        if is_recent { self.bytes / self.seconds.max(SETTLING.as_secs_f64() / 4.0) / SHARE_MAX } else { 0.0 }
+    }
+
     fn add(&mut self, now: Mono, bytes: usize) -> f64 {
         let (passed, span) =
             (self.at.replace(now).map_or(0.0, |before| (now - before).as_secs_f64()), SETTLING.as_secs_f64());

@@ -212,11 +212,13 @@ impl Multiplexer {
             flow.review_rate(now, packet.len(), capacity, &mut space.datagram_queue.live_rate);
             // Limit a download from its start if it shares a queue with live media or a call, as slow start would overflow it.
             let shares_queue = space.datagram_queue.live_rate.is_heavy() || space.congestion.cross_traffic().has_call;
-            if flow.kind.is_elastic() && !flow.allowance.is_left(now) && shares_queue {
+            let must_wait = flow.kind.is_elastic() && (shares_queue || space.congestion.gives_way());
+            if (must_wait || class == TrafficClass::Background) && !flow.allowance.is_left(now) {
                 space.datagram_queue.load.limit(now);
             }
             space.datagram_queue.list(path, key, flow);
             space.presence.has_call |= has_call;
+            space.congestion.on_class(class, packet.len());
         }
         Ok(())
     }

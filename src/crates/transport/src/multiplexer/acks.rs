@@ -3,7 +3,7 @@
 
 use crate::packet::{
     ACK_DELAY,
-    frame::{ACK_RANGES_MAX, Ack, AckRanges, CrossTraffic, Feedback},
+    frame::{ACK_RANGES_MAX, Ack, AckRanges, Feedback},
     ranges::RangeSet,
 };
 use arctic_core::model::Mono;
@@ -99,13 +99,9 @@ impl Acks {
     }
 
     /// Returns an ACK frame if any packet is unacknowledged, and resets the ACK timer. The second value is the packet number for
-    /// a LATEST frame, if one is needed. `recovered` counts the packets rebuilt from parity so far.
-    pub fn poll(
-        &mut self,
-        now: Mono,
-        recovered: u64,
-        cross_traffic: Option<CrossTraffic>,
-    ) -> Option<(Ack, Option<u64>)> {
+    /// a LATEST frame, if one is needed. `recovered` counts the packets rebuilt from parity so far. `feedback` gets its
+    /// arrival time here.
+    pub fn poll(&mut self, now: Mono, recovered: u64, feedback: Option<Feedback>) -> Option<(Ack, Option<u64>)> {
         let (timed, arrived) = self.latest.or(self.largest).filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
@@ -124,8 +120,8 @@ impl Acks {
         self.unacked = 0;
         self.due = None;
         self.sent_at = now;
-        let feedback = cross_traffic
-            .map(|cross_traffic| Feedback { arrived_us: arrived.since_start().as_micros() as u32, cross_traffic });
+        let feedback =
+            feedback.map(|feedback| Feedback { arrived_us: arrived.since_start().as_micros() as u32, ..feedback });
         let ack =
             Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback };
         Some((ack, Some(timed).filter(|timed| Some(*timed) != self.largest())))

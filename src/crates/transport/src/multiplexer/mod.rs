@@ -4,6 +4,7 @@
 
 mod acks;
 pub(crate) mod fair_queue;
+mod giving_way;
 mod outgoing;
 mod paths;
 mod scheduler;
@@ -78,6 +79,8 @@ pub struct Multiplexer {
     pub(crate) spaces: Spaces,
     pub(crate) datagrams: Datagrams,
     pub(crate) sends_parity: bool,
+    /// Whether the peer understands the frames ACK_WITH_OTHER_TRAFFIC and GIVING_WAY.
+    pub shares_lines: bool,
     pub(crate) scheduler: Scheduler,
     sharing: sharing::Sharing,
     /// The packets that the last ACK showed to be delivered or lost. The report is kept only to reuse its allocations.
@@ -119,6 +122,7 @@ impl Multiplexer {
             spaces: Spaces::default(),
             datagrams: Datagrams::default(),
             sends_parity: true,
+            shares_lines: false,
             scheduler: Scheduler::default(),
             sharing: sharing::Sharing::default(),
             report: AckReport::default(),
@@ -295,6 +299,7 @@ impl Multiplexer {
             Frame::Ack(ack) => self.on_ack(now, path, ack, latest),
             Frame::ConnectionClose => self.abort(),
             Frame::Crowded => self.spaces[path].presence.is_crowded[uplink_load::Direction::In as usize] = true,
+            Frame::GivingWay => self.spaces[path].on_giving_way(now),
             Frame::Copy { path, number, frames } => self.receive_copy(now, PathId(*path), *number, frames),
             Frame::Uplinks(content) => self.uplinks.received = Some(content.to_vec()),
             Frame::Received { stream, offset } => self.streams.on_received(*stream, *offset),
@@ -321,7 +326,12 @@ impl Multiplexer {
         let space = &mut self.spaces[path];
         space.stall_ping_at = None;
         if let Some(feedback) = ack.feedback {
-            space.congestion.on_feedback(now, feedback, space.presence.outbound);
+            space.congestion.on_feedback(
+                now,
+                feedback,
+                space.presence.outbound,
+                space.presence.other_kbytes[uplink_load::Direction::Out as usize],
+            );
         }
         space.sent_packets.on_ack(now, &ack.ranges, timing, recovered, &mut space.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.

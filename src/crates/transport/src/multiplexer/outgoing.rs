@@ -213,10 +213,13 @@ impl Multiplexer {
 
     pub(crate) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
-        let cross_traffic = self.streams.ids.is_two_way().then_some(space.presence.inbound);
-        if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, cross_traffic) {
+        let feedback = self.streams.ids.is_two_way().then(|| space.presence.feedback(self.shares_lines));
+        if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, feedback) {
             Frame::Ack(ack).encode(out);
             latest.into_iter().for_each(|number| Frame::Latest(number).encode(out));
+        }
+        if self.shares_lines && space.poll_giving_way(now) {
+            Frame::GivingWay.encode(out);
         }
     }
 
@@ -293,6 +296,7 @@ impl Multiplexer {
             let held_from = if stream.sending.has_lost(self.spaces[path].lead_for(stream)) { held_from } else { 0 };
             if let Some(range) = stream.sending.poll_frame(id, held_from, room - out.len(), out) {
                 frames.push(SentFrame::Stream(range));
+                self.spaces[path].congestion.on_class(stream.class, range.length as usize);
                 self.spaces[path].presence.has_call |= stream.class == TrafficClass::Realtime;
                 if self.streams.ids.is_two_way() && range.offset >= sent {
                     self.last_data = Some(now);

@@ -4,6 +4,7 @@
 use super::{
     Duty, PathId,
     acks::Acks,
+    giving_way::Notices,
     outgoing::{Copies, Urgency},
     single_path::Challenges,
     uplink_load::Presence,
@@ -37,6 +38,7 @@ pub(crate) struct Space {
     pub presence: Presence,
     /// Whether the peer must be told that the queue is overloaded.
     pub crowded_due: bool,
+    pub notices: Notices,
     /// Whether the path shares a congested bottleneck with a faster one.
     pub yields: bool,
     /// When the path's RTT last showed a queue, and when it last showed none.
@@ -103,6 +105,7 @@ impl Space {
             duty: Duty::default(),
             datagram_queue: DatagramQueue::default(),
             crowded_due: false,
+            notices: Notices::default(),
             presence: Presence::default(),
             yields: false,
             queued_at: now,

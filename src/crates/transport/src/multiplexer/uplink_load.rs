@@ -2,12 +2,15 @@
 //! adds what it has carried in the last one, and reads the sums that are complete.
 
 use super::{Multiplexer, PathId, space::Spaces};
-use crate::packet::frame::CrossTraffic;
+use crate::{
+    other_traffic::OtherTraffic,
+    packet::frame::{CrossTraffic, Feedback},
+};
 use arctic_core::model::Mono;
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering::Relaxed},
+        atomic::{AtomicU32, AtomicU64, Ordering::Relaxed},
     },
     time::Duration,
 };
@@ -17,6 +20,8 @@ pub(crate) const PERIOD: Duration = Duration::from_millis(500);
 const CALL_PERIODS: u64 = 10;
 /// An uplink counts as crowded (overloaded by several peers) until this many periods after it last had several transfers.
 const CROWDED_PERIODS: u64 = 4;
+/// A reading of the other traffic counts for this many periods, unless a newer one replaces it.
+const OTHER_PERIODS: u64 = 5;
 /// A peer has a transfer only if its streams carry at least this much in a period.
 const TRANSFER_MIN_BYTES: u64 = 4000;
 /// To count as having a transfer, a peer must also carry the mean of such peers divided by this number. Light traffic beside
@@ -45,6 +50,9 @@ pub struct UplinkLoad {
     crowded_until: [AtomicU64; 2],
     /// For each direction, the sums of the latest even and odd period.
     sums: [[AtomicU64; 2]; 2],
+    /// For each direction, the traffic in kB/s that belongs to no session.
+    other_kbytes: [AtomicU32; 2],
+    other_until: AtomicU64,
 }
 
 impl UplinkLoad {
@@ -54,6 +62,15 @@ impl UplinkLoad {
 
     pub(crate) fn add_call(&self, now: Mono) {
         self.call_until.fetch_max(period_of(now) + CALL_PERIODS, Relaxed);
+    }
+
+    pub(crate) fn set_other_traffic(&self, now: Mono, OtherTraffic(rates): OtherTraffic) {
+        self.other_kbytes.iter().zip(rates).for_each(|(kbytes, rate)| kbytes.store((rate / 1e3) as u32, Relaxed));
+        self.other_until.store(period_of(now) + OTHER_PERIODS, Relaxed);
+    }
+
+    fn other_kbytes(&self, direction: Direction, period: u64) -> u32 {
+        if period < self.other_until.load(Relaxed) { self.other_kbytes[direction as usize].load(Relaxed) } else { 0 }
     }
 
     fn add(&self, direction: Direction, period: u64, peers: u64, bytes: u64) {
@@ -99,7 +116,8 @@ pub(crate) struct Presence {
     pub has_call: bool,
     pub is_crowded: [bool; 2],
     pub outbound: CrossTraffic,
-    pub inbound: CrossTraffic,
+    inbound: CrossTraffic,
+    pub other_kbytes: [u32; 2],
 }
 
 impl Presence {
@@ -131,6 +149,13 @@ impl Presence {
             }
             cross_traffic
         });
+        self.other_kbytes = DIRECTIONS.map(|direction| self.uplink.other_kbytes(direction, self.period));
+    }
+
+    /// Returns what an ACK frame says about the uplink.
+    pub fn feedback(&self, reports_others: bool) -> Feedback {
+        let other_kbytes = if reports_others { self.other_kbytes[Direction::In as usize] } else { 0 };
+        Feedback { cross_traffic: self.inbound, other_kbytes, ..Feedback::default() }
     }
 
     pub fn count(&mut self, direction: Direction, bytes: usize) {

@@ -39,11 +39,13 @@ pub(crate) struct Ack {
 }
 
 /// What the receiver knows about the path and about its own uplink.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Feedback {
     /// When the highest packet arrived, in microseconds on the receiver's clock. The number wraps around.
     pub arrived_us: u32,
     pub cross_traffic: CrossTraffic,
+    /// The traffic in kB/s that arrives on the uplink but belongs to no session. It must be zero for a peer of version 0.5.0.
+    pub other_kbytes: u32,
 }
 
 /// The other traffic in one direction of an uplink.
@@ -126,6 +128,8 @@ pub(crate) enum Frame<'a> {
     Latest(u64),
     /// Tells the receiver that the sender sees an overloaded queue on an uplink that several peers are using.
     Crowded,
+    /// Tells the receiver that the sender leaves part of the line to other traffic. It serves only to inform the operator.
+    GivingWay,
     /// All of the stream's bytes below `offset` have arrived, on whichever path.
     Received {
         stream: StreamId,
@@ -162,6 +166,8 @@ const CROWDED: u8 = 20;
 const PIECE: u8 = 21;
 const LATEST: u8 = 22;
 const BRIEF_PIECE: u8 = 23;
+const ACK_WITH_OTHER_TRAFFIC: u8 = 24;
+const GIVING_WAY: u8 = 25;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -181,7 +187,12 @@ impl Frame<'_> {
     pub fn is_ack_eliciting(&self) -> bool {
         !matches!(
             self,
-            Frame::Ack(_) | Frame::ConnectionClose | Frame::Received { .. } | Frame::Crowded | Frame::Latest(_)
+            Frame::Ack(_)
+                | Frame::ConnectionClose
+                | Frame::Received { .. }
+                | Frame::Crowded
+                | Frame::GivingWay
+                | Frame::Latest(_)
         )
     }
 
@@ -206,6 +217,7 @@ impl Frame<'_> {
                 put_all(out, if *is_brief { BRIEF_PIECE } else { PIECE }, &[*sequence, *number, length]);
                 out.extend_from_slice(data);
             }
+            Frame::GivingWay => out.push(GIVING_WAY),
             Frame::Crowded => out.push(CROWDED),
             Frame::Copy { path, number, frames } => {
                 put_all(out, COPY, &[*number]);
@@ -230,7 +242,11 @@ impl Frame<'_> {
             Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
             Frame::Ack(ack) => {
                 let Some(&(low, high)) = ack.ranges.first() else { return };
-                let kind = if ack.feedback.is_some() { ACK_WITH_FEEDBACK } else { ACK };
+                let kind = match ack.feedback {
+                    None => ACK,
+                    Some(Feedback { other_kbytes: 0, .. }) => ACK_WITH_FEEDBACK,
+                    Some(_) => ACK_WITH_OTHER_TRAFFIC,
+                };
                 put_all(out, kind, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
                 let mut above = low;
                 for (low, high) in &ack.ranges[1..] {
@@ -238,7 +254,7 @@ impl Frame<'_> {
                     put(out, high - low);
                     above = *low;
                 }
-                if let Some(Feedback { arrived_us, cross_traffic }) = ack.feedback {
+                if let Some(Feedback { arrived_us, cross_traffic, other_kbytes }) = ack.feedback {
                     out.extend(arrived_us.to_be_bytes());
                     let flags = [cross_traffic.is_return_crowded, cross_traffic.is_crowded, cross_traffic.has_call];
                     put(
@@ -246,6 +262,9 @@ impl Frame<'_> {
                         flags.into_iter().fold(cross_traffic.peers.into(), |packed, flag| 2 * packed + u64::from(flag)),
                     );
                     put(out, cross_traffic.kbytes.into());
+                    if kind == ACK_WITH_OTHER_TRAFFIC {
+                        put(out, other_kbytes.into());
+                    }
                 }
             }
             Frame::Parity { base, data, count, index, shard } => {
@@ -284,6 +303,7 @@ pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
         frames.push(match kind {
             PING => Frame::Ping,
             CROWDED => Frame::Crowded,
+            GIVING_WAY => Frame::GivingWay,
             PIECE => Frame::Piece(take_piece(input, false)?),
             BRIEF_PIECE => Frame::Piece(take_piece(input, true)?),
             LATEST => Frame::Latest(take(input)?),
@@ -294,9 +314,9 @@ pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
             ACK => Frame::Ack(take_ack(input)?),
-            ACK_WITH_FEEDBACK => {
+            ACK_WITH_FEEDBACK | ACK_WITH_OTHER_TRAFFIC => {
                 let ack = take_ack(input)?;
-                Frame::Ack(Ack { feedback: Some(take_feedback(input)?), ..ack })
+                Frame::Ack(Ack { feedback: Some(take_feedback(input, kind)?), ..ack })
             }
             DATAGRAM => Frame::Datagram(take_counted(input)?),
             FRAGMENT => Frame::Fragment(take_fragment(input)?),
@@ -373,13 +393,17 @@ fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
     Ok(Ack { delay_us, recovered, ranges, feedback: None })
 }
 
-fn take_feedback(input: &mut &[u8]) -> Result<Feedback, FrameError> {
+fn take_feedback(input: &mut &[u8], kind: u8) -> Result<Feedback, FrameError> {
     let arrived_us = u32::from_be_bytes(take_bytes(input, 4)?.try_into().map_err(|_| FrameError::Short)?);
     let packed = take(input)?;
     let peers = u16::try_from(packed / 8).map_err(|_| FrameError::Number)?;
     let kbytes = u32::try_from(take(input)?).map_err(|_| FrameError::Number)?;
     let [has_call, is_crowded, is_return_crowded] = [1, 2, 4].map(|bit| packed & bit != 0);
-    Ok(Feedback { arrived_us, cross_traffic: CrossTraffic { has_call, is_crowded, is_return_crowded, peers, kbytes } })
+    let cross_traffic = CrossTraffic { has_call, is_crowded, is_return_crowded, peers, kbytes };
+
+    let other_kbytes = if kind == ACK_WITH_OTHER_TRAFFIC { take(input)? } else { 0 };
+    let other_kbytes = u32::try_from(other_kbytes).map_err(|_| FrameError::Number)?;
+    Ok(Feedback { arrived_us, cross_traffic, other_kbytes })
 }
 
 fn put_all(out: &mut Vec<u8>, kind: u8, numbers: &[u64]) {
@@ -444,9 +468,11 @@ mod tests {
             let ranges: AckRanges = lows.iter().rev().map(|low| (low * 3, low * 3 + 1)).collect();
             let mut bytes = vec![];
             let frames: Frames<'_> = smallvec![
+                Frame::GivingWay,
                 Frame::Ping,
                 Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
                     arrived_us: offset as u32,
+                    other_kbytes: (stream % 2 * offset) as u32,
                     cross_traffic: CrossTraffic {
                         has_call: stream % 2 == 0,
                         is_crowded: stream % 3 == 0,
@@ -470,7 +496,7 @@ mod tests {
         }
 
         #[test]
-        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..19u8) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..=GIVING_WAY) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

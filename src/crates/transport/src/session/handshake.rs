@@ -13,6 +13,7 @@ use crate::{
     budget::Budget,
     multiplexer::UplinkLoad,
     noise::{self, KEY_BYTES, Keys, StaticKey},
+    other_traffic::OtherTraffic,
     recent::Recent,
 };
 use arctic_core::model::{Mono, Path, Rng, UPLINKS_MAX};
@@ -71,6 +72,8 @@ pub(super) struct Hello {
     pub has_extensions: bool,
     /// Whether the sender understands the frame BRIEF_PIECE, which version 0.5.0 does not.
     pub has_brief_pieces: bool,
+    /// Whether the sender understands the frames ACK_WITH_OTHER_TRAFFIC and GIVING_WAY, which version 0.5.0 does not.
+    pub shares_lines: bool,
 }
 
 impl Hello {
@@ -82,6 +85,7 @@ impl Hello {
             self.receiver.is_some(),
             self.has_extensions,
             self.has_brief_pieces,
+            self.shares_lines,
         ];
         let mut out = vec![flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set))];
         out.extend(self.index.to_be_bytes());
@@ -93,11 +97,21 @@ impl Hello {
 
     fn decode(mut input: &[u8]) -> Option<Self> {
         let ([flags], index) = (take(&mut input)?, u32::from_be_bytes(take(&mut input)?));
-        let [aes, parity, keeps_previous, has_receiver, has_extensions, has_brief_pieces] =
-            [1, 2, 4, 8, 16, 32].map(|bit| flags & bit != 0);
+        let [aes, parity, keeps_previous, has_receiver, has_extensions, has_brief_pieces, shares_lines] =
+            [1, 2, 4, 8, 16, 32, 64].map(|bit| flags & bit != 0);
         let mut tag = || Some(Tag { instance: Instance(take(&mut input)?), random: take(&mut input)? });
         let (sender, receiver) = (tag()?, if has_receiver { Some(tag()?) } else { None });
-        Some(Self { index, sender, receiver, aes, parity, keeps_previous, has_extensions, has_brief_pieces })
+        Some(Self {
+            index,
+            sender,
+            receiver,
+            aes,
+            parity,
+            keeps_previous,
+            has_extensions,
+            has_brief_pieces,
+            shares_lines,
+        })
     }
 }
 
@@ -133,6 +147,11 @@ impl Identity {
     /// Makes the sessions protect the calls of another process, which has returned `bits` from [`Self::uplinks_with_calls`].
     pub fn add_calls(&self, now: Mono, bits: u8) {
         (0..).zip(&self.uplinks).filter(|(slot, _)| bits >> slot & 1 != 0).for_each(|(_, uplink)| uplink.add_call(now));
+    }
+
+    /// Tells the sessions about the other traffic on the uplink in `slot`. `UPLINKS_MAX` stands for an uplink without a name.
+    pub fn set_other_traffic(&self, now: Mono, slot: usize, traffic: OtherTraffic) {
+        self.uplinks[slot].set_other_traffic(now, traffic);
     }
 
     /// Appends an initiation to `out`. Returns `None` if the peer's key is invalid.

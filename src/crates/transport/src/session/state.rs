@@ -144,6 +144,7 @@ impl Session {
         if self.peer.is_none() {
             self.peer = Some(phase.hello);
             self.multiplexer.set_parity(facts.identity.parity && phase.hello.parity);
+            self.multiplexer.shares_lines = phase.hello.shares_lines;
             if phase.hello.has_extensions {
                 self.multiplexer.use_extensions(facts.identity.shows_dscp, phase.hello.has_brief_pieces);
             }

@@ -179,6 +179,17 @@ impl LowDelay {
         }
     }
 
+    /// Replaces the rate, and the cut or the growth that has led to it.
+    pub fn set_rate(&mut self, rate: f64) {
+        self.rate = rate.max(RATE_MIN);
+        self.is_draining = false;
+        self.grown = 0.0;
+    }
+
+    pub fn limit_rate(&mut self, most: f64) {
+        self.rate = self.rate.min(most);
+    }
+
     /// Stops draining once the queue should be empty. Returns true if it has just stopped, so that the caller updates the pacer.
     pub fn ends_drain(&mut self, now: Mono) -> bool {
         now >= self.settled_at && std::mem::take(&mut self.is_draining)

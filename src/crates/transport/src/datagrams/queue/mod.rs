@@ -139,6 +139,7 @@ impl DatagramQueue {
 
 impl Space {
     pub(crate) fn measure_load(&mut self, now: Mono) {
+        self.congestion.live_rate = self.datagram_queue.live_rate.needed(now);
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
         self.datagram_queue.load.on_ack(totals, &self.congestion);

@@ -90,6 +90,7 @@ impl Paths {
             paths: sorted.into_iter().map(describe).collect(),
             uplink_bytes: Default::default(),
             congestion: self.preferred.and_then(|path| multiplexer.congestion(path)),
+            giving_way: multiplexer.giving_way(now),
             treatments: Default::default(),
             silent_for: self.silence(now),
             udp_silent_for: self.silent_since(now, |known| known.id != TCP).map(|since| now - since),

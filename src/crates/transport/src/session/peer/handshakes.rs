@@ -103,6 +103,7 @@ impl Peer {
             keeps_previous,
             has_extensions: true,
             has_brief_pieces: true,
+            shares_lines: true,
         }
     }
 }

@@ -1,0 +1,154 @@
+//! A transfer beside traffic that does not pass through Arctic.
+
+use super::*;
+use crate::{flows::Program, load::Stream, random::SplitMix, shared_line::Site, world::ns};
+use arctic_core::model::GivingWay;
+
+/// Returns a download on a slow line with a short queue, which is quick to simulate.
+fn office() -> SharedLine {
+    let [fibre, ..] = SharedLine::named();
+    SharedLine { line: link((8, 10)).with(|both| both.queue_bytes = Some(20_000)), ..fibre }
+}
+
+fn transferring(office: &SharedLine, lines: usize) -> Site {
+    let mut site = Site::new(office, lines, 1);
+    site.start_transfer();
+    site.run(4);
+    site
+}
+
+fn giving_way(site: &mut Site) -> [Option<GivingWay>; 2] {
+    let now = site.world.now;
+    [SITE, HUB].map(|host| site.world.peer(host, 1 - host).report(now).giving_way)
+}
+
+#[test]
+fn a_download_shares_its_line_while_a_neighbour_needs_it_and_both_ends_say_so() {
+    let mut site = transferring(&office(), 1);
+    site.start_neighbour(0);
+    site.run(3);
+    let shares = site.run(3);
+    assert!(shares.neighbours > 0.4 && shares.arctic > 0.4, "{shares:?}");
+    assert_eq!(giving_way(&mut site), [Some(GivingWay::Receiving), Some(GivingWay::Sending)]);
+
+    site.stop_neighbours();
+    site.run(4);
+    assert!(site.run(2).arctic > 0.85);
+    assert_eq!(giving_way(&mut site), [None; 2]);
+}
+
+#[test]
+fn the_class_background_gives_way_without_counters_but_holds_no_other_class_back() {
+    let mut site = transferring(&office().in_background(), 1);
+    site.start_neighbour(0);
+    site.run(3);
+    let shares = site.run(3);
+    assert!(shares.neighbours > 0.6, "{shares:?}");
+
+    site.world.open(HUB, Stream::endless(SITE, HUB));
+    site.run(1);
+    let shares = site.run(2);
+    assert!(shares.arctic > 0.5, "{shares:?}");
+}
+
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_named_lines_meet_their_goals_in_two_runs_of_three() {
+        let offices = SharedLine::named().into_iter().flat_map(|office| [office.uploading(), office]);
+        for office in offices.flat_map(|office| [office.in_background(), office]) {
+            let mut met = (1..=3).filter(|seed| office.missed_goals(&office.run(*seed)).is_empty());
+            assert!(met.nth(1).is_some(), "{office}");
+        }
+    }
+
+    #[test]
+    fn local_traffic_on_the_interface_costs_a_transfer_next_to_nothing() {
+        let share_beside = |local_traffic: fn(Duration) -> f64| {
+            let mut site = transferring(&office(), 1);
+            site.local_traffic = local_traffic;
+            site.run(30).arctic
+        };
+        let alone = share_beside(|_| 0.0);
+        assert!(share_beside(|_| 10e3) > 0.995 * alone, "a trickle");
+        assert!(share_beside(|_| 50e6) > 0.995 * alone, "a fast copy");
+        assert!(share_beside(|_| 300e3) > 0.97 * alone, "a steady stream");
+        assert!(share_beside(|at| if at.subsec_millis() < 50 { 6e6 } else { 0.0 }) > 0.97 * alone, "pages");
+        assert!(share_beside(|at| SplitMix(at.as_millis() as u64).between(1e4, 1e6)) > 0.95 * alone, "a busy server");
+    }
+
+    #[test]
+    fn a_transfer_that_starts_late_shares_for_as_long_as_the_neighbour_stays() {
+        for (office, least) in [(office(), 0.4), (office().in_background(), 0.6)] {
+            let mut site = Site::new(&office, 1, 1);
+            site.local_traffic = |_| 50e6;
+            site.start_neighbour(0);
+            site.run(3);
+            site.start_transfer();
+            for _ in 0..3 {
+                let shares = site.run(30);
+                assert!(shares.neighbours > least && shares.arctic > 0.1, "{office}: {shares:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_bond_gives_way_only_on_the_line_that_a_neighbour_uses() {
+        for office in [office(), office().uploading()] {
+            let mut site = transferring(&office, 2);
+            site.start_neighbour(1);
+            site.run(3);
+            let shares = site.run(7);
+            assert!(shares.neighbours > 0.3 && shares.arctic > 1.25, "{office}: {shares:?}");
+        }
+    }
+
+    #[test]
+    fn a_download_inside_udp_gives_way() {
+        for controller in [Controller::Cubic, Controller::Bbr] {
+            let download = Download { controller, bytes: 1280, packets_per_ack: 2, supply: None, start: ms(0) };
+            let mix = Mix { download: Some(download), ..Mix::default() };
+            let mut site = Site::new(&office(), 1, 1);
+            site.world.application[0].program = Some(Program::new(mix, ns(site.world.now), ms(150), 1));
+            site.run(8);
+
+            site.start_neighbour(0);
+            site.run(3);
+            let shares = site.run(10);
+            assert!(shares.neighbours > 0.3 && shares.arctic > 0.25, "{controller:?}: {shares:?}");
+        }
+    }
+
+    // These are the faults that users of LEDBAT report.
+    #[test]
+    fn the_class_background_fills_an_idle_line_despite_loss_jitter_or_a_longer_route() {
+        let changes: [fn(&mut path::Conditions); 4] = [
+            |line| line.loss = 0.007,
+            |line| line.jitter = ms(10),
+            |line| line.delay += ms(40),
+            |line| line.rate_bps = Some(4_000_000),
+        ];
+        let shares = changes.map(|change| {
+            [office(), office().in_background()].map(|office| {
+                let mut site = transferring(&office, 1);
+                let now = ns(site.world.now);
+                site.world.down().set(now, office.line.with(change).down);
+                site.run(15);
+                site.run(20).arctic
+            })
+        });
+        assert!(shares.iter().all(|[normal, background]| *background > 0.8 * normal), "{shares:?}");
+    }
+
+    #[test]
+    fn a_released_peer_gets_no_new_frames() {
+        for (office, expected) in [(office(), None), (office().uploading(), Some(GivingWay::Sending))] {
+            let mut site = transferring(&office, 1);
+            site.world.session(SITE, HUB).shares_lines = false;
+            site.start_neighbour(0);
+            site.run(5);
+            assert_eq!(giving_way(&mut site), [expected, None]);
+        }
+    }
+}
