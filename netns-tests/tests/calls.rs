@@ -1,4 +1,4 @@
-//! Tests the classes of services and routes, `arctic perf --call`, and the figure for the delay under load.
+//! Tests the classes of services and routes, giving way, `arctic perf --call`, and the figure for the delay under load.
 
 use std::{thread, time::Duration};
 
@@ -118,6 +118,25 @@ fn a_background_transfer_yields_in_both_directions() {
         });
         println!("background: {background} bytes, realtime: {realtime} bytes");
         assert!(background > 0 && realtime > 3 * background);
+    }
+}
+
+#[test]
+fn a_transfer_gives_way_to_a_connection_that_bypasses_arctic() {
+    require!(PRODUCT);
+    let world = World::new("calls-giving-way", NARROW);
+    run(&world, &format!("services delete {} --yes --wait", world.tcp));
+    let client = &world.sites.client;
+    for (transfer, direction) in [bulk::upload, bulk::download].into_iter().zip(["sending", "receiving"]) {
+        let run_for = |ip, seconds| transfer(client, at(ip, BULK_PORT), "reno", Duration::from_secs(seconds)).unwrap();
+        eventually("the peer shows that the transfer gives way", DEADLINE, || {
+            thread::scope(|scope| {
+                let carried = scope.spawn(|| run_for(SERVER_DIRECT, 10));
+                std::iter::repeat_with(|| run_for(SERVER, 1))
+                    .take_while(|_| !carried.is_finished())
+                    .any(|_| read(&world, "peers get tokyo")["giving_way"] == direction)
+            })
+        });
     }
 }
 

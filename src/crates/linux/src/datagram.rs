@@ -237,6 +237,19 @@ pub fn try_send_with_tos(
     socket.send_some(uplink, way, tos, &mut datagrams, size)
 }
 
+/// Returns whether the last call of [`Datagrams::receive`] has left no datagram waiting.
+pub fn has_emptied_socket(buffers: &Buffers) -> bool {
+    buffers.filled < BATCH_SIZE
+}
+
+/// Returns how many datagrams have found the socket's receive buffer full. The number wraps around.
+pub fn dropped_datagrams(datagrams: &Datagrams) -> io::Result<u32> {
+    // `SK_MEMINFO_DROPS` is the ninth value.
+    let ([.., dropped], _): ([u32; 9], _) =
+        sockets::read_option(&*datagrams.socket, libc::SOL_SOCKET, libc::SO_MEMINFO)?;
+    Ok(dropped)
+}
+
 /// Returns whether a source address is gone, or is not usable yet.
 fn is_lost(local: IpAddr) -> bool {
     // With `ip_nonlocal_bind`, binding succeeds for any address, so the address list is checked too.

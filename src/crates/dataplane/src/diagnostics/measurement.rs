@@ -1,6 +1,6 @@
 //! Prepares connections between peers for the throughput measurements of `arctic perf` and `auto`.
 
-use crate::call::Called;
+use crate::{call::Called, session::SpeedTest};
 use arctic_core::wire::perf::{BLOCK_BYTES, Sent};
 use arctic_host::env::{BoxStream, MeasuredStream};
 use arctic_linux::{net::tcp_of_any, sockets};
@@ -9,6 +9,12 @@ use std::{
     os::fd::{AsFd, OwnedFd},
     sync::Arc,
 };
+
+/// The socket of a measurement over TCP.
+struct TestSocket {
+    fd: OwnedFd,
+    _running: SpeedTest,
+}
 
 pub(crate) fn prepare(stream: BoxStream, bbr: bool) -> io::Result<MeasuredStream> {
     let (socket, stream): (_, BoxStream) = match stream.into_any().downcast::<Called>() {
@@ -28,12 +34,12 @@ pub(crate) fn prepare(stream: BoxStream, bbr: bool) -> io::Result<MeasuredStream
             (Some(tcp.as_fd().try_clone_to_owned()?), Box::new(tcp))
         }
     };
-    let socket = socket.map(Arc::new);
+    let socket = socket.map(|fd| Arc::new(TestSocket { fd, _running: SpeedTest::begin() }));
     let counted = socket.clone();
     Ok(MeasuredStream {
         stream,
-        counters: Box::new(move || counted.as_deref().map(counters_of).unwrap_or_default()),
-        delivered: Box::new(move || socket.as_ref().and_then(|tcp| sockets::carried_bytes(tcp).ok()).unwrap_or(0)),
+        counters: Box::new(move || counted.as_ref().map(|tcp| counters_of(&tcp.fd)).unwrap_or_default()),
+        delivered: Box::new(move || socket.as_ref().and_then(|tcp| sockets::carried_bytes(&tcp.fd).ok()).unwrap_or(0)),
     })
 }
 

@@ -157,6 +157,10 @@ impl Protocols {
             == Some(true)
     }
 
+    pub fn gives_way(&self, peer: PeerId) -> bool {
+        self.sessions.report(peer).is_some_and(|report| report.giving_way.is_some())
+    }
+
     /// Returns how long the peer has been silent over UDP. The result is zero if the peer responds, or if no session is needed.
     pub fn unanswered(&self, peer: PeerId) -> Duration {
         if_released!(self, peer, |released| return released.unanswered(peer));

@@ -101,6 +101,7 @@ impl Sessions {
                 let socket =
                     self.sockets.get(port).or_else(|| if is_delegated() { None } else { self.open_spare(port) });
                 let way = Way { remote, local };
+                lock(&self.meters).count_sent(uplink, remote, datagrams.len(), size);
                 if let Some(Err(e)) = socket.map(|socket| socket.send(uplink, way, transmit, datagrams, size)) {
                     tracing::trace!("cannot send datagrams to {remote}: {e}");
                     if e.raw_os_error() == Some(libc::EMSGSIZE) {

@@ -7,6 +7,7 @@
 //! | `stream` | A task's handle to one stream. |
 //! | `dispatch` | Takes each received datagram to its peer, and each sent one to its path. |
 //! | `udp` | The UDP sockets. |
+//! | `other_traffic` | Reads the uplinks' counters, which show the traffic of other people. |
 //! | `inside_tcp` | The TLS connections that carry datagrams where UDP is blocked. |
 //! | `handover` | Keeps the sessions of the old process running during a reload. |
 //! | `remembered` | Saves addresses and rates for the next start. |
@@ -21,6 +22,7 @@ mod dispatch;
 mod driver;
 mod handover;
 mod inside_tcp;
+mod other_traffic;
 mod peers;
 mod probes;
 mod remembered;
@@ -32,6 +34,7 @@ pub(crate) use batch::Batch;
 pub(crate) use driver::Driver;
 pub(crate) use handover::{Predecessors, greet};
 pub(crate) use inside_tcp::path_header;
+pub(crate) use other_traffic::SpeedTest;
 pub(crate) use stream::KcpStream;
 
 use crate::{
@@ -108,6 +111,7 @@ pub(crate) struct Sessions {
     responder: Mutex<Responder>,
     peers: RwLock<peers::Peers>,
     pub sockets: udp::Sockets,
+    meters: Mutex<other_traffic::Meters>,
     connections: inside_tcp::Connections,
     processes: Mutex<handover::Processes>,
     saved: remembered::Saved,
@@ -161,6 +165,7 @@ impl Sessions {
             connections: inside_tcp::Connections::new(rng.u64()),
             test_calls: Mutex::new(test_calls::TestCalls::new(rng.fork())),
             peers: RwLock::new(peers::Peers::new(rng)),
+            meters: Mutex::default(),
             processes: Mutex::default(),
             saved: remembered::Saved::load(config.known_paths.as_deref(), platform.unix()),
             platform,

@@ -69,6 +69,8 @@ impl Sessions {
     }
 
     pub fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
+        lock(&self.meters).slots =
+            uplinks.uplinks.iter().map(|(interface, uplink)| (*interface, uplink.slot)).collect();
         let before =
             std::mem::replace(&mut self.peers.write().unwrap_or_else(PoisonError::into_inner).uplinks, uplinks.clone());
         // A TCP connection stays on its interface, even if that is no uplink any more or has used up its allowance.

@@ -191,7 +191,10 @@ impl Sessions {
         let mut received = 0;
         for _ in 0..RECEIVED_IN_A_ROW {
             match socket.receive(buffers) {
-                Ok(()) => received += self.receive_batch(port, buffers),
+                Ok(()) => {
+                    self.meter_received(socket, port, buffers);
+                    received += self.receive_batch(port, buffers);
+                }
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return (received, false),
                 // The error is about an earlier datagram, such as ICMP port unreachable.
                 Err(e) => tracing::trace!("cannot receive datagrams: {e}"),

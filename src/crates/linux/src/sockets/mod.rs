@@ -1,11 +1,12 @@
 //! Creates and tunes the data plane's sockets, which are transparent, carry a fwmark, or are tuned for high-latency
-//! links. It also lists the host's addresses.
+//! links. It also lists the host's addresses, and reads the counters of its interfaces.
 //!
 //! "WAN" sockets connect two peers, and "edge" sockets face clients and servers. The buffers of both are resized while
 //! they carry a flow, to fit the memory budget.
 
 mod buffers;
 mod compat;
+mod interface_counters;
 mod liveness;
 mod memory;
 mod queues;
@@ -14,6 +15,7 @@ mod usage;
 pub use buffers::{Buffer, set_receive_buffer};
 #[allow(deprecated)]
 pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
+pub use interface_counters::{InterfaceCounters, Interfaces};
 pub(crate) use liveness::silence;
 pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
 pub use memory::memory_bytes;

@@ -78,10 +78,12 @@ view! {
         session_relay: String,
         /// Uplink of this host that the session prefers
         uplink: String,
-        /// Mode of the congestion control on the preferred path: startup, bbr, bounded, call, crowd or competing
+        /// Mode of the congestion control on the preferred path: startup, bbr, bounded, call, crowd, competing or background
         congestion_mode: &'static str,
         /// Reason for that mode
         congestion_reason: &'static str,
+        /// Direction in which the session leaves part of a line to other traffic: sending, receiving or both
+        giving_way: &'static str,
         /// Bytes that this host may have in flight on that path
         window_bytes: u64,
         /// Rate at which this host may send on that path, in bits per second

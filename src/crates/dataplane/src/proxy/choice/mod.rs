@@ -67,10 +67,10 @@ impl Chooser {
     }
 
     /// Returns the bytes that each transport has delivered in one direction. Returns `None` while the transports must not be
-    /// compared, because UDP does not work, or because test data over TCP would harm a call or other peers.
+    /// compared, because UDP does not work, or because test data over TCP would harm a call or others on the line.
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
-        let udp =
-            self.protocols.health(peer).filter(|udp| !udp.is_blocked && !self.protocols.keeps_queue_short(peer))?;
+        let is_shared = self.protocols.keeps_queue_short(peer) || self.protocols.gives_way(peer);
+        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked && !is_shared)?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),

@@ -64,6 +64,7 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
             uplink: uplink.map(|uplink| uplink.named.name),
             congestion_mode: congestion.map(|c| c.mode.text()),
             congestion_reason: congestion.map(|c| c.mode.reason()),
+            giving_way: session.giving_way.map(|direction| direction.text()),
             window_bytes: congestion.map(|c| c.window_bytes),
             pacing_bps: congestion.map(|c| c.pacing_bps),
         },
