@@ -12,7 +12,7 @@ use crate::links::Link;
 use crate::methods::Method;
 use crate::plan::{Measure, Plan};
 use crate::verdicts::Verdicts;
-use crate::{schedule, table};
+use crate::{neighbours, schedule, table};
 
 const CUBIC: Method = Method::Direct("cubic");
 /// The sizes of the bottleneck queue to test, in bandwidth-delay products.
@@ -22,6 +22,10 @@ const WINDOW: Duration = Duration::from_secs(20);
 const SETTLED: Duration = Duration::from_secs(5);
 
 pub fn run(link: &Link, plan: &Plan, verdicts: &mut Verdicts) {
+    if plan.has(Measure::Neighbours) {
+        neighbours::run(plan, plan.methods(link), verdicts);
+    }
+
     let mut pairs = vec![];
     if plan.has(Measure::Fair) {
         pairs.extend(plan.methods(link).into_iter().filter(|method| *method != CUBIC).map(|method| (method, CUBIC)));

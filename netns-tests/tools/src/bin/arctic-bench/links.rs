@@ -113,7 +113,7 @@ impl Link {
         Ok(Link::sustained(emulated))
     }
 
-    fn sustained(emulated: arctic_links::Link) -> Link {
+    pub fn sustained(emulated: arctic_links::Link) -> Link {
         Link { description: emulated.to_string(), emulated, subject: Subject::Sustained, seed: 1, has_offloads: false }
     }
 

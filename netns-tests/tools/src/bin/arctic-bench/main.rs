@@ -25,6 +25,7 @@ mod links;
 mod many;
 mod measure;
 mod methods;
+mod neighbours;
 mod office;
 mod plan;
 mod programs;

@@ -171,6 +171,8 @@ pub enum Measure {
     Rate,
     /// Fairness towards a competing direct CUBIC flow (`shared` profile)
     Fair,
+    /// Other people's pages and downloads beside a far download, on four office lines (`shared` profile)
+    Neighbours,
     /// Fairness between two flows through Arctic (`shared` profile)
     Pair,
     /// Throughput of auto and tcp where UDP is throttled (`throttled` profile)
