@@ -235,8 +235,7 @@ fn report_neighbours(options: &Options) -> ExitCode {
     let generated = (0..options.generated).map(|n| SharedLine::generated(options.from.wrapping_add(n)));
     let cases: Vec<_> = (SharedLine::named().into_iter().filter(|_| options.named).chain(generated))
         .filter(|office| office.line.capacity_bytes(Duration::from_secs(80)) <= options.up_to * 1e7)
-        .flat_map(|office| [office.uploading(), office])
-        .flat_map(|office| [office.in_background(), office])
+        .flat_map(SharedLine::variants)
         .filter(|office| office.to_string().contains(&options.only))
         .flat_map(|office| (1..=options.runs.get()).map(move |seed| (office.clone(), seed)))
         .collect();

@@ -98,6 +98,14 @@ impl SharedLine {
         SharedLine { class: TrafficClass::Background, is_router: false, ..self.clone() }
     }
 
+    /// Returns the office in both directions: as it is, and with the class `background` on the router and beside it.
+    pub fn variants(self) -> impl Iterator<Item = SharedLine> {
+        let with_classes = |office: SharedLine| {
+            [SharedLine { is_router: true, ..office.in_background() }, office.in_background(), office]
+        };
+        [self.uploading(), self].into_iter().flat_map(with_classes)
+    }
+
     pub fn uploading(&self) -> SharedLine {
         SharedLine { is_download: false, ..self.clone() }
     }
@@ -167,7 +175,8 @@ impl fmt::Display for SharedLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let SharedLine { line, haul, class, .. } = self;
         let direction = if self.is_download { "down" } else { "up" };
-        write!(f, "{}/{direction}/{class}: {line}; ", line.name)?;
+        let place = if self.is_router { "router" } else { "beside" };
+        write!(f, "{}/{direction}/{class}/{place}: {line}; ", line.name)?;
         write!(f, "then {} ms with {:.1} % loss", haul.rtt().as_millis(), 100.0 * haul.down.loss)
     }
 }

@@ -56,8 +56,7 @@ mod slow {
 
     #[test]
     fn the_named_lines_meet_their_goals_in_two_runs_of_three() {
-        let offices = SharedLine::named().into_iter().flat_map(|office| [office.uploading(), office]);
-        for office in offices.flat_map(|office| [office.in_background(), office]) {
+        for office in SharedLine::named().into_iter().flat_map(SharedLine::variants) {
             let mut met = (1..=3).filter(|seed| office.missed_goals(&office.run(*seed)).is_empty());
             assert!(met.nth(1).is_some(), "{office}");
         }

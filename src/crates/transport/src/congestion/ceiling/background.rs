@@ -77,6 +77,11 @@ impl Background {
         self.leads && self.measured_samples == MEASURING_SAMPLES
     }
 
+    /// Returns the line's rate while the class keeps the path below it.
+    pub(super) fn capacity(&self) -> Option<f64> {
+        self.is_active().then_some(self.capacity)
+    }
+
     pub fn resumed_rate(&self) -> f64 {
         RESUMED_SHARE * self.capacity
     }

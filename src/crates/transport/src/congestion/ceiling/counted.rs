@@ -19,6 +19,8 @@ const TRICKLE_SHARE: f64 = 0.01;
 const DISPLACEMENT_HINT: f64 = 0.62;
 const DISPLACEMENT_HOLDS: f64 = 0.7;
 const DISPLACEMENT_PROOF: f64 = 0.8;
+/// Bursts that take several samples need less, because local ones would be over at once.
+const DISPLACEMENT_HINT_OF_BURSTS: f64 = 0.35;
 /// The displacement that needs no trial.
 const DISPLACEMENT_CERTAIN: f64 = 0.9;
 /// The others may be starved if more than this share of this many samples is congested or their loss is steady, and if the path's rate and half of theirs
@@ -45,7 +47,8 @@ const DRAIN: Duration = Duration::from_millis(300);
 
 /// The others get at most this multiple of their recent peak as room, so that small pages cost a fast line little.
 const ROOM_PER_PEAK: f64 = 4.0;
-/// The others use their room above the first share of it, and can congest the line above the second.
+/// The others pause below the first share of their room, use it above the second, and can congest the line above the third.
+const ROOM_UNUSED: f64 = 0.05;
 const ROOM_USED: f64 = 0.25;
 const ROOM_FILLED: f64 = 0.5;
 /// The others have a transfer if they keep this share of the line for a second.
@@ -86,14 +89,14 @@ impl Counted {
         self.episode.as_ref().map(|episode| episode.ceiling)
     }
 
-    /// Begins an episode if the others seem to compete.
-    pub fn consider(&mut self, now: Mono, samples: &Samples, max_bw: f64) {
+    /// Begins an episode if the others seem to compete. The line is known to carry at least `capacity_min`.
+    pub fn consider(&mut self, now: Mono, samples: &Samples, max_bw: f64, capacity_min: f64) {
         if !self.may_compete(now, samples, max_bw) {
             return;
         }
 
         let total = |sample: &Sample| sample.total(self.end);
-        let capacity = samples.mean(SECOND, total).max(samples.mean(RECENT, total).min(max_bw));
+        let capacity = samples.mean(SECOND, total).max(samples.mean(RECENT, total).min(max_bw)).max(capacity_min);
         self.episode = Some(Episode {
             end: self.end,
             began_at: now,
@@ -119,8 +122,10 @@ impl Counted {
         let displacement = samples.displacement(self.end);
         let has_failed =
             |trial: &FailedTrial| now < trial.until && samples.peak(RECENT, others) <= SPEEDUP * trial.peak;
-        let is_suspected =
-            (displacement > DISPLACEMENT_HINT && samples.latest().is_congested) || self.may_starve(samples, max_bw);
+        let is_slow_burst = samples.last(RECENT).all(|sample| others(sample) > trickle)
+            && samples.last(KEPT).filter(|sample| others(sample) <= trickle).count() >= SECOND;
+        let hint = if is_slow_burst { DISPLACEMENT_HINT_OF_BURSTS } else { DISPLACEMENT_HINT };
+        let is_suspected = (displacement > hint && samples.latest().is_congested) || self.may_starve(samples, max_bw);
         displacement > DISPLACEMENT_PROOF || (is_suspected && !self.failed_trial.as_ref().is_some_and(has_failed))
     }
 
@@ -164,13 +169,14 @@ impl Episode {
         }
 
         let room = self.capacity - self.ceiling;
-        let is_proven = others > ROOM_USED * room && samples.displacement(self.end) > DISPLACEMENT_HOLDS;
+        let displaces = others > ROOM_USED * room && samples.displacement(self.end) > DISPLACEMENT_HOLDS;
+        let fills_room = samples.peak(2, |sample| sample.others(self.end)) > ROOM_FILLED * room
+            && samples.shows_congestion(self.began_at + DRAIN);
+        let is_proven = displaces || (fills_room && self.is_calm_between_bursts(samples, room));
         if is_proven {
             self.proven_at = now;
         }
 
-        let fills_room = samples.peak(2, |sample| sample.others(self.end)) > ROOM_FILLED * room
-            && samples.shows_congestion(self.began_at + DRAIN);
         let needs_room = is_proven || self.has_sped_up(samples) || (fills_room && !self.is_trial);
         let never_pauses = samples.last(KEPT).all(|sample| sample.others(self.end) > TRICKLE_RATE);
         if needs_room && now - self.proven_at < PROOF_LIFETIME {
@@ -179,6 +185,14 @@ impl Episode {
         } else if self.is_trial && never_pauses && samples_with_room >= TRIAL_SAMPLES {
             self.until = now;
         }
+    }
+
+    /// Returns whether the others pause, and the line is hardly ever congested then.
+    fn is_calm_between_bursts(&self, samples: &Samples, room: f64) -> bool {
+        let count = samples.count_since(self.began_at + DRAIN);
+        let pauses = || samples.last(count).filter(|sample| sample.others(self.end) < ROOM_UNUSED * room);
+        let congested = pauses().filter(|sample| sample.is_congested).count();
+        pauses().count() >= (count / 2).max(RECENT + RECENT * congested)
     }
 
     /// Continuous traffic must stay faster for a while, because it has single peaks by chance.

@@ -71,7 +71,7 @@ impl Ceiling {
         for end in 0..self.counted.len() {
             // Below one end's ceiling, the rate says nothing about the other end's line.
             if self.counted.iter().all(|counted| counted.ceiling().is_none()) {
-                self.counted[end].consider(now, &self.samples, max_bw);
+                self.counted[end].consider(now, &self.samples, max_bw, self.background.capacity().unwrap_or(0.0));
             }
             self.counted[end].review(now, &self.samples, shares);
         }
