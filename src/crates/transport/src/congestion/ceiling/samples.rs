@@ -108,6 +108,7 @@ impl Samples {
         let mean = |sum: f64| sum / length.as_secs_f64();
 
         self.all.truncate(if length < PAUSE { KEPT - 1 } else { 0 });
+        self.all.reserve_exact(KEPT - self.all.len());
         self.all.push_front(Sample {
             delivered: mean(sums.delivered),
             others: sums.others.map(mean),
