@@ -58,7 +58,7 @@ fn only_an_invitation_that_is_newer_than_the_removal_readmits_a_host_behind_nat(
 }
 
 #[test]
-fn a_repeated_up_applies_its_flags_and_invites_only_on_request() {
+fn a_repeated_up_applies_its_flags_and_invites_unless_told_not_to() {
     require!(PRODUCT);
     let (_company, sites) = company("repeat", 2);
     let [office, branch] = &sites[..] else { unreachable!() };
@@ -66,6 +66,7 @@ fn a_repeated_up_applies_its_flags_and_invites_only_on_request() {
     let before = invitations();
     let printed = office.cli.ok(&[
         "up",
+        "--no-invite",
         "--name",
         "london",
         "--public-address",

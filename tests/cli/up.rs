@@ -13,12 +13,14 @@ fn lab() -> (FakeAgent, Workstation) {
 }
 
 #[test]
-fn up_on_a_member_changes_nothing_and_prints_a_join_command_only_on_request() {
+fn up_on_a_member_changes_nothing_and_prints_a_join_command_into_a_pipe_unless_told_not_to() {
     let (agent, station) = lab();
     let before = station.config_text();
     let text = format!("london is a member of cluster {CLUSTER} already; nothing was changed\n");
-    assert_eq!(station.args(&["up", "--url", &agent.url()]).ok().out, text);
-    let up = station.args(&["up", "--invite", "--url", &agent.url(), "--trace"]).ok();
+    assert_eq!(station.args(&["up", "--no-invite", "--url", &agent.url()]).ok().out, text);
+    assert!(station.args(&["up", "--no-invite", "--url", &agent.url(), "-j"]).ok().json()["invitation"].is_null());
+    assert_eq!(agent.count("POST /v1/invitations"), 0);
+    let up = station.args(&["up", "--url", &agent.url(), "--trace"]).ok();
     assert!(up.out.starts_with(&text), "{}", up.out);
     assert!(up.out.contains("\n  arctic up --join inv_hidden\n"), "{}", up.out);
     assert!(!up.err.contains("hidden") && up.err.contains("\"invitation\":\"inv_***\""), "{}", up.err);
@@ -35,7 +37,7 @@ fn an_older_agent_without_invitations_is_reported() {
     let text = "Error: this agent runs an older version that does not support invitations";
     station.run("peers invite").fails(1, text).says("arctic peers add");
     station.args(&["up", "--invite", "--url", &agent.url()]).fails(1, text);
-    let renamed = station.args(&["up", "--name", "n", "--url", &agent.url()]).ok();
+    let renamed = station.args(&["up", "--no-invite", "--name", "n", "--url", &agent.url()]).ok();
     assert!(renamed.err.contains("--name has no effect, because the agent is too old"), "{}", renamed.err);
 
     let empty = json!({"peer_id":"","public_key":"","license_id":"","cluster_id":"","version":"v0.1.0"});

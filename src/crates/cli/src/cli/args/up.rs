@@ -32,6 +32,9 @@ pub struct UpArgs {
     /// Print an invitation for an administrator, even if the cluster exists already
     #[arg(long, conflicts_with = "join")]
     pub invite: bool,
+    /// Create no invitation, not even for a new cluster or a script
+    #[arg(long, conflicts_with = "invite")]
+    pub no_invite: bool,
     #[command(flatten)]
     pub fail_closed: super::OffersFailClosed,
     #[command(flatten)]

@@ -27,7 +27,7 @@ use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
 use arctic_cluster::{handshake::Reason, license::TrustRoots};
 use arctic_core::model::{Endpoint, Invitation, PeerId, SiteSettings, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
-use std::{path::Path, time::Duration};
+use std::{io::IsTerminal, path::Path, time::Duration};
 
 /// How long `arctic up` waits for the response to its bootstrap request. It exceeds the 30 s that a joining agent may
 /// spend trying the addresses of the peer that invited it.
@@ -86,7 +86,8 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         true => None,
         false => Some(sites::update(&session, &site, &options).await?),
     };
-    let already = match !is_new && pause::resume(&session).await? {
+    let has_resumed = !is_new && pause::resume(&session).await?;
+    let already = match has_resumed {
         true => " already, and its routes are in use again",
         false if is_corrected || site.is_some() || !args.uplinks.is_empty() => " already",
         false => " already; nothing was changed",
@@ -94,7 +95,16 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     let mut inviter = None;
     match &invitation {
         Some(invitation) => inviter = join(&session, invitation, site.as_ref(), already).await?,
-        None => report_membership(&session, Some(already).filter(|_| !is_new), site.as_ref(), args.invite).await?,
+        None => {
+            // Scripts take the next host's invitation from the output of a repeated `up`.
+            let is_script = session.view.is_structured() || !std::io::stdout().is_terminal() && !has_resumed;
+            let inviting = match is_new || is_script {
+                _ if args.invite => Inviting::Always,
+                true if !args.no_invite => Inviting::AsAdministrator,
+                _ => Inviting::Never,
+            };
+            report_membership(&session, Some(already).filter(|_| !is_new), site.as_ref(), inviting).await?;
+        }
     }
     if let Some(path) = session.config_path.as_ref().filter(|_| is_here && session.config.this_host_has_left) {
         let own = session.own_peer().await?.id;
@@ -361,13 +371,20 @@ fn suggest_route(session: &CliSession, peer: &str, site: Option<&Site>) {
     session.log.hint(&format!("To route a network via {peer}, run: arctic routes add NETWORK --via {peer}"));
 }
 
-/// Reports that the agent is a member of its cluster, which is new unless `already` says more. An invitation is printed for a
-/// new cluster, on request, and for scripts.
+/// Whether `up` creates an invitation.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Inviting {
+    Always,
+    AsAdministrator,
+    Never,
+}
+
+/// Reports that the agent is a member of its cluster, which is new unless `already` says more.
 async fn report_membership(
     session: &CliSession,
     already: Option<&str>,
     site: Option<&Site>,
-    is_asked_to_invite: bool,
+    inviting: Inviting,
 ) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
@@ -376,8 +393,7 @@ async fn report_membership(
         None => format!("{name} is the first member of cluster {cluster}"),
         Some(already) => format!("{name} is a member of cluster {cluster}{already}"),
     };
-    let invites = own.restricted.is_none() && (already.is_none() || session.view.is_structured());
-    if !invites && !is_asked_to_invite {
+    if inviting == Inviting::Never || inviting == Inviting::AsAdministrator && own.restricted.is_some() {
         let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
             "invitation": null, "expires_at": null });
         session.print_result(&text, object)?;
