@@ -120,6 +120,7 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
         sites.insert_public_address(*public, *own);
     }
     compiled.forwarding.set_sites(sites);
+    compiled.ruleset.public_sources = arctic_core::routing::PublicSource::all(&compiled.forwarding).collect();
     compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
     compiled.forwarding.asks_firewall = observed.asks_firewall;
 

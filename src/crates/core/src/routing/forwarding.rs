@@ -227,7 +227,7 @@ impl Forwarding {
 
     /// Returns whether this host delivers a new flow of the peer `from` with the client's own address (dataplane.md §4).
     pub fn keeps_address(&self, from: PeerId, client: IpAddr, server: IpAddr) -> bool {
-        self.sites.keeps_addresses_for(server)
+        (self.sites.keeps_addresses_for(server) || self.is_client_of_host(from, client, server))
             && client.is_ipv4() == server.is_ipv4()
             && is_routable_host(client)
             && (self.sites.is_at_another_site(client) || self.is_visitor(from, client, server))
@@ -238,14 +238,25 @@ impl Forwarding {
 
     /// Returns whether the replies of `server` to `client` would return to `peer`. Both the best accepted offer for `client` and
     /// the route that wins must have `peer` among their targets, unless `client` is an Internet host that is reached through
-    /// `peer`.
+    /// `peer`. A server on this host needs no offer.
     pub fn routes_back(&self, peer: PeerId, client: IpAddr, server: IpAddr) -> bool {
         let dest_min = network_of(&self.own_networks, client).map(|own| own.prefix_len());
         let offer = self.index.first(server, client, Entered::By(None), dest_min, |at| self.routes[at].automatic);
-        [offer.map(|at| &self.routes[at]), self.select(server, client, None)].into_iter().all(|route| {
-            let service = route.and_then(|route| self.services.get(&route.service));
-            service.is_some_and(|service| service.targets().any(|target| target == peer))
-        }) || self.is_visitor(peer, client, server)
+        let leads_back = |route: &CompiledRoute| {
+            self.services.get(&route.service).is_some_and(|service| service.targets().any(|target| target == peer))
+        };
+
+        let is_at_peer = match offer {
+            Some(at) => leads_back(&self.routes[at]),
+            None => self.is_client_of_host(peer, client, server),
+        };
+        is_at_peer && self.select(server, client, None).is_some_and(leads_back) || self.is_visitor(peer, client, server)
+    }
+
+    /// Returns whether `server` is this host, and the most specific route or offer for `client` names `peer`. Other servers
+    /// may have no return route for a network that nobody has offered.
+    fn is_client_of_host(&self, peer: PeerId, client: IpAddr, server: IpAddr) -> bool {
+        self.sites.keeps_addresses_for_host(server) && self.sites.is_at_site_of(peer, client)
     }
 
     /// Returns whether `client` is in the Internet, and `peer` is an administrator through which `server` reaches it.
@@ -390,6 +401,40 @@ mod tests {
             port_routes: Vec::new(),
         };
         (Forwarding::new(1, BTreeMap::new(), BTreeMap::from([(id, service)]), []), id)
+    }
+
+    #[test]
+    fn a_manual_route_keeps_only_its_own_peers_clients_and_only_for_the_host_itself() {
+        let (model, service) = forwarding(false);
+        let ForwardedService { source: other, target, .. } = model.services[&service];
+        let route = |dest: &str| CompiledRoute {
+            service,
+            target,
+            route: Some(1),
+            interface: None,
+            source: None,
+            dest: dest.parse().ok(),
+            ports: Ports::ANY,
+            priority: 100,
+            automatic: false,
+        };
+        let mut sites = SiteMap::default();
+        sites.keeps_for_host = true;
+        sites.insert_address("10.9.0.1/24".parse().unwrap());
+        sites.insert("10.4.0.0/16".parse().unwrap(), Owner::Peer(other));
+        let mut forwarding = Forwarding::with_routes(vec![route("10.0.0.0/8"), route("0.0.0.0/0")]);
+        forwarding.services = model.services;
+        forwarding.set_sites(sites);
+
+        let keeps = |from, client: &str, server: &str| {
+            forwarding.keeps_address(from, client.parse().unwrap(), server.parse().unwrap())
+        };
+        assert!(keeps(target, "10.1.0.2", "10.9.0.1"));
+        assert!(!keeps(target, "10.1.0.2", "10.9.0.2"), "another server may have no return route");
+        assert!(!keeps(other, "10.1.0.2", "10.9.0.1"));
+        for client in ["10.4.0.2", "10.9.0.7", "192.0.2.1"] {
+            assert!(!keeps(target, client, "10.9.0.1") && !keeps(other, client, "10.9.0.1"), "{client}");
+        }
     }
 
     #[test]

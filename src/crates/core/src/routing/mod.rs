@@ -17,6 +17,7 @@ mod order;
 mod own;
 mod own_site;
 mod path;
+mod public_source;
 mod site_map;
 
 pub use classes::ClassTable;
@@ -37,4 +38,5 @@ pub use order::{CompiledRoute, Precedence, sort_routes};
 pub use own::{covers_among_others, network_of};
 pub use own_site::{HostNetworks, OwnSite};
 pub use path::{PathState, Paths, choose};
+pub use public_source::PublicSource;
 pub use site_map::{Owner, SiteMap};

@@ -25,6 +25,10 @@ pub struct SiteMap {
     shared_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The networks to whose servers this host delivers traffic with the client's own source address.
     keeping: Vec<IpNet>,
+    /// Whether the servers on this host itself see their clients too, even if the host offers nothing.
+    pub keeps_for_host: bool,
+    /// The public address that 1:1 NAT gives each of this host's addresses, if other servers are to see that one.
+    pub public_sources: BTreeMap<IpAddr, IpAddr>,
 }
 
 impl SiteMap {
@@ -53,6 +57,10 @@ impl SiteMap {
     /// Notes that this host delivers the traffic for its `public` address to its `own` one.
     pub fn insert_public_address(&mut self, public: IpAddr, own: IpAddr) {
         self.shared_addresses.entry(public).or_default().insert(own);
+        // Other sites route an offered address back to this host, so their servers can go on seeing it.
+        if self.keeps_for_host && !self.keeps_addresses_for(own) {
+            self.public_sources.insert(own, public);
+        }
     }
 
     /// Lets the servers in `networks` see the addresses of their clients.
@@ -62,6 +70,16 @@ impl SiteMap {
 
     pub(super) fn keeps_addresses_for(&self, server: IpAddr) -> bool {
         self.keeping.iter().any(|network| network.contains(&server))
+    }
+
+    /// Returns whether `server` is this host, and is to see the addresses of its clients.
+    pub(super) fn keeps_addresses_for_host(&self, server: IpAddr) -> bool {
+        self.keeps_for_host
+            && (self.limits.own_addresses.contains(&server) || self.public_sources.values().any(|ip| *ip == server))
+    }
+
+    pub(super) fn is_at_site_of(&self, peer: PeerId, ip: IpAddr) -> bool {
+        self.owners_of(ip).is_some_and(|owners| owners.contains(&Owner::Peer(peer)))
     }
 
     /// Returns this host's own addresses for which the broadcast, anycast or public address `ip` stands.

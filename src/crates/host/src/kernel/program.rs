@@ -205,7 +205,13 @@ impl Rule {
             Expression::Tproxy => has_action(|action| matches!(action, Action::Tproxy(_))),
             Expression::Masquerade => has_action(|action| *action == Action::Masquerade),
             Expression::SourceNat => has_action(|action| {
-                matches!(action, Action::KeepSource(_) | Action::TranslateTo(_) | Action::MasqueradeLocally(_))
+                matches!(
+                    action,
+                    Action::KeepSource(_)
+                        | Action::TranslateTo(_)
+                        | Action::TranslateFrom(_)
+                        | Action::MasqueradeLocally(_)
+                )
             }),
         }
     }
@@ -421,6 +427,8 @@ pub enum Action {
     Label(Label),
     /// Applies destination NAT.
     TranslateTo(IpAddr),
+    /// Applies source NAT.
+    TranslateFrom(IpAddr),
     /// Sets the packet's fwmark to `mark & !mask | value`.
     Mark {
         value: u32,

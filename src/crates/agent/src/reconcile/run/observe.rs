@@ -20,9 +20,10 @@ impl<S: Source> Reconcile<S> {
     pub(super) fn read_source(&mut self) -> Result<(Desired, SiteMap), StoreError> {
         let desired = self.source.desired()?;
         let keeping = self.source.keeps_addresses_in()?;
-        let idle = keeping.iter().filter(|networks| networks.is_empty()).map(|_| {
-            let cause = "this host keeps no client addresses, because it must both offer a network and accept routes";
-            let fix = "Check the offers and the settings of this host with `arctic sites get`.";
+        let has_routes = desired.services.iter().any(|service| desired.is_source_of(service));
+        let idle = keeping.iter().filter(|networks| networks.is_empty() && !has_routes).map(|_| {
+            let cause = "this host keeps no client addresses, because it has no route back to any client";
+            let fix = "Add a route to the clients. A gateway must instead both offer its network and accept routes.";
             arctic_core::model::Finding::new("route.return", cause, fix)
         });
         self.settings.findings.set("kept addresses", idle.collect());
@@ -35,6 +36,7 @@ impl<S: Source> Reconcile<S> {
         }
         let mut sites = if needs_other_sites { self.source.sites()? } else { SiteMap::default() };
         sites.limits = desired.limits.clone();
+        sites.keeps_for_host = keeping.is_some();
         sites.keep_addresses_in(keeping.unwrap_or_default());
         self.addresses.iter().for_each(|address| sites.insert_address(*address));
         Ok((desired, sites))

@@ -126,7 +126,9 @@ pub(super) async fn update(session: &CliSession, settings: &SiteSettings, option
     let has_options = *options != json!({});
     let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
     let site: Site = session.write(ApiRequest::put("/v1/site", &body)).await.map_err(explain)?;
-    if has_options && !site.accept_routes {
+    // Without offers, `keep_addresses` still applies to the host itself.
+    let needs_offers = |key: &String| key != key!(SiteLimits.keep_addresses) || !site.advertise.is_empty();
+    if options.as_object().is_some_and(|options| options.keys().any(needs_offers)) && !site.accept_routes {
         session
             .log
             .warn("these options have no effect until this host accepts routes; run: arctic sites accept-routes");

@@ -29,7 +29,7 @@ use crate::{
 };
 use arctic_core::{
     model::{Destination, PeerId, PublicKey, ServiceId, Transport, lock},
-    routing::{ForwardedService, Forwarding},
+    routing::{ForwardedService, Forwarding, PublicSource},
     wire::{
         ip::TCP,
         stream::{StreamHeader, StreamRefusal},
@@ -275,6 +275,8 @@ impl Source {
     }
 
     fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
+        let source =
+            SocketAddr::new(PublicSource::of(&self.forwarding.borrow(), source.ip(), dest.ip()), source.port());
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
         Opening::new(
             header,

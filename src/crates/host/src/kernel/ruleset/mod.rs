@@ -261,6 +261,7 @@ pub struct Ruleset {
     pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
+    pub public_sources: Vec<arctic_core::routing::PublicSource>,
     /// The services of the whole cluster that carry TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
@@ -301,6 +302,7 @@ impl Default for Ruleset {
             balancer_mask: 0,
             uplinks: BTreeMap::new(),
             public_addresses: BTreeMap::new(),
+            public_sources: vec![],
             tcp_as_packets: BTreeSet::new(),
             has_tftp_helper: false,
             has_flowtable: false,

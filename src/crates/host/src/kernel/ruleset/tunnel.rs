@@ -164,6 +164,7 @@ impl Ruleset {
 
         rules![
             self.count_unjudged_deliveries(),
+            self.show_public_sources(),
             self.routed_families().map(into_tunnel),
             self.proxied_families().map(to_proxy)
         ]

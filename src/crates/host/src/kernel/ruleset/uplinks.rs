@@ -52,6 +52,17 @@ impl Ruleset {
         rules
     }
 
+    pub(super) fn show_public_sources(&self) -> Vec<Rule> {
+        let Some(enters) = self.enters_tunnel() else { return vec![] };
+        rules![self.public_sources.iter().map(|source| {
+            rule(
+                [enters.clone(), Match::Source(source.own.into()), Match::Dest(source.server.into())],
+                [Action::TranslateFrom(source.public)],
+                "show another server the public address of this host",
+            )
+        })]
+    }
+
     fn translate_dials(&self) -> Vec<Rule> {
         let other_peers = self.public_addresses.keys().map(|public| {
             let to_peer = [Match::Dest((*public).into()), Match::PeerSocket(Family::of(*public))];

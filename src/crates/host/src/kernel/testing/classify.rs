@@ -223,6 +223,7 @@ impl<'a> Walk<'a> {
         match action {
             Action::Accept
             | Action::TranslateTo(_)
+            | Action::TranslateFrom(_)
             | Action::Masquerade
             | Action::MasqueradeLocally(_)
             | Action::KeepSource(_)

@@ -204,6 +204,7 @@ fn action(action: &Action, rule: &Rule) -> String {
             format!("meta nfproto {} tproxy {} to {to}", nfproto(Family::of(to.ip())), ip(Family::of(to.ip())))
         }
         Action::TranslateTo(address) => format!("dnat {} to {address}", ip(Family::of(*address))),
+        Action::TranslateFrom(address) => format!("snat {} to {address}", ip(Family::of(*address))),
         Action::KeepSource(family) => format!("snat {0} to {0} saddr", ip(*family)),
         Action::Masquerade if is_onward(rule) => "masquerade fully-random".into(),
         Action::Masquerade => "masquerade".into(),

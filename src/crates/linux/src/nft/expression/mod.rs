@@ -590,6 +590,10 @@ impl Expressions {
                 self.immediate(REG_1, &label.bitmap());
                 self.write_connection(CT_LABELS);
             }
+            Action::TranslateFrom(address) => {
+                self.immediate(REG_1, &octets(*address));
+                self.nat(NAT_SOURCE, Family::of(*address), 0);
+            }
             Action::TranslateTo(address) => {
                 self.immediate(REG_1, &octets(*address));
                 self.nat(NAT_DEST, Family::of(*address), 0);
