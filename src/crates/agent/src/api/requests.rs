@@ -94,6 +94,10 @@ const OFFERS: Rule<Vec<IpNet>> = Rule::new(
     },
     || json!({"type": "array", "items": text(), "maxItems": OFFERS_MAX}),
 );
+const INTERFACES: Rule<Vec<String>> = Rule::new(
+    |v| Ok(strings(v, OFFERS_MAX)?.into_iter().map(str::to_owned).collect()),
+    || json!({"type": "array", "items": text(), "maxItems": OFFERS_MAX}),
+);
 const BANDWIDTH: Rule<u32> =
     Rule::new(|v| number(v, BANDWIDTH_MAX_MBPS.into()), || whole(0, BANDWIDTH_MAX_MBPS.into()));
 const PRIORITY: Rule<u16> = Rule::new(|v| number(v, u16::MAX.into()), u16::schema);
@@ -228,6 +232,7 @@ request! {
         avoid_metered: bool = FLAG,
         fail_closed: bool = FLAG,
         forget: Vec<IpNet> = OFFERS,
+        advertise_interfaces: Vec<String> = INTERFACES,
     }
 }
 request! {

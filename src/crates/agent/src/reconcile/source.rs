@@ -5,7 +5,7 @@ use crate::store::{Guards, Revision, Store, StoreError, has_session};
 use arctic_cluster::{license::Entitlement, membership::accepts_tcp_packets};
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
-    routing::{Onward, Paths, SiteMap, is_default_route},
+    routing::{Onward, Paths, SiteMap, is_default_route, is_single_address},
 };
 use arctic_host::{env::CutOff, kernel::BoxFuture};
 use ipnet::IpNet;
@@ -139,6 +139,9 @@ impl Source for StoreSource {
             }
             desired.pause = v.pause()?;
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
+            let record = arctic_cluster::membership::site_record(v, local)?;
+            let offered = record.site.advertise.iter().filter(|net| record.keep_addresses && is_single_address(**net));
+            desired.public_addresses.extend(offered.map(IpNet::addr));
             // Only the source peer claims that a route leads to a public address of this host, so an address is kept only if one
             // of this host's own endpoints has it.
             let endpoints = v.peer(local)?.map(|own| own.all_endpoints()).unwrap_or_default();

@@ -39,6 +39,8 @@ pub struct OfferFacts {
     pub same_site: BTreeSet<Offer>,
     /// The attached networks that belong to a provider, and not to the host's site.
     pub uplinks: BTreeSet<IpNet>,
+    /// The offers that name another server in an attached network, whose traffic is to be carried all the same.
+    pub neighbours: BTreeSet<Offer>,
     /// The parts of the host's own offers that have never been in use at its site.
     pub unused: Vec<IpNet>,
 }
@@ -114,7 +116,8 @@ impl Judge<'_> {
         let is_drawn = |local: &IpNet| {
             let is_uplink = self.facts.uplinks.contains(local);
             if local.contains(&network) {
-                return *local == network || !is_uplink || !(is_vetted || is_taken);
+                let may_hold_peers = is_uplink || self.facts.neighbours.contains(&offer);
+                return *local == network || !may_hold_peers || !(is_vetted || is_taken);
             }
             // If this host offers the local network, a wider offer conflicts even after it was taken. Other hosts would copy
             // this host's decision, and their routes do not exclude its local networks.

@@ -13,6 +13,7 @@ pub(super) mod explain;
 pub(super) mod flows;
 pub(super) mod gossip;
 pub(super) mod health;
+mod host_offers;
 pub(super) mod hosts;
 pub(super) mod invitations;
 pub(super) mod license;

@@ -1,6 +1,6 @@
 //! The networks that peers offer, how this agent accepts them, and the grants of restricted members (sites.md).
 
-use super::policy::annotate_sites;
+use super::{host_offers::HostOffers, policy::annotate_sites, services::with_notices};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
@@ -41,7 +41,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteRequest::KEYS].concat())?;
-    let (settings, options) = (SiteSettings::read(&fields)?, SiteRequest::read(&fields)?);
+    let (mut settings, options) = (SiteSettings::read(&fields)?, SiteRequest::read(&fields)?);
     let author = r.identity()?;
     let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
@@ -49,6 +49,12 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     if options.forget.is_some() {
         // The offers are applied first, because the network to forget may have lost its route only a moment ago.
         r.node().cluster().sites.follow_offers().await?;
+    }
+    let mut notices = vec![];
+    if let Some(names) = &options.advertise_interfaces {
+        let offers = HostOffers::read(&r, names, settings.advertise.take().unwrap_or_default()).await?;
+        settings.advertise = Some(offers.networks);
+        notices.extend(offers.notice);
     }
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
     let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
@@ -84,7 +90,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     if sets_guard && r.node().cluster().sites.follow_offers().await.is_ok() {
         r.node().cluster().sites.save_guards();
     }
-    respond(&r, site)
+    Ok(with_notices(respond(&r, site)?, notices))
 }
 
 /// Applies a request to the options. Only `kcp` can avoid metered uplinks, so `avoid_metered` changes `auto` to `kcp`.

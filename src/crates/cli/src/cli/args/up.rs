@@ -20,6 +20,10 @@ pub struct UpArgs {
     /// may be repeated
     #[arg(long, value_name = "HOST[:PORT]", value_parser = Endpoint::of_peer)]
     pub public_address: Vec<Endpoint>,
+    /// Carry all traffic between this server and the others that have this flag, with their real addresses; name
+    /// interfaces, such as that of a VPN, to use their addresses instead of the uplink's
+    #[arg(long, value_name = "INTERFACE", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
+    pub host_to_host: Option<Vec<String>>,
     /// Networks at this site to offer to the other hosts, separated by commas; they replace earlier offers
     #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = super::sites::parse_network)]
     pub advertise: Vec<ipnet::IpNet>,
@@ -46,6 +50,9 @@ impl UpArgs {
         let Self { name, join, license_file, public_address, advertise, accept_routes, uplinks, invite, .. } = self;
         let values = [name.is_some(), join.is_some(), license_file.is_some(), *accept_routes, *invite];
         let lists = [public_address.len(), advertise.len(), uplinks.len()];
-        values.contains(&true) || lists != [0; 3] || self.fail_closed.given().or(self.keep_addresses.given()).is_some()
+        values.contains(&true)
+            || self.host_to_host.is_some()
+            || lists != [0; 3]
+            || self.fail_closed.given().or(self.keep_addresses.given()).is_some()
     }
 }

@@ -152,7 +152,8 @@ impl Sites {
         let addresses = up.flat_map(|(index, link)| link.addresses.iter().map(|address| (*index, *address))).collect();
         let (attached, proven) = (facts.networks(), self.routing.proven.borrow().clone());
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
-        Ok(Host { attached, addresses, routing, judged, proven })
+        let tunnels = facts.links.iter().filter(|(_, link)| link.mac.is_none()).map(|(index, _)| *index).collect();
+        Ok(Host { attached, addresses, tunnels, routing, judged, proven })
     }
 }
 

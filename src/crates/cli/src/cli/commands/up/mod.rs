@@ -1,6 +1,7 @@
 //! `arctic up` (cli.md §6): creates a cluster on its first host, or joins a host to a cluster with one command.
 
 mod corrections;
+mod site;
 
 use super::{
     access::{self, IssuedCredential},
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, UpArgs},
-    client::{ApiRequest, Auth, FOREIGN_SERVER, compat, given_options, this_host},
+    client::{ApiRequest, Auth, FOREIGN_SERVER, compat, this_host},
     config::{self, Config},
     errors::{CliError, Exit},
     names,
@@ -25,7 +26,7 @@ use crate::cli::{
 };
 use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
 use arctic_cluster::{handshake::Reason, license::TrustRoots};
-use arctic_core::model::{Endpoint, Invitation, PeerId, SiteSettings, check_peer_name, shell_word};
+use arctic_core::model::{Endpoint, Invitation, PeerId, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
 use std::{io::IsTerminal, path::Path, time::Duration};
 
@@ -73,28 +74,33 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     }
     let is_corrected = corrections::apply(&session, args, is_new).await?;
-    let mut advertise = Some(args.advertise.clone()).filter(|networks| !networks.is_empty());
-    if let Some(networks) = advertise.as_mut().filter(|_| is_new) {
-        // A host that has lost its database still has its offers, and withdrawing one would end the guards of other sites.
-        networks
-            .extend(sites::offered(&session).await?.into_iter().filter(|network| !args.advertise.contains(network)));
+
+    // A gateway's guards are in force before it learns of any offer. A server must first know how it reaches its peers.
+    let mut applied = site::Applied::default();
+    if args.host_to_host.is_none() {
+        applied = site::apply(&session, args, is_new).await?;
     }
-    let site = SiteSettings { advertise, accept_routes: args.accept_routes.then_some(true) };
-    let options = json!({ "fail_closed": args.fail_closed.given(), "keep_addresses": args.keep_addresses.given() });
-    let options = given_options(options);
-    let site = match site == SiteSettings::default() && options == json!({}) {
-        true => None,
-        false => Some(sites::update(&session, &site, &options).await?),
-    };
     let has_resumed = !is_new && pause::resume(&session).await?;
-    let already = match has_resumed {
-        true => " already, and its routes are in use again",
-        false if is_corrected || site.is_some() || !args.uplinks.is_empty() => " already",
-        false => " already; nothing was changed",
+    let joined = match &invitation {
+        Some(invitation) => Some(join(&session, invitation).await?),
+        None => None,
     };
-    let mut inviter = None;
-    match &invitation {
-        Some(invitation) => inviter = join(&session, invitation, site.as_ref(), already).await?,
+    if args.host_to_host.is_some() {
+        applied = site::apply(&session, args, is_new).await?;
+    }
+
+    let site = applied.site;
+    let change = match &joined {
+        _ if is_new && joined.is_none() => Change::BecameMember,
+        Some(Joined { was_member: false, .. }) => Change::BecameMember,
+        Some(Joined { has_moved: true, inviter: Some(inviter), .. }) => Change::Found(inviter.name.clone()),
+        _ if has_resumed => Change::Resumed,
+        _ if is_new || is_corrected || applied.is_changed || !args.uplinks.is_empty() => Change::Settings,
+        _ => Change::Nothing,
+    };
+    let inviter: Option<PeerId> = joined.as_ref().and_then(|joined| joined.inviter.as_ref()?.id.parse().ok());
+    match joined {
+        Some(joined) => report_join(&session, &change, site.as_ref(), joined.inviter).await?,
         None => {
             // Scripts take the next host's invitation from the output of a repeated `up`.
             let is_script = session.view.is_structured() || !std::io::stdout().is_terminal() && !has_resumed;
@@ -103,7 +109,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
                 true if !args.no_invite => Inviting::AsAdministrator,
                 _ => Inviting::Never,
             };
-            report_membership(&session, Some(already).filter(|_| !is_new), site.as_ref(), inviting).await?;
+            report_membership(&session, &change, site.as_ref(), inviting, args).await?;
         }
     }
     if let Some(path) = session.config_path.as_ref().filter(|_| is_here && session.config.this_host_has_left) {
@@ -229,13 +235,39 @@ async fn open(globals: &Globals, cluster: &str) -> Result<CliSession, CliError> 
     Ok(session)
 }
 
-/// Joins the cluster of an invitation, and returns the inviter if it is a member.
-async fn join(
-    session: &CliSession,
-    invitation: &Invitation,
-    site: Option<&Site>,
-    already: &str,
-) -> Result<Option<PeerId>, CliError> {
+/// The most important thing that `up` has changed.
+#[derive(PartialEq, Eq)]
+enum Change {
+    BecameMember,
+    /// The member has found the peer of this name at a new address.
+    Found(String),
+    Resumed,
+    Settings,
+    Nothing,
+}
+
+impl Change {
+    fn describe(&self, name: &str, cluster: &str) -> String {
+        let member = format!("{name} is a member of cluster {cluster}");
+        match self {
+            Self::BecameMember => member,
+            Self::Found(peer) => format!("{member} already, and has found {peer} at its new address"),
+            Self::Resumed => format!("{member} already, and its routes are in use again"),
+            Self::Settings => format!("{member} already"),
+            Self::Nothing => format!("{member} already; nothing was changed"),
+        }
+    }
+}
+
+struct Joined {
+    /// The peer that created the invitation, if it is a member.
+    inviter: Option<Peer>,
+    was_member: bool,
+    has_moved: bool,
+}
+
+/// Joins the cluster of an invitation.
+async fn join(session: &CliSession, invitation: &Invitation) -> Result<Joined, CliError> {
     let identity = session.identity().await?;
     let mut membership = membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
     if !matches!(membership, Membership::Alone) {
@@ -272,23 +304,26 @@ async fn join(
         }
         Membership::Alone => Some(add_inviter().await?),
     };
+    Ok(Joined { inviter, was_member: is_member, has_moved })
+}
+
+async fn report_join(
+    session: &CliSession,
+    change: &Change,
+    site: Option<&Site>,
+    inviter: Option<Peer>,
+) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let (name, with) = (&own.name, inviter.as_ref().map_or("", |peer| &peer.name));
-    let already = match is_member {
-        true if has_moved => format!(" already, and has found {with} at its new address"),
-        true => already.to_owned(),
-        false => String::new(),
-    };
-    let text = format!("{name} is a member of cluster {cluster}{already}");
-    let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, 
-        "joined": inviter.as_ref().map(|peer| &peer.id),         "invitation": null, "expires_at": null });
-    session.print_result(&text, object)?;
+    let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "changed": *change != Change::Nothing,
+        "joined": inviter.as_ref().map(|peer| &peer.id), "invitation": null, "expires_at": null });
+    session.print_result(&change.describe(name, &cluster), object)?;
     suggest_route(session, if with.is_empty() { "PEER" } else { with }, site);
     if own.restricted.is_none() {
         session.log.hint("To add another host, run: arctic peers invite");
     }
-    Ok(inviter.and_then(|peer| peer.id.parse().ok()))
+    Ok(())
 }
 
 /// Returns whether a member has lost contact, and the invitation offers it an address that it does not know.
@@ -379,31 +414,38 @@ enum Inviting {
     Never,
 }
 
-/// Reports that the agent is a member of its cluster, which is new unless `already` says more.
+/// Reports that the agent is a member of its cluster.
 async fn report_membership(
     session: &CliSession,
-    already: Option<&str>,
+    change: &Change,
     site: Option<&Site>,
     inviting: Inviting,
+    args: &UpArgs,
 ) -> Result<(), CliError> {
     let own = session.own_peer().await?;
     let cluster = session.identity().await?.cluster_id;
     let name = &own.name;
-    let text = match already {
-        None => format!("{name} is the first member of cluster {cluster}"),
-        Some(already) => format!("{name} is a member of cluster {cluster}{already}"),
+    let text = match change {
+        Change::BecameMember => format!("{name} is the first member of cluster {cluster}"),
+        _ => change.describe(name, &cluster),
     };
     if inviting == Inviting::Never || inviting == Inviting::AsAdministrator && own.restricted.is_some() {
         let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
-            "invitation": null, "expires_at": null });
+            "invitation": null, "expires_at": null, "changed": *change != Change::Nothing });
         session.print_result(&text, object)?;
         site.into_iter().for_each(|site| suggest_route(session, "NAME", Some(site)));
         return Ok(());
     }
     let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
-        "invitation": made.invitation, "expires_at": made.expires_at });
-    session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {}\n\n", invitations::line_of(&made)), object)?;
+        "invitation": made.invitation, "expires_at": made.expires_at, "changed": *change != Change::Nothing });
+    let flags = match args.host_to_host.as_deref() {
+        None => "--join".to_owned(),
+        Some([]) => "--host-to-host --join".to_owned(),
+        Some(interfaces) => format!("--host-to-host={} --join", shell_word(&interfaces.join(","))),
+    };
+    let line = invitations::line_of(&made).replacen("--join", &flags, 1);
+    session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {line}\n\n"), object)?;
     invitations::explain(session, &made, 1);
     suggest_route(session, "NAME", site);
     Ok(())

@@ -10,7 +10,9 @@ use arctic_cluster::{
 };
 use arctic_core::{
     model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime},
-    routing::{HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_single_address, overlap},
+    routing::{
+        HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_private, is_single_address, overlap,
+    },
     wire::record::{SiteBody, SiteRecord, kind},
 };
 use ipnet::IpNet;
@@ -27,6 +29,8 @@ mod tests;
 pub(super) struct Host {
     pub attached: BTreeSet<IpNet>,
     pub addresses: Vec<(u32, IpNet)>,
+    /// The interfaces without a MAC address, such as those of VPNs.
+    pub tunnels: BTreeSet<u32>,
     pub routing: HostRouting,
     /// The members whose next hops `routing` contains, so that their offers can be checked against the kernel's routes.
     pub judged: BTreeSet<PeerId>,
@@ -155,6 +159,7 @@ impl Stored<'_> {
             same_site: self.offers_at_same_site(own, &record, &admitted, &networks),
             uplinks: networks.uplinks(),
             unused: site.unused(),
+            neighbours: self.neighbours(own, host),
         };
         let options = PlanOptions { services: record.options, facts };
         let services = options.plan(own, &admitted, services, &host.attached, self.spare, now);
@@ -177,6 +182,34 @@ impl Stored<'_> {
         let is_held = |network: &IpNet| held.iter().flatten().any(|held| overlap(held.network, *network));
         let exempt = host.attached.iter().copied().chain(behind).filter(is_held).collect();
         Planned { services, barred, state: SiteState { record, site, held, exempt }, should_apply: true }
+    }
+
+    /// Returns the addresses that other servers offer in a network in which this server offers its own. A private network on
+    /// Ethernet counts only once the peer has connected from there, because another site may use the same numbers.
+    fn neighbours(&self, own: PeerId, host: &Host) -> BTreeSet<Offer> {
+        let record = &self.state.record;
+        let is_offered =
+            |address: &IpNet| record.keep_addresses && record.site.advertise.contains(&address.addr().into());
+        let is_taken = |offer: Offer| {
+            let mut bodies = self.services.iter().map(|s| &s.body).filter(|b| b.automatic && b.source_peer_id == own);
+            bodies
+                .any(|b| b.target_peer_id == offer.peer && b.routes.iter().any(|r| r.dest_cidr == Some(offer.network)))
+        };
+
+        let mut found = BTreeSet::new();
+        for (link, attached) in host.addresses.iter().filter(|(_, address)| is_offered(address)) {
+            let is_on_link = |ip: IpAddr| host.addresses.iter().any(|(other, net)| other == link && net.contains(&ip));
+            for (&peer, other) in &self.records {
+                let proven: Option<IpAddr> = host.proven.get(&peer).copied().flatten();
+                let is_here =
+                    host.tunnels.contains(link) || !is_private(attached.addr()) || proven.is_some_and(is_on_link);
+                let inside =
+                    other.site.advertise.iter().filter(|net| is_single_address(**net) && attached.contains(*net));
+                found
+                    .extend(inside.map(|&network| Offer { network, peer }).filter(|offer| is_here || is_taken(*offer)));
+            }
+        }
+        found
     }
 
     /// Returns the members at the site of this gateway, with their addresses. A member stays listed until it connects from

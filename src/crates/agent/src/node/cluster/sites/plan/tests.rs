@@ -89,3 +89,16 @@ fn a_route_that_fails_closed_yields_only_to_a_peer_that_knows_where_the_network_
     let held = Stored { services: &services, ..stored }.plan(peer(0), &Host::default(), NOW).state.held;
     assert_eq!(held.unwrap().len(), 1, "the network of a deleted peer does not pass to the summary");
 }
+
+#[test]
+fn a_server_routes_its_neighbour_in_a_vpn_but_not_a_namesake_in_another_private_network() {
+    let [address, own, other] = ["10.8.0.1/24", "10.8.0.1/32", "10.8.0.2/32"].map(|net| net.parse::<IpNet>().unwrap());
+    let mut stored = stored(&[(0, own), (1, other)]);
+    stored.state.record.keep_addresses = true;
+    let host = || Host { attached: [address.trunc()].into(), addresses: vec![(2, address)], ..Host::default() };
+    let is_routed = |host: Host| !stored.plan(peer(0), &host, NOW).services.create.is_empty();
+
+    assert!(!is_routed(host()));
+    assert!(is_routed(Host { tunnels: [2].into(), ..host() }));
+    assert!(is_routed(Host { proven: [(peer(1), Some(other.addr()))].into(), ..host() }));
+}

@@ -18,6 +18,7 @@ use advice::{Advisor, Dropped};
 use arctic_cluster::membership::site_record;
 use arctic_core::{
     model::{Check, Code, DeliveryMode, Finding, Refused, Service, TcpCapture, Verdict},
+    routing::is_single_address,
     wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{BarrierHook, Family, KernelError, Leg, Sample};
@@ -158,7 +159,10 @@ impl Doctor {
         let mut incoming = Traffic::of(services.iter().filter(|s| s.body.targets().any(|target| target == own)));
         incoming.extend(site.advertise.into_iter().map(Traffic::to));
         let has_lan = self.gateway().await.map_err(Refused::internal)?.has_lan();
-        if outgoing.is_empty() && (site.accept_routes || has_lan && incoming.is_empty()) {
+        if outgoing.is_empty()
+            && self.server_addresses().is_empty()
+            && (site.accept_routes || has_lan && incoming.is_empty())
+        {
             outgoing.push(Traffic::to(Family::V4.everything()));
         }
         let mut found = self.warnings(&outgoing, &incoming, capture, delivery).await;
@@ -179,6 +183,13 @@ impl Doctor {
         Ok(links.map(|(index, link)| (index, link.name)).collect())
     }
 
+    /// Returns the offers of a host that is set up as by `up --host-to-host`, and nothing for a gateway.
+    fn server_addresses(&self) -> Vec<ipnet::IpNet> {
+        let record = self.local.identity().and_then(|own| self.store.read(|v| site_record(v, own.peer_id)).ok());
+        let offers = record.filter(|record| record.keep_addresses).map(|record| record.site.advertise);
+        offers.filter(|offers| offers.iter().copied().all(is_single_address)).unwrap_or_default()
+    }
+
     async fn gateway(&self) -> Result<Gateway, KernelError> {
         Gateway::read(&*self.kernel, self.config.fwmark_mask).await
     }
@@ -196,7 +207,10 @@ impl Doctor {
         }
         let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
         let mut expected = vec![];
-        for traffic in outgoing {
+        // A server's own traffic passes no forward rule, and Docker and ufw drop everything there.
+        let served = self.server_addresses();
+        let is_forwarded = |traffic: &&Traffic| served.is_empty() || !is_single_address(traffic.dest);
+        for traffic in outgoing.iter().filter(is_forwarded) {
             expected.extend(Expectation::on(client_interfaces(&gateway, traffic), |from| {
                 let mut needs = gateway.connection(traffic, from, capture);
                 // Do not report a forward chain that admits only some TCP ports, because that is deliberate filtering.
@@ -205,7 +219,7 @@ impl Doctor {
                 needs
             }));
         }
-        for traffic in incoming.iter().filter(|_| has_tunnel) {
+        for traffic in incoming.iter().filter(|traffic| has_tunnel && !served.contains(&traffic.dest)) {
             // A hub passes the traffic on through one of its own routes, so it leaves by the tunnel again.
             let is_onward = gateway.towards(traffic.dest).is_none()
                 && outgoing.iter().any(|own| own.source.prefix_len() == 0 && own.dest.contains(&traffic.dest));

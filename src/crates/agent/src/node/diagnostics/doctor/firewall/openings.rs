@@ -8,7 +8,7 @@ use crate::{
 use arctic_cluster::membership::site_record;
 use arctic_core::{
     model::{Check, DeliveryMode, Finding, Refused, TcpCapture},
-    routing::{is_default_route, overlap},
+    routing::{is_default_route, is_single_address, overlap},
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Family, HostSetting, KernelError, Leg, Sample};
@@ -63,7 +63,9 @@ impl Doctor {
         let (gateway, has_tunnel) = (self.gateway().await?, self.capture.has_tunnel());
         let is_foreign = |net: &&IpNet| {
             (gateway.has_lan() || net.addr().is_ipv4() && is_public_address(net.addr()))
-                && !offers.iter().any(|offer| !is_default_route(*offer) && overlap(*offer, **net))
+                && !offers
+                    .iter()
+                    .any(|offer| !is_default_route(*offer) && !is_single_address(*offer) && overlap(*offer, **net))
         };
         let (mut flows, mut subjects) = (vec![], vec![]);
         for uplink in gateway.with_role(Role::Uplink) {
