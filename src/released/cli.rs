@@ -187,9 +187,11 @@ commands! {
     Command:
     Up(x), Bootstrap(x), Login(x), Peers(x), Services(x), Routes(x), Sites(x), Policy(x), Uplinks(x), Compose(x),
     Credentials(x), Cluster(x), License(x), RemoveSelf, Status, Dashboard { no_open }, Ping(x), Perf(x), Test(x),
-    Flows(x), Top, Events(x), Audit(x), Logs(x), Support(x), Health { readyz }, Version, Config(x), Cache(x),
+    Flows(x), Top, Events(x), Audit(x), Logs(x), Support(x), Version, Config(x), Cache(x),
     Explain { field }, Api(x), Completion { shell }, Man { dir }, Help { topic }, Complete(x), Backup(x);
     Doctor: own::Command::Doctor { all: false } => Self::Doctor, Self::Doctor => own::Command::Doctor { all: false };
+    Health: own::Command::Health { readyz, gateway: false } => Self::Health { readyz },
+        Self::Health { readyz } => own::Command::Health { readyz: *readyz, gateway: false };
     Agent: own::Command::Agent(x) => Self::Agent(AgentCommand::of(x)?), Self::Agent(x) => own::Command::Agent(x.own());
 }
 commands! {
@@ -231,6 +233,7 @@ fn updated<T: FromArgMatches>(mut own: T, matches: &ArgMatches) -> Result<T, Err
 fn without_additions(command: &clap::Command) -> clap::Command {
     let bare = match command.get_name() {
         "doctor" => clap::Command::new("doctor"),
+        "health" => clap::Command::new("health").args(command.get_arguments().filter(|flag| flag.get_id() == "readyz")),
         "agent" => AgentCommand::augment_subcommands(clap::Command::new("agent")),
         _ => return command.clone(),
     };

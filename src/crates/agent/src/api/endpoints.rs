@@ -86,7 +86,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             GET "/readyz", Probe, Public, health::ready;
                 readyz "Check whether the agent is ready, with the result of each readiness check."
                 [200 Json("Ready"), 503 Json("Ready")]
-                before_bootstrap: true, query: &["verbose", "exclude"];
+                before_bootstrap: true, query: &["verbose", "exclude", "gateway"];
             GET "/metrics", Published, PublicUnlessInternal, metrics::scrape;
                 metrics "Get metrics in the Prometheus text format." [200 Text(&["text/plain"])]
                 before_bootstrap: true, codes: &[TokenExpired];

@@ -25,6 +25,7 @@ mod compat;
 mod diagnostics;
 mod events;
 mod facade;
+mod gateway;
 mod notifications;
 mod process;
 mod reachability;

@@ -57,6 +57,8 @@ pub struct Desired {
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
     pub cut_off: CutOff,
+    /// The targets that keep addresses and have their site's virtual router address, so that all replies return through them.
+    pub masters: BTreeSet<PeerId>,
     /// The policy that limits what this host delivers, if it has one.
     pub policy: Option<Arc<Policy>>,
     /// The peers whose release does not know policies.
@@ -167,7 +169,14 @@ impl Desired {
                         && !self.too_old_targets.contains(&(service.id, *target))
                         && self.paths.get(target) != Some(&PathState::Down)
                 };
-                choose(trusted.clone().filter(delivers), &self.paths).or_else(|| choose(trusted, &self.paths))
+                // The hold-down after an outage does not apply to a master, because no other gateway would get the replies.
+                let masters = Vec::from_iter(trusted.clone().filter(|target| {
+                    self.masters.contains(target) && self.paths.get(target) != Some(&PathState::Down)
+                }));
+                let master = masters.first().copied().filter(|_| masters.len() == 1);
+                master
+                    .or_else(|| choose(trusted.clone().filter(delivers), &self.paths))
+                    .or_else(|| choose(trusted, &self.paths))
             } else {
                 service.body.targets().find(|target| Some(*target) == self.local)
             };

@@ -2,7 +2,10 @@
 
 use super::{CaptureSetting, Desired, held, report::log, status::Reconciler};
 use crate::store::{Guards, Revision, Store, StoreError, has_session};
-use arctic_cluster::{license::Entitlement, membership::accepts_tcp_packets};
+use arctic_cluster::{
+    license::Entitlement,
+    membership::{accepts_tcp_packets, site_record},
+};
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
     routing::{Onward, Paths, SiteMap, is_default_route, is_single_address},
@@ -128,6 +131,10 @@ impl Source for StoreSource {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
             let own = desired.services.iter().filter(|service| service.body.source_peer_id == local);
+            for target in own.clone().filter(|s| !s.body.fallback_peer_ids.is_empty()).flat_map(|s| s.body.targets()) {
+                let site = site_record(v, target)?;
+                desired.masters.extend((site.keep_addresses && site.is_master()).then_some(target));
+            }
             for service in own.filter(|service| desired.tcp_as_packets.contains(&service.id)) {
                 for target in service.body.targets() {
                     if let Some(row) = v.peer(target)?
@@ -139,7 +146,7 @@ impl Source for StoreSource {
             }
             desired.pause = v.pause()?;
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
-            let record = arctic_cluster::membership::site_record(v, local)?;
+            let record = site_record(v, local)?;
             let offered = record.site.advertise.iter().filter(|net| record.keep_addresses && is_single_address(**net));
             desired.public_addresses.extend(offered.map(IpNet::addr));
             // Only the source peer claims that a route leads to a public address of this host, so an address is kept only if one
@@ -184,7 +191,7 @@ impl Source for StoreSource {
 
     fn keeps_addresses_in(&self) -> Result<Option<Vec<IpNet>>, StoreError> {
         let Some(local) = *self.local.borrow() else { return Ok(None) };
-        let record = self.store.read(|v| arctic_cluster::membership::site_record(v, local))?;
+        let record = self.store.read(|v| site_record(v, local))?;
         let offered =
             record.site.advertise.into_iter().filter(|net| record.site.accept_routes && !is_default_route(*net));
         Ok(record.keep_addresses.then(|| offered.collect()))

@@ -244,6 +244,17 @@ pub struct SiteRecord {
     /// The members that have proved their keys to the owner from an address at its site.
     #[serde(default, skip_serializing_if = "std::collections::BTreeMap::is_empty")]
     pub inside: std::collections::BTreeMap<PeerId, std::net::IpAddr>,
+    /// The owner's IPv4 addresses in the networks that another member offers too, each with its prefix length.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub addresses: Vec<ipnet::IpNet>,
+}
+
+impl SiteRecord {
+    /// Returns whether the owner has its site's virtual router address, which is a /32 beside its own address in that network.
+    pub fn is_master(&self) -> bool {
+        let mut single = self.addresses.iter().filter(|address| address.prefix_len() == address.max_prefix_len());
+        single.any(|router| self.addresses.iter().any(|own| own.addr() != router.addr() && own.contains(router)))
+    }
 }
 
 /// The body of a `grant` record, which names the networks that a restricted member may offer (sites.md §3). The record's

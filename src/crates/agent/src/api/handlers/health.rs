@@ -31,7 +31,7 @@ pub(in crate::api) async fn live(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn ready(r: Request) -> ApiResult {
-    r.query.only(&["verbose", "exclude"])?;
+    r.query.only(&["verbose", "exclude", "gateway"])?;
     let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
     let node = r.node();
     let status = node.reconcile_status();
@@ -42,7 +42,9 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
         ("license", license(node)),
         ("api", Ok("serving".into())),
     ];
-    let results: Vec<_> = own.into_iter().chain(reconcilers).filter(|(name, _)| !excluded.contains(name)).collect();
+    let as_gateway = (r.query.flag("gateway")? == Some(true)).then(|| ("gateway", gateway(&r)));
+    let results: Vec<_> =
+        own.into_iter().chain(reconcilers).chain(as_gateway).filter(|(name, _)| !excluded.contains(name)).collect();
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
     let checks = results.into_iter().map(|(name, result)| {
         let status = word(result.is_ok());
@@ -50,6 +52,14 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     });
     let readiness = ReadinessView { status: word(is_healthy), timestamp: r.now(), checks: checks.collect() };
     ApiAnswer::json(http_status(is_healthy), &readiness)
+}
+
+fn gateway(r: &Request) -> Result<String, String> {
+    // Without traffic, an outage would show only at the next heartbeat. Other hosts must not be able to cause probes.
+    if r.source.to_canonical().is_loopback() {
+        r.node().diagnostics().liveness.start_probes();
+    }
+    r.node().check_gateway().map(|()| "another site responds".to_owned()).map_err(|unfit| unfit.to_string())
 }
 
 fn database(node: &Node) -> Result<String, String> {

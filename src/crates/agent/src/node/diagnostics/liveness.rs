@@ -61,6 +61,17 @@ impl Liveness {
         peers
     }
 
+    /// Starts a probe of each target whose link is in use, without waiting for the result.
+    pub fn start_probes(&self) {
+        let Some(own) = self.local.identity() else { return };
+        let targets = self.engines.forwarding.borrow().targets_of(own.peer_id);
+        let links = targets.into_iter().filter_map(|peer| self.reachability.link(peer));
+        for link in links.filter(|link| !link.read(|state| state.machine.is_idle())) {
+            self.engines.questions().inspect(|engines| engines.watch_paths(link.peer));
+            link.update(|state, now| state.machine.request_probe(now));
+        }
+    }
+
     /// Probes the targets of this host's services, and waits until the state of the services reflects the result.
     pub async fn probe_targets(&self) {
         let Some(own) = self.local.identity() else { return };

@@ -103,7 +103,7 @@ fn to_service(parts: &Parts, now: UnixTime) -> Option<(ServiceBody, ServiceOptio
 
 pub(super) fn of_site(record: &SiteRecord) -> Parts {
     let offers = record.site.advertise.iter().map(|network| (Part::Offer(*network), json!(network)));
-    settings(json!(record), &["advertise", "inside"]).into_iter().chain(offers).collect()
+    settings(json!(record), &["advertise", "inside", "addresses"]).into_iter().chain(offers).collect()
 }
 
 pub(super) fn of_uplinks(uplinks: &[NamedUplink]) -> Parts {
@@ -187,9 +187,9 @@ impl Tx<'_> {
             .filter(|(part, _)| matches!(part, Part::Offer(_)))
             .map(|(_, network)| network.clone())
             .collect();
-        let inside = membership::site_record(&**self, author.peer_id)?.inside;
+        let SiteRecord { inside, addresses, .. } = membership::site_record(&**self, author.peer_id)?;
         let record = from_value(object).map_err(|e| StoreError::corrupt("saved site", e))?;
-        self.put_site(author, &SiteRecord { inside, ..record }).map(|()| Some("its site".into()))
+        self.put_site(author, &SiteRecord { inside, addresses, ..record }).map(|()| Some("its site".into()))
     }
 
     fn restore_service(

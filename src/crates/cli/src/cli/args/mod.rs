@@ -199,6 +199,9 @@ pub enum Command {
         /// Run all readiness checks instead of only the liveness check
         #[arg(long)]
         readyz: bool,
+        /// Also check that this gateway can carry traffic: it is ready, is not paused, and reaches another site
+        #[arg(long)]
+        gateway: bool,
     },
     /// Show the versions of the CLI, the agent and its peers
     ///

@@ -19,9 +19,13 @@ use std::time::Duration;
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs `arctic health`. Exits with 0 if the agent is healthy, 4 if it is unreachable, and 6 if it reports a failure.
-pub async fn health(globals: &Globals, readyz: bool) -> Result<(), CliError> {
+pub async fn health(globals: &Globals, readyz: bool, gateway: bool) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let path = if readyz { "/readyz" } else { "/livez" };
+    let path = match readyz {
+        _ if gateway => "/readyz?gateway=true",
+        true => "/readyz",
+        false => "/livez",
+    };
     let response = session
         .client
         .send(&ApiRequest::get(path).public().no_failover())

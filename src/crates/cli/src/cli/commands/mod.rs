@@ -91,7 +91,7 @@ pub async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliErr
         Command::Compose(command) => Box::pin(compose::run(globals, command)),
         Command::Cluster(command) => Box::pin(cluster::run(globals, command)),
         Command::License(command) => Box::pin(license::run(globals, command)),
-        Command::Health { readyz } => Box::pin(health::health(globals, *readyz)),
+        Command::Health { readyz, gateway } => Box::pin(health::health(globals, *readyz || *gateway, *gateway)),
         Command::Version => Box::pin(health::version(globals)),
         Command::Support(command) => Box::pin(support::run(globals, command)),
         Command::Backup(command) => return backup::run(globals, command),

@@ -9,7 +9,7 @@ use arctic_cluster::{
     membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
-    model::{PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime},
+    model::{OFFERS_MAX, PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime},
     routing::{
         HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_private, is_single_address, overlap,
     },
@@ -139,6 +139,7 @@ impl Stored<'_> {
         let HostRouting { routes, default_hops, .. } = routing;
         let networks = HostNetworks { offers: &offers, addresses: &host.addresses, routes, default_hops };
         record.inside = self.members_inside(host, &networks);
+        record.addresses = self.addresses_in_shared_offers(own, &networks);
         let mut site = networks.survey(&old.site.used);
 
         let mut sites = BTreeMap::from_iter(self.records.iter().map(|(peer, record)| (*peer, record.site.clone())));
@@ -210,6 +211,14 @@ impl Stored<'_> {
             }
         }
         found
+    }
+
+    fn addresses_in_shared_offers(&self, own: PeerId, networks: &HostNetworks<'_>) -> Vec<IpNet> {
+        let others =
+            self.records.iter().filter(|(peer, _)| **peer != own).flat_map(|(_, record)| &record.site.advertise);
+        let shared = Vec::from_iter(others.filter(|offer| offer.addr().is_ipv4() && networks.offers.contains(offer)));
+        let addresses = networks.addresses.iter().map(|(_, address)| *address);
+        addresses.filter(|own| shared.iter().any(|offer| offer.contains(&own.addr()))).take(OFFERS_MAX).collect()
     }
 
     /// Returns the members at the site of this gateway, with their addresses. A member stays listed until it connects from
