@@ -8,6 +8,7 @@ import { call } from "./session.js";
 const GROUPS = [
     ["fail", "bad", "Failed"],
     ["warn", "warn", "Warnings"],
+    ["advice", "none", "Advice"],
     ["skip", "none", "Skipped"],
     ["pass", "ok", "Passed"],
 ];
@@ -31,8 +32,10 @@ export default {
     title: "Doctor",
     every: 30_000,
     async load({ query }) {
-        const { checks } = await call("v1/doctor", { peer: query.get("peer"), timeoutMs: 30_000 });
-        return checks;
+        const { checks, advice = [] } = await call("v1/doctor", { peer: query.get("peer"), timeoutMs: 30_000 });
+        return checks.map((one) =>
+            one.status === "warn" && advice.includes(one.id) ? { ...one, status: "advice" } : one,
+        );
     },
     view(page) {
         const { value: checks, error } = page.loaded;
@@ -53,7 +56,7 @@ export default {
                     { class: "issues" },
                     of(status).map((one) => check(level, one)),
                 );
-                if (status === "fail" || status === "warn")
+                if (status === "fail" || status === "warn" || status === "advice")
                     return h("section", { key: status }, h("h2", null, title), list);
                 return h("details", { key: status }, h("summary", null, `${title} (${of(status).length})`), list);
             }),

@@ -168,7 +168,7 @@ impl Questions for Queries {
                     // new one.
                     Refusal::Exit(StreamRefusal::TransparentUnavailable) => format!(
                         "the server responds to the target peer but not to {}, so it has no return route through that \
-                         peer, or a firewall drops this client",
+                         peer, or a firewall drops this client, as the source/destination check of a cloud network does",
                         client.ip()
                     ),
                     Refusal::Exit(StreamRefusal::ForbiddenSource) => format!(

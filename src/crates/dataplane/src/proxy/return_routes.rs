@@ -109,7 +109,10 @@ impl ReturnRoutes {
                 "{server} responds to this host but not to the client {client}, so it has no return route through \
                  this host, or a firewall drops that client"
             );
-            let fix = format!("Check that {server}, or its router, sends the network of {client} to this host.");
+            let fix = format!(
+                "Check that {server}, or its router, sends the network of {client} to this host. In a cloud network, also \
+                 turn off the source/destination check of this instance."
+            );
             Finding::new("route.return", cause, fix)
         };
         self.findings.set("return routes", missing.values().map(finding).collect());

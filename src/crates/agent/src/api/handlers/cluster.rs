@@ -7,8 +7,8 @@ use crate::api::{
     fields::Fields,
     request::Request,
     responses::{
-        CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView, PeerSummaryView,
-        RegistryView, SyncedView, sorted,
+        AdviceListView, CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView,
+        PeerSummaryView, RegistryView, SyncedView, sorted,
     },
 };
 use arctic_core::model::{Finding, VERSION, build, lock};
@@ -81,8 +81,10 @@ pub(in crate::api) async fn doctor(r: Request) -> ApiResult {
     let others = async { if r.prefers("probe-others") { r.node().probe_others().await } else { Ok(vec![]) } };
     let mut found = tokio::join!(targets, others).1?;
     found.extend(lock(&r.api.old_secrets).findings(r.now()));
-    let checks = r.node().examine(found).await?.into_iter().map(CheckView::from).collect();
-    ApiAnswer::ok(&sorted(&CheckListView { checks }))
+    let checks = Vec::from_iter(r.node().examine(found).await?.into_iter().map(CheckView::from));
+    let warnings = checks.iter().filter(|check| check.status == arctic_core::model::Verdict::Warn);
+    let advice = warnings.map(|check| check.id).filter(|id| crate::node::is_advisory(id)).collect();
+    Ok(ApiAnswer::ok(&sorted(&CheckListView { checks }))?.with_fields(sorted(&AdviceListView { advice })))
 }
 
 pub(in crate::api) async fn sync(r: Request) -> ApiResult {

@@ -278,7 +278,7 @@ fn cluster() -> Schemas {
     Vec::from(fields! {
         Identity: IdentityView::schema(),
         ClusterStatus: ClusterStatusView::schema(),
-        Checks: CheckListView::schema(),
+        Checks: extended::<AdviceListView>(CheckListView::schema()),
         HostList: HostListView::schema(),
         CaptureMode: extended::<AppliedView>(CaptureModeView::schema()),
         SetCaptureMode: request(&[], fields! {

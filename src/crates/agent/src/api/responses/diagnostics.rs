@@ -23,6 +23,12 @@ view! {
         checks: Vec<CheckView>,
     }
 
+    /// A further field of the results of `doctor`.
+    pub struct AdviceListView => AdviceList {
+        /// Ids of the warnings that are only advice about how the host was set up
+        advice: Vec<&'static str>,
+    }
+
     pub struct PingView => Ping {
         peer_id: PeerId,
         peer_name: String,

@@ -11,7 +11,8 @@ const PROBLEMS_PER_CHECK_MAX: usize = 8;
 const TEXT_MAX_BYTES: usize = 400;
 const WORD_MAX_BYTES: usize = 32;
 /// The checks whose warnings describe how a host was set up, and not something that has gone wrong.
-const ADVISORY: [&str; 14] = [
+const ADVISORY: &[&str] = &[
+    "route.beside",
     "route.paused",
     "member.administrators",
     "member.endpoints",

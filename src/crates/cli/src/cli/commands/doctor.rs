@@ -182,21 +182,37 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
     }
 }
 
-/// Formats each check that did not pass with its fix or advice, followed by the number of checks that passed.
+/// Formats the problems, then the advice, and then the number of checks that passed.
 fn screen(checks: &[Check]) -> String {
     let (passed, wrong): (Vec<&Check>, Vec<&Check>) = checks.iter().partition(|check| check.status == "pass");
-    let width = wrong.iter().map(|check| check.id.chars().count()).max().unwrap_or(0);
-    let mut out = String::new();
-    for check in &wrong {
-        let [status, id, cause, fix] =
-            [check.status.as_str(), &check.id, or_empty(&check.cause), or_empty(&check.fix)].map(output::visible);
-        out.push_str(&format!("{}  {id:width$}  {cause}\n", status.to_uppercase()));
-        if !fix.is_empty() {
-            out.push_str(&format!("      {}\n", Finding::labelled(&fix)));
-        }
+    let (advice, problems): (Vec<&Check>, Vec<&Check>) =
+        wrong.into_iter().partition(|check| check.status == "warn" && is_advisory(&check.id));
+
+    let mut out = listed(&problems, None);
+    if problems.iter().all(|check| check.status == "skip") {
+        out.insert_str(0, "No problems found.\n");
+    }
+    if !advice.is_empty() {
+        out.push_str(&format!("\n{}\n", listed(&advice, Some("advice"))));
     }
     let noun = if passed.len() == 1 { "check" } else { "checks" };
     out.push_str(&format!("PASS  {} {noun} (to list them: arctic doctor -o wide)\n", passed.len()));
+    out
+}
+
+/// Formats each check with its fix, under `label` or else under its status.
+fn listed(checks: &[&Check], label: Option<&str>) -> String {
+    let width = checks.iter().map(|check| check.id.chars().count()).max().unwrap_or(0);
+    let mut out = String::new();
+    for check in checks {
+        let [status, id, cause, fix] =
+            [label.unwrap_or(&check.status), &check.id, or_empty(&check.cause), or_empty(&check.fix)]
+                .map(output::visible);
+        out.push_str(&format!("{}  {id:width$}  {cause}\n", status.to_uppercase()));
+        if !fix.is_empty() {
+            out.push_str(&format!("{}  {}\n", " ".repeat(status.len()), Finding::labelled(&fix)));
+        }
+    }
     out
 }
 
@@ -204,6 +220,16 @@ fn screen(checks: &[Check]) -> String {
 mod tests {
     use super::*;
     use arctic_core::model::examined;
+
+    #[test]
+    fn advice_is_no_problem() {
+        let advice = model::Check::from(Finding::new("policy.open", "this host has no policy", "Add one."));
+        let screen = screen(&[advice.into()]);
+        assert!(
+            screen.starts_with("No problems found.\n\nADVICE  policy.open") && !screen.contains("WARN"),
+            "{screen}"
+        );
+    }
 
     #[test]
     fn labels_a_command_as_a_fix_but_not_advice() {

@@ -70,7 +70,8 @@ fn finding(client: IpAddr) -> Finding {
             "the TCP handshakes of {client} never complete, probably because a router between that client and this host \
              sees only one direction and drops it as invalid"
         ),
-        "Give the clients a route to this host, for example by DHCP, or move this host to a network of its own at the router.",
+        "Route that client through the same router, as the advice route.beside of `arctic doctor` shows. If that router sends \
+         ICMP redirects, turn them off.",
     )
 }
 

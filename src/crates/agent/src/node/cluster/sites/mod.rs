@@ -1,6 +1,7 @@
 //! Keeps this host's automatic services in line with the networks that other peers offer, and publishes its policy
 //! (sites.md).
 
+mod duplicates;
 mod guard_checks;
 mod notes;
 mod plan;

@@ -95,6 +95,7 @@ impl Sites {
         let has_restricted = peers.iter().any(|peer| peer.peer_id.is_restricted());
         let offers = sites.get(&own).is_some_and(|site| !site.advertise.is_empty());
         let mut checks = self.rule_checks(own)?;
+        checks.extend(self.duplicate_checks(own).await?);
         checks.extend(
             self.store.read(|v| guard_checks::findings(v, own, self.env.clock.unix()))?.into_iter().map(Check::from),
         );

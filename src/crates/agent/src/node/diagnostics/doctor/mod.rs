@@ -2,6 +2,7 @@
 //! (operations.md §4).
 
 pub mod background;
+mod beside;
 mod bypass;
 pub mod certificate;
 mod endpoints;
@@ -172,6 +173,13 @@ impl Doctor {
         found.extend(route_checks(&ours, &self.store.read(|v| v.services())?));
         found.extend(pause_checks(&self.store.read(|v| v.pause())?, &ours));
         found.extend(self.overlap_checks(&ours).await);
+        if let Some(own) = own.filter(|_| !ours.is_empty()) {
+            let offers = self.store.read(|v| arctic_cluster::membership::site_record(v, own))?.site.advertise;
+            match self.beside_router(&offers).await {
+                Ok(advice) => found.extend(advice.map(Check::from)),
+                Err(e) => found.push(Check::skipped(beside::ID, e.to_string())),
+            }
+        }
         found.extend(self.bypass_checks(&services).await);
         let revocations = self.store.read(|v| v.revocations())?;
         let ends = services.iter().flat_map(|s| s.body.targets().chain([s.body.source_peer_id]));
