@@ -55,7 +55,7 @@ mod transaction;
 pub(crate) mod tests;
 
 pub use failover::may_fail_over;
-pub use handlers::health::{DATABASE_LOST, NO_PASS_YET};
+pub use handlers::health::{DATABASE_LOST, JOIN_UNFINISHED, NO_PASS_YET};
 pub use responses::{CredentialView, FlowView, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView};
 
 use crate::node::{Node, RecoveryToken};

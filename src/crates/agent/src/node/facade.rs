@@ -318,7 +318,8 @@ impl Node {
     }
 
     pub async fn add_peer_with(&self, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
-        self.inner.cluster.handshakes.add_peer_with(request, may_reveal_license).await
+        let added = self.inner.cluster.handshakes.add_peer_with(request, may_reveal_license).await;
+        added.inspect(|_| self.inner.cluster.membership.end_join())
     }
 
     pub async fn handshake_init(&self, source: IpAddr, body: &[u8]) -> Result<Value, Refused> {
@@ -474,6 +475,7 @@ impl Node {
         self.probes().probe_stalls(super::diagnostics::doctor::Occasion::Command).await;
         let mut checks = self.inner.diagnostics.doctor.examine(seen).await?;
         checks.extend(self.inner.cluster.sites.checks().await?);
+        checks.extend(self.inner.cluster.membership.join_check()?);
         Ok(arctic_core::model::examined(checks))
     }
 

@@ -72,6 +72,9 @@ fn database(node: &Node) -> Result<String, String> {
 /// The message of the readiness check `identity`, which the CLI recognises.
 pub const DATABASE_LOST: &str = "not bootstrapped, because the database was lost; fail-closed traffic is still dropped";
 
+/// How that message begins while a join is unfinished. The reason follows.
+pub const JOIN_UNFINISHED: &str = "not bootstrapped, because this host has not finished joining: ";
+
 fn identity(node: &Node) -> Result<String, String> {
     if node.is_contested() {
         return Err(format!("another running agent uses the same identity: {IDENTITY_CONFLICT_HINT}"));
@@ -79,7 +82,10 @@ fn identity(node: &Node) -> Result<String, String> {
     match (node.identity(), node.entitlement()) {
         (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),
         _ if crate::node::lost_membership(node).is_some() => Err(DATABASE_LOST.into()),
-        _ => Err("not bootstrapped".into()),
+        _ => match node.cluster().membership.join_obstacle() {
+            Some(obstacle) => Err(format!("{JOIN_UNFINISHED}{obstacle}")),
+            None => Err("not bootstrapped".into()),
+        },
     }
 }
 

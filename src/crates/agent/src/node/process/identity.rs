@@ -15,6 +15,8 @@ use zeroize::Zeroizing;
 pub type Identity = Author;
 
 pub const FILE_NAME: &str = "peer.key";
+/// The file with the identity under which this host asks to join, until an invitation is accepted.
+const CANDIDATE_FILE_NAME: &str = "joining.key";
 const FILE_VERSION: u32 = 1;
 const FILE_MAX_BYTES: u64 = 4096;
 /// The file permission bits for the group and for other users. A file that holds a secret must have none of them set.
@@ -49,7 +51,10 @@ pub fn load(data_dir: &Path) -> Result<Option<Identity>, IdentityError> {
 
 /// Returns the unparsed contents of the identity file `peer.key`, if it exists.
 pub fn read_text(data_dir: &Path) -> Result<Option<Zeroizing<String>>, IdentityError> {
-    let path = data_dir.join(FILE_NAME);
+    read_file(data_dir.join(FILE_NAME))
+}
+
+fn read_file(path: PathBuf) -> Result<Option<Zeroizing<String>>, IdentityError> {
     let unreadable = |source| IdentityError::Unreadable { path: path.clone(), source };
     let meta = match fs::metadata(&path) {
         Ok(meta) => meta,
@@ -90,26 +95,54 @@ pub fn parse(path: &Path, text: &str) -> Result<Identity, IdentityError> {
 /// Creates a new peer ID and signing key, and writes them to `peer.key` in `data_dir` with mode 0600 before returning
 /// them.
 pub fn mint(data_dir: &Path, now: UnixTime, rng: &mut Rng) -> Result<Identity, IdentityError> {
-    mint_as(data_dir, now, rng, |id| id)
+    let identity = generate(now, rng);
+    adopt(data_dir, &identity).map(|()| identity)
 }
 
-/// Like [`mint`], but passes the new peer ID through `form`.
-pub fn mint_as(
+/// Returns the identity under which a new host redeems an invitation. A repeated attempt in the same role gets the same key,
+/// because the inviter may have counted an attempt whose response was lost.
+pub fn candidate(
     data_dir: &Path,
+    is_restricted: bool,
     now: UnixTime,
     rng: &mut Rng,
-    form: fn(PeerId) -> PeerId,
 ) -> Result<Identity, IdentityError> {
-    let unwritable = |source| IdentityError::Unwritable { path: data_dir.join(FILE_NAME), source };
-    let identity = Identity { peer_id: form(PeerId::mint(now, rng)), key: SigningKey::from_seed(rng.bytes()) };
+    let path = data_dir.join(CANDIDATE_FILE_NAME);
+    let earlier = read_file(path.clone())?.map(|text| parse(&path, &text)).transpose()?;
+    if let Some(earlier) = earlier.filter(|earlier| earlier.peer_id.is_restricted() == is_restricted) {
+        return Ok(earlier);
+    }
+
+    let mut identity = generate(now, rng);
+    if is_restricted {
+        identity.peer_id = identity.peer_id.restricted();
+    }
+    write(data_dir, CANDIDATE_FILE_NAME, &identity).map(|()| identity)
+}
+
+/// Makes `identity` that of this host, and discards the candidate.
+pub fn adopt(data_dir: &Path, identity: &Identity) -> Result<(), IdentityError> {
+    write(data_dir, FILE_NAME, identity)?;
+    let path = data_dir.join(CANDIDATE_FILE_NAME);
+    match fs::remove_file(&path) {
+        Err(source) if source.kind() != io::ErrorKind::NotFound => Err(IdentityError::Unwritable { path, source }),
+        _ => Ok(()),
+    }
+}
+
+fn generate(now: UnixTime, rng: &mut Rng) -> Identity {
+    Identity { peer_id: PeerId::mint(now, rng), key: SigningKey::from_seed(rng.bytes()) }
+}
+
+fn write(data_dir: &Path, name: &str, identity: &Identity) -> Result<(), IdentityError> {
+    let unwritable = |source| IdentityError::Unwritable { path: data_dir.join(name), source };
     let seed = Zeroizing::new(BASE64.encode(identity.key.seed()));
     let file = KeyFile { v: FILE_VERSION, peer_id: identity.peer_id, seed };
     let text = Zeroizing::new(serde_json::to_string(&file).map_err(|e| unwritable(e.into()))?);
     let partial = data_dir.join("peer.key.new");
     write_private(&partial, text.as_bytes()).map_err(unwritable)?;
-    fs::rename(partial, data_dir.join(FILE_NAME)).map_err(unwritable)?;
-    fs::File::open(data_dir).and_then(|directory| directory.sync_all()).map_err(unwritable)?;
-    Ok(identity)
+    fs::rename(partial, data_dir.join(name)).map_err(unwritable)?;
+    fs::File::open(data_dir).and_then(|directory| directory.sync_all()).map_err(unwritable)
 }
 
 #[cfg(test)]

@@ -166,7 +166,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
     };
     if identity.cluster_id.is_empty() {
         let (cause, fix) = super::status::why_no_member(session).await;
-        let mut checks = one("agent.member", cause, fix);
+        let mut checks = one("agent.member", &cause, fix);
         if let Some(agent) = session.client.agent()
             && is_of_this_host(agent).await
         {

@@ -1,6 +1,6 @@
 //! Bootstraps an agent: stores the license, and creates the identity and the first credential (cluster.md §2).
 
-use super::Membership;
+use super::{Membership, progress::Join};
 use crate::{
     node::{
         cluster::{invite::invitation_refused, join::dial_failure, licensing::Licensed},
@@ -15,7 +15,9 @@ use arctic_cluster::{
     membership::{BootstrapNames, BootstrapRecords, OwnSettings},
 };
 use arctic_core::{
-    model::{ClientId, ClusterId, Code, Endpoint, Invitation, LicenseId, PeerId, PublicKey, Refused, Secret, UnixTime},
+    model::{
+        ClientId, ClusterId, Code, Endpoint, Invitation, LicenseId, PeerId, PublicKey, Refused, Secret, UnixTime, lock,
+    },
     wire::{
         handshake::decode,
         invitation::{REDEEM_PATH, Redeemed},
@@ -126,11 +128,11 @@ impl Membership {
     /// Loads or creates the identity for redeeming an invitation. Fails unless both or neither are of a restricted member.
     fn identity_for(&self, invitation: &Invitation) -> Result<Arc<Identity>, Refused> {
         let (dir, now) = (&self.config.data_dir, self.env.clock.unix());
-        if invitation.is_restricted && identity::load(dir).map_err(Refused::internal)?.is_none() {
-            identity::mint_as(dir, now, &mut self.env.rng("identity"), PeerId::restricted)
-                .map_err(Refused::internal)?;
-        }
-        let own = self.identity_or_mint(now)?;
+        let own = Arc::new(match identity::load(dir).map_err(Refused::internal)? {
+            Some(own) => own,
+            None => identity::candidate(dir, invitation.is_restricted, now, &mut self.env.rng("identity"))
+                .map_err(Refused::internal)?,
+        });
         if own.peer_id.is_restricted() == invitation.is_restricted {
             return Ok(own);
         }
@@ -170,7 +172,20 @@ impl Membership {
             self.check_unbootstrapped()?;
             self.identity_for(invitation)?
         };
-        self.redeem_as(&own, invitation).await
+        lock(&self.join).get_or_insert(Join::Asking);
+        let redeemed = self.redeem_as(&own, invitation).await;
+
+        let _guard = self.local.membership_lock().await;
+        self.check_unbootstrapped()?;
+        let license = redeemed.inspect_err(|refused| *lock(&self.join) = Some(Join::Refused(refused.text.clone())))?;
+        let dir = &self.config.data_dir;
+        match identity::load(dir).map_err(Refused::internal)? {
+            None => identity::adopt(dir, &own).map_err(Refused::internal)?,
+            Some(known) if known.peer_id == own.peer_id => {}
+            Some(_) => return Err(Refused::new(Code::Conflict, "this host has accepted another invitation meanwhile")),
+        }
+        *lock(&self.join) = Some(Join::Redeemed);
+        Ok(license)
     }
 
     /// Redeems an invitation for the identity `own`, which also makes the inviting peer approve its key.

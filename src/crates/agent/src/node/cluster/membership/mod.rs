@@ -3,6 +3,7 @@
 pub mod bootstrap;
 pub mod init;
 mod leave;
+mod progress;
 
 use super::{
     gossip::GossipDriver,
@@ -26,7 +27,7 @@ use crate::{
     store::{GuardFile, Store, StoreError},
 };
 use arctic_host::env::Env;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 /// Bootstraps this peer, resumes its membership after a restart, starts a new cluster, and leaves one.
 pub struct Membership {
@@ -44,6 +45,7 @@ pub struct Membership {
     handshakes: Arc<Handshakes>,
     gossip: Arc<GossipDriver>,
     cluster_lock: Arc<ClusterLock>,
+    join: Mutex<Option<progress::Join>>,
 }
 
 impl Membership {
@@ -71,6 +73,7 @@ impl Membership {
             handshakes: handshakes.clone(),
             gossip: gossip.clone(),
             cluster_lock: cluster_lock.clone(),
+            join: Mutex::default(),
         })
     }
 
@@ -135,6 +138,7 @@ impl Membership {
     /// Clears the cluster state that this agent holds in memory, after it has left its cluster and its database has
     /// been emptied.
     fn end_membership(&self) {
+        self.end_join();
         self.handshakes.forget_context();
         self.cluster_lock.end_lock();
         self.licensing.end_license();

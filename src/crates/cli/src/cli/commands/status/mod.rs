@@ -12,7 +12,7 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::{
-    DATABASE_LOST, NO_PASS_YET,
+    DATABASE_LOST, JOIN_UNFINISHED, NO_PASS_YET,
     responses::{
         Check, CheckList, ClusterStatus, Finding, FromJson, Host, Identity, LicenseState, Peer, Readiness,
         ReadinessCheck, Response, Service, key,
@@ -153,7 +153,7 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
     if report.identity.insert(identity).cluster_id.is_empty() {
         report.state = UNBOOTSTRAPPED;
         let (cause, fix) = why_no_member(session).await;
-        return not_ready(UNBOOTSTRAPPED, cause).map(|e| e.with_hint(fix));
+        return not_ready(UNBOOTSTRAPPED, &cause).map(|e| e.with_hint(fix));
     }
     let ready = add_checks(session, report).await;
     let failure = add_cluster(session, report).await.err().filter(|e| e.code != "LICENSE_SUSPENDED");
@@ -168,14 +168,24 @@ async fn fill_report(session: &CliSession, report: &mut Report) -> Option<CliErr
 }
 
 /// Returns why an agent is in no cluster, and what to do about that.
-pub(super) async fn why_no_member(session: &CliSession) -> (&'static str, &'static str) {
-    let readiness = session.client.send(&ApiRequest::get("/readyz").public()).await;
-    match readiness.is_ok_and(|response| String::from_utf8_lossy(&response.body).contains(DATABASE_LOST)) {
-        true => (
-            "this host has lost its database, and drops its fail-closed traffic until it is back in its cluster",
+pub(super) async fn why_no_member(session: &CliSession) -> (String, &'static str) {
+    let mut report = Report::default();
+    add_checks(session, &mut report).await;
+    let mut messages = report.readiness.checks.iter().map(|check| &check.message);
+
+    if messages.clone().any(|message| message == DATABASE_LOST) {
+        return (
+            "this host has lost its database, and drops its fail-closed traffic until it is back in its cluster"
+                .to_owned(),
             "Restore a backup, or run `arctic up --name NAME`. Add `--join INVITATION` unless this is the only administrator.",
+        );
+    }
+    match messages.find_map(|message| message.strip_prefix(JOIN_UNFINISHED)) {
+        Some(obstacle) => (
+            format!("this host has not finished joining: {obstacle}"),
+            "With the setting JOIN, the agent keeps trying by itself. Otherwise repeat `arctic up --join INVITATION`.",
         ),
-        false => ("the agent is not a member of a cluster yet", "arctic up --name NAME"),
+        None => ("the agent is not a member of a cluster yet".to_owned(), "arctic up --name NAME"),
     }
 }
 
