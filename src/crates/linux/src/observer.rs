@@ -136,7 +136,7 @@ impl Probe {
         }
         let built = || build(kind, client, dest).map_err(|e| failed(SENDING, &e));
         let sent = if kind == ProbePacket::Dial {
-            self.dial(dest)
+            self.dial(client, dest)
         } else if kind == ProbePacket::SynAck {
             // In the capture mode input, the SYN has been dropped before conntrack could record its connection.
             let netlink = Netlink::open(NETLINK_NETFILTER).map_err(|e| failed(SENDING, &e))?;
@@ -156,9 +156,13 @@ impl Probe {
         }
     }
 
-    fn dial(&mut self, dest: SocketAddr) -> io::Result<()> {
+    /// The kernel chooses the source unless `source` has a port.
+    fn dial(&mut self, source: SocketAddr, dest: SocketAddr) -> io::Result<()> {
         let socket = self.socket.insert(Socket::new(Domain::for_address(dest), Type::STREAM.nonblocking(), None)?);
         socket.set_mark(self.mask.own())?;
+        if source.port() != 0 {
+            socket.bind(&source.into())?;
+        }
         // The socket discards the SYN-ACK after the firewall has seen it.
         socket.attach_filter(&[SockFilter::new(libc::BPF_RET as u16, 0, 0, 0)])?;
 

@@ -14,7 +14,7 @@ use super::{
         bootstrap, capture, cluster, confirm, connectivity, credentials, events, explain, flows, gossip, health, hosts,
         invitations, license, lock, logs, metrics, notifications, oauth, pause,
         peers::{self, approval},
-        perf, policy, replace, routes, services, sites, test_connection, ui, uplinks, usage,
+        perf, policy, replace, route_check, routes, services, sites, test_connection, ui, uplinks, usage,
     },
     openapi,
     rate::RateClass,
@@ -260,6 +260,9 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST flows::reports::PATH, Gossip, Peer, flows::reports::serve_peer;
                 gossipFlows "Report what the calling peer's flows wait for at this agent." [200 Json("Anything")]
                 cancel_on_disconnect: true;
+            POST route_check::PATH, Gossip, Peer, route_check::serve_peer;
+                gossipRouteCheck "List the rules that this host's firewall lacks for the calling peer's new routes."
+                [200 Json("Anything")] codes: &[Conflict];
             POST WATCH_PATH, Gossip, Peer, test_connection::serve_peer;
                 gossipWatch "Watch what this host's firewall does to the calling peer's test connection." [200 Json("Anything")]
                 cancel_on_disconnect: true;

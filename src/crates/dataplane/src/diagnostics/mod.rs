@@ -4,6 +4,7 @@
 //! `compat` recognises peers that support neither probes nor such streams.
 
 mod compat;
+mod delivery;
 mod echo;
 pub(crate) mod measurement;
 

@@ -210,6 +210,7 @@ impl Engine {
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
         let has_tunnel = ports.is_some() && host.platform.has_tcp_proxy();
         let firewall = Firewall::new(lifecycle.clone(), config.findings.clone(), has_tunnel, config.own_mark);
+        arctic_host::env::offer_delivery_prober(&config.usage, Arc::<Firewall>::downgrade(&firewall));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 

@@ -4,6 +4,7 @@
 
 mod clock;
 mod engines;
+mod firewall;
 mod handshakes;
 mod net;
 mod usage;
@@ -15,6 +16,7 @@ pub use engines::{
     FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
     ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
+pub use firewall::{DeliveryProber, delivery_prober, offer_delivery_prober};
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
 pub use usage::{UsageMeter, UsageSource};

@@ -22,6 +22,7 @@ pub struct UsageMeter {
     sources: Mutex<BTreeMap<u64, Arc<Source>>>,
     next_id: AtomicU64,
     has_had_source: watch::Sender<bool>,
+    pub(super) delivery_prober: Mutex<Option<Weak<dyn super::DeliveryProber>>>,
     pub(super) wait_observer: Mutex<Option<Weak<dyn WaitObserver>>>,
 }
 

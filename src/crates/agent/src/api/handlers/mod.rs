@@ -27,6 +27,7 @@ pub(super) mod peers;
 pub(super) mod perf;
 pub(super) mod policy;
 pub(super) mod replace;
+pub(super) mod route_check;
 pub(super) mod routes;
 pub(super) mod services;
 pub(super) mod sites;

@@ -145,6 +145,9 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     warnings.extend(r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &captured))?);
     warnings.extend(r.node().doctor().kernel_warnings(&new)?);
     warnings.extend(r.node().doctor().missing_rules_for(&new).await?);
+    if r.prefers("probe") && !r.dry_run {
+        warnings.extend(super::route_check::warnings(&r, std::slice::from_ref(&new.service)).await);
+    }
     let warnings = (!warnings.is_empty()).then_some(warnings);
     let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await

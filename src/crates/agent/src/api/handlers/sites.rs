@@ -56,6 +56,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         settings.advertise = Some(offers.networks);
         notices.extend(offers.notice);
     }
+    let checks_routes = options.advertise_interfaces.is_some() && !r.dry_run;
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
     let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
@@ -89,6 +90,12 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     // If they cannot be written now, their driver reports that and tries again.
     if sets_guard && r.node().cluster().sites.follow_offers().await.is_ok() {
         r.node().cluster().sites.save_guards();
+    }
+    if checks_routes && r.node().cluster().sites.follow_offers().await.is_ok() {
+        let own = r.identity()?.peer_id;
+        let mut services = r.node().store().read(|v| v.services())?.to_vec();
+        services.retain(|service| service.body.automatic && service.body.source_peer_id == own);
+        notices.extend(super::route_check::warnings(&r, &services).await);
     }
     Ok(with_notices(respond(&r, site)?, notices))
 }

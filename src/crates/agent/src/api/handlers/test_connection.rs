@@ -209,7 +209,7 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     ApiAnswer::ok(&outcome)
 }
 
-fn own_name(r: &Request) -> Result<String, Refused> {
+pub(super) fn own_name(r: &Request) -> Result<String, Refused> {
     let own = r.identity()?.peer_id;
     let peers = r.node().store().read(|v| v.peers())?;
     Ok(peers.iter().find(|peer| peer.peer_id == own).map_or_else(|| own.to_string(), |peer| peer.display_name()))

@@ -104,6 +104,7 @@ const ROWS: &[Row] = &[
     row("POST", "/v1/gossip/lock", PeersUntilSuspended, [401; 3]),
     row("POST", "/v1/gossip/applied", PeersUntilSuspended, [401; 3]),
     row("POST", "/v1/gossip/flows", PeersUntilSuspended, [401; 3]),
+    row("POST", "/v1/gossip/route-check", PeersUntilSuspended, [401; 3]),
     row("POST", "/v1/gossip/watch", PeersUntilSuspended, [401; 3]),
     with_body(row("PUT", "/v1/peers/{id}", UntilReadOnlyForAll, [401, 404, 404]), "{}"),
     with_body(row("PUT", "/v1/services/{sid}", UntilReadOnlyForAll, [401, 404, 404]), "{}"),

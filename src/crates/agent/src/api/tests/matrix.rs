@@ -90,6 +90,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("anyone", &["GET /.well-known/oauth-authorization-server"]),
     ("anyone", &["POST /v1/handshake/invitation", "POST /v1/handshake/reverse"]),
     ("peer", &["POST /v1/gossip/heartbeat", "POST /v1/gossip/reconcile", "POST /v1/gossip/push"]),
+    ("peer", &["POST /v1/gossip/route-check"]),
     ("peer", &["POST /v1/gossip/lock", "POST /v1/gossip/applied", "POST /v1/gossip/flows", "POST /v1/gossip/watch"]),
     (
         "peer",

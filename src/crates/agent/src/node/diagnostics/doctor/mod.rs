@@ -11,7 +11,7 @@ mod firewall;
 mod paths;
 mod uncarried;
 
-pub use firewall::{Occasion, REPORTED_FOR, RuleChange};
+pub use firewall::{Occasion, REPORTED_FOR, RuleChange, gaps};
 
 use crate::{
     node::{

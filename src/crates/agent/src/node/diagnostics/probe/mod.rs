@@ -1,6 +1,7 @@
 //! Sends the probe of `arctic test` through this host's hooks, as a client's packets would pass them (operations.md §4).
 //! `watch` lets the target peer follow it through its own, and `stalls` probes for the handshakes of real clients.
 
+pub mod new_route;
 mod stalls;
 mod watch;
 
@@ -19,7 +20,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::{
-    env::{Clock, Handshake},
+    env::{Clock, Handshake, Net, UsageMeter},
     kernel::{
         Blockage, Counts, ForeignChain, Hook, Kernel, KernelError, Leg, MarkMask, Milestone, ProbePacket, Trace,
         Tracer, Watched,
@@ -84,6 +85,8 @@ pub enum Fate {
 pub struct ProbeRunner {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
+    net: Arc<dyn Net>,
+    usage: Arc<UsageMeter>,
     mask: MarkMask,
     status: Arc<tokio::sync::watch::Sender<Status>>,
     engines: Arc<EngineHandle>,
@@ -107,6 +110,8 @@ impl ProbeRunner {
         Arc::new(Self {
             kernel: shared.env.kernel.clone(),
             clock: shared.env.clock.clone(),
+            net: shared.env.net.clone(),
+            usage: shared.usage.clone(),
             mask: shared.config.fwmark_mask,
             status: shared.status.clone(),
             engines: shared.engines.clone(),

@@ -88,7 +88,12 @@ impl ProbeRunner {
         let answer_timeout = if matches!(request, WatchRequest::Begin(_)) { BEGIN_WITHIN } else { END_WITHIN };
         let outgoing =
             PeerRequest { answer_timeout, ..PeerRequest::post(WATCH_PATH, serde_json::json!(request).to_string()) };
-        let sending = tokio::time::timeout(answer_timeout, self.reachability.send_request(target, &outgoing, None));
+        self.request(target, &outgoing).await
+    }
+
+    pub async fn request<T: DeserializeOwned>(&self, target: PeerId, outgoing: &PeerRequest) -> Result<T, Unwatched> {
+        let sending =
+            tokio::time::timeout(outgoing.answer_timeout, self.reachability.send_request(target, outgoing, None));
         let answer = sending.await.map_err(|_| Unwatched::Unreachable("it has not responded in time".to_owned()))?;
         let answer = answer.map_err(|refused| Unwatched::Unreachable(refused.text))?;
         let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();

@@ -56,6 +56,9 @@ const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &CO
 const ROUTE: Noun<Route> =
     Noun { keys: RouteView::KEYS, columns: &[COLUMNS[0], COLUMNS[1], COLUMNS[2], COLUMNS[3], COLUMNS[6]] };
 
+/// The request timeout that leaves the agent its 10 s for checking a new route.
+const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(12);
+
 const HINT: &str = "No routes. Add one with: arctic routes add --service SERVICE --dest-cidr CIDR";
 
 fn with_ports(dest: String, ports: &Option<String>) -> String {
@@ -206,8 +209,13 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
     if is_for_everything(args) && route.source_cidr.is_none() {
         routes.push(RouteSettings { dest_cidr: Some(Some(Family::V6.everything())), ..route.clone() });
     }
+    let has_time_to_check = session.client.timeout >= CHECK_TIMEOUT;
+    if !has_time_to_check {
+        session.log.hint("The timeout is too short to probe the firewalls. Try the route with `arctic test`.");
+    }
     let request = |routes: &[RouteSettings]| {
-        ApiRequest::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied()
+        let request = ApiRequest::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied();
+        if has_time_to_check { request.probing() } else { request }
     };
     let mut added = session.write::<AddedRoutes>(request(&routes)).await;
     if routes.len() > 1 && added.as_ref().is_err_and(|e| e.code == "ALREADY_EXISTS") {

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// The tunnel's devices, in the notation of every tool but nft.
-const TUNNEL: &str = "arctic-tun+";
+pub(super) const TUNNEL: &str = "arctic-tun+";
 /// The priority of Arctic's firewalld policies. An operator's policy has -1 by default, and so runs earlier.
 const LATE: &str = "--set-priority=30000";
 
@@ -27,10 +27,10 @@ pub(super) struct Dropped<'a> {
 
 /// An accept rule that a chain lacks.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Accept<'a> {
-    leg: Leg,
-    from: Option<&'a str>,
-    to: Option<&'a str>,
+pub(super) struct Accept<'a> {
+    pub leg: Leg,
+    pub from: Option<&'a str>,
+    pub to: Option<&'a str>,
 }
 
 impl<'a> Accept<'a> {
@@ -65,7 +65,7 @@ impl<'a> Accept<'a> {
         named.filter_map(|(keyword, name)| Some(format!("{keyword} {} ", quote(name?)))).collect()
     }
 
-    fn nft(&self, mask: u32) -> String {
+    pub fn nft(&self, mask: u32) -> String {
         let quote = |name: &str| format!("\"{}\"", if name == TUNNEL { "arctic-tun*" } else { name });
         let interfaces = self.interfaces(["iifname", "oifname"], quote);
         match self.leg {
@@ -78,7 +78,7 @@ impl<'a> Accept<'a> {
         }
     }
 
-    fn iptables(&self, mask: u32) -> String {
+    pub fn iptables(&self, mask: u32) -> String {
         let interfaces = self.interfaces(["-i", "-o"], shell_word);
         match self.leg {
             Leg::ToProxy => format!("{interfaces}-m mark ! --mark 0/{mask:#x} -j ACCEPT"),
@@ -94,7 +94,7 @@ impl<'a> Accept<'a> {
         }
     }
 
-    fn ufw(&self) -> String {
+    pub fn ufw(&self) -> String {
         format!("ufw route allow {}", self.interfaces(["in on", "out on"], shell_word).trim_end())
     }
 }
@@ -283,7 +283,7 @@ fn firewalld_input(clients: &BTreeSet<&str>, destinations: &[IpNet], own_address
     format!("{} && firewall-cmd --reload", policy("arctic-tcp", clients, &options))
 }
 
-fn firewalld_forward(clients: &BTreeSet<&str>) -> String {
+pub(super) fn firewalld_forward(clients: &BTreeSet<&str>) -> String {
     let mut steps = vec![define("zone", "arctic", &["--set-target=ACCEPT", "--add-interface=arctic-tun+"])];
     if !clients.is_empty() {
         steps.push(policy("arctic-tunnel", clients, &[LATE, "--add-egress-zone=arctic", "--set-target=ACCEPT"]));

@@ -4,6 +4,7 @@
 
 mod advice;
 mod drops;
+pub mod gaps;
 mod ledger;
 mod openings;
 
@@ -190,7 +191,7 @@ impl Doctor {
         offers.filter(|offers| offers.iter().copied().all(is_single_address)).unwrap_or_default()
     }
 
-    async fn gateway(&self) -> Result<Gateway, KernelError> {
+    pub async fn gateway(&self) -> Result<Gateway, KernelError> {
         Gateway::read(&*self.kernel, self.config.fwmark_mask).await
     }
 

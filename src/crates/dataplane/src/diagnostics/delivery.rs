@@ -1,0 +1,13 @@
+//! Sends a firewall probe for the check of a new route.
+
+use crate::firewall::{Firewall, probe::Probe};
+use arctic_host::env::{BoxFuture, DeliveryProber};
+use std::net::{IpAddr, SocketAddr};
+
+impl DeliveryProber for Firewall {
+    fn send_probe(&self, client: Option<IpAddr>, dest: SocketAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            self.judge(Probe { client, client_port: 0, dest, is_onward: false, is_established: false }).await;
+        })
+    }
+}
