@@ -53,6 +53,7 @@
 //! | How does the host's firewall judge captured TCP? | `kernel/ruleset/tcp_arriving.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does a target peer's firewall judge TCP? | `firewall` of `arctic-dataplane` writes a probe to the TUN device, and `kernel/ruleset/delivery.rs` reports it. |
 //! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/diagnostics/probe` sends the probe of `test`. |
+//! | How does `routes add` check the firewalls? | `api/handlers/route_check.rs` asks both peers, and `node/diagnostics/probe/new_route` reads and probes. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |

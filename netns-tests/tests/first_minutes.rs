@@ -51,8 +51,8 @@ fn lines_of_readme() -> [String; 3] {
 /// Extracts the join command from the output of `up`. Adds `--name`, because all hosts of a lab have the same host
 /// name.
 fn join_command(printed: &str) -> String {
-    let line = printed.lines().map(str::trim).find(|line| line.starts_with("arctic up --join "));
-    line.unwrap_or_else(|| panic!("no join command in {printed}")).replace("--join", "--name NAME --join")
+    let line = printed.lines().map(str::trim).find(|line| line.starts_with("arctic up --"));
+    line.unwrap_or_else(|| panic!("no join command in {printed}")).replace("arctic up", "arctic up --name NAME")
 }
 
 fn license(sites: &TwoSites, name: &str) -> PathBuf {
@@ -80,12 +80,11 @@ fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
 
     let license = license(&sites, "license.json");
     let first = london.run_line(&format!("{first} --license-file {}", license.display()), "");
-    assert!(first.stderr.contains("--via"), "{first:?}");
+    assert!(first.stderr.contains("arctic sites list"), "{first:?}");
     let line = join_command(&first.ok().unwrap());
     let invitation = line.rsplit(' ').next().unwrap();
     assert_eq!(next.replace("INVITATION", invitation), line.replace("NAME", "tokyo"));
     let joined = tokyo.run_line(&line, "tokyo");
-    assert!(joined.stderr.contains("arctic routes add NETWORK --via london"), "{joined:?}");
     assert!(joined.ok().unwrap().starts_with("tokyo is a member of cluster clu_"));
 
     assert!(network.contains(SERVER_NET), "{network}");
@@ -96,10 +95,13 @@ fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
     assert_eq!(seen_from(&sites.client, at(SERVER, MIRROR_PORT)).unwrap(), topology::TOKYO_LAN);
     london.operator.ok(&["routes", "add", "10.90.0.0/16", "--via", "tokyo"]).unwrap();
     let services: Vec<Value> = london.operator.json(&["services", "list"]).unwrap();
+    let services = Vec::from_iter(services.iter().filter(|service| service["automatic"] != true));
     assert_eq!((services.len(), &services[0]["route_count"]), (1, &2.into()), "the existing service is reused");
 
     // Repeating the commands changes nothing.
-    assert!(tokyo.run_line(&line, "tokyo").ok().unwrap().contains("already"));
+    assert!(tokyo.run_line(&line, "tokyo").ok().unwrap().contains("already; nothing was changed"));
+    let plain = tokyo.run_line(&line.replace(" --host-to-host", ""), "tokyo");
+    assert!(plain.stderr.contains("arctic routes add NETWORK --via london"), "{plain:?}");
     let again = london.run_line("arctic up --name NAME --invite", "london").ok().unwrap();
     assert!(again.starts_with("london is a member of cluster") && join_command(&again) != line, "{again}");
     let peers: Vec<Value> = tokyo.operator.json(&["peers", "list"]).unwrap();
@@ -152,6 +154,25 @@ fn a_bad_join_command_says_why_and_an_interrupted_join_can_be_repeated() {
     assert_eq!(after[cluster]["client_id"], before[cluster]["client_id"]);
     let peers: Vec<Value> = london.operator.json(&["peers", "list", "--remote"]).unwrap();
     assert_eq!(peers.iter().map(|p| &p["name"]).collect::<Vec<_>>(), ["late", "tokyo"]);
+}
+
+#[test]
+fn a_failed_join_shows_in_status_and_does_not_fix_the_role() {
+    require!(PRODUCT);
+    let sites = TwoSites::build(Lab::new("rejoin").unwrap(), Profile::CLEAN, 1).unwrap();
+    let (london, tokyo) = (Fresh::on(&sites, &sites.london), Fresh::on(&sites, &sites.tokyo));
+    let up = format!("arctic up --name NAME --license-file {}", license(&sites, "license.json").display());
+    let line = join_command(&london.run_line(&up, "london").ok().unwrap());
+    let closed = "type filter hook output priority 0; oifname != lo tcp dport 8080 reject with tcp reset";
+    sites.tokyo.sh(&format!("nft 'table inet closed {{ chain out {{ {closed}; }}; }}'")).unwrap();
+
+    assert_ne!(tokyo.run_line(&line, "tokyo").exit, 0);
+    assert_refused(&tokyo.run_line("arctic status", ""), 6, "has not finished joining: cannot reach the peer");
+
+    sites.tokyo.sh("nft delete table inet closed").unwrap();
+    let restricted = join_command(&london.operator.ok(&["peers", "invite", "--restricted"]).unwrap());
+    tokyo.run_line(&restricted, "tokyo").ok().unwrap();
+    assert!(!tokyo.run_line("arctic status", "").stdout.contains("joining"));
 }
 
 /// A test that is slow because it measures the emulated lines, in each of two attempts.

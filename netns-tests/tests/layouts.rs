@@ -1,4 +1,4 @@
-//! Runs the recipes of docs/guide/layouts.md.
+//! Runs the recipes of docs/guide/layouts.md and beside-the-router.md, and those for servers behind 1:1 NAT.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -6,7 +6,7 @@ use std::net::TcpStream;
 use netns_tests::company::{Company, address, up};
 use netns_tests::house::{House, Mirror, PORT, SERVER, WEB, check_route_findings, sources, wait_for_source};
 use netns_tests::lab::Host;
-use netns_tests::recipe::{Reader, Recipe};
+use netns_tests::recipe::{Reader, Recipe, Way};
 use netns_tests::topology::at;
 use netns_tests::world::{ATTEMPT, DEADLINE, PRODUCT, SHORT, wait};
 
@@ -65,11 +65,15 @@ fn a_stateful_router_before_a_gateway_with_one_interface_is_reported_and_a_route
         stream.write_all(b"x")?;
         assert!(stream.read(&mut [0]).is_err(), "the router drops the rest of the handshake");
         stuck.push(stream);
-        check_route_findings(&cli, &["route.asymmetric"])
+        check_route_findings(&cli, &["route.asymmetric", "route.beside"])
     });
 
-    client.sh(&Recipe::under(GUIDE, "A gateway with one interface").commands().join(" && ")).unwrap();
+    let checks: Vec<serde_json::Value> = cli.json(&["doctor"]).unwrap();
+    gateway.sh(checks.iter().find(|check| check["id"] == "route.beside").unwrap()["fix"].as_str().unwrap()).unwrap();
     wait_for_source(&client, "10.71.2.2", "10.71.2.1");
+    wait_for_source(&office.host, "10.71.1.10", "10.71.1.2");
+    let _own_server = Mirror::start(&gateway, "10.71.1.2").unwrap();
+    wait_for_source(&client, "10.71.1.2", "10.71.1.10");
     wait("the finding is gone", DEADLINE, || check_route_findings(&cli, &[]));
 }
 
@@ -104,9 +108,51 @@ fn a_cloud_server_behind_nat_is_reached_through_arctic_at_both_of_its_addresses(
     company.internet.sh(&format!("nft 'table ip closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
 
     let [(_london, cli), (_tokyo, tokyo_cli)] = [&london, &tokyo].map(|host| company.start_agent(host).unwrap());
-    Reader::new(&company.lab).follow(Recipe::under(GUIDE, "Two cloud servers"), &[&cli, &tokyo_cli, &cli]).unwrap();
+    let recipe = Recipe::under(include_str!("../../docs/guide/two-servers.md"), "Behind 1:1 NAT");
+    Reader::new(&company.lab).follow(recipe, &[&cli, &tokyo_cli]).unwrap();
+    let _near_mirror = Mirror::start(&london, "172.16.1.2").unwrap();
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    wait_for_source(&tokyo, "198.51.100.10", "203.0.113.20");
+    assert!(cli.ok(&["up", "--host-to-host"]).unwrap().contains("nothing was changed"));
+
+    // Manual routes do the same.
+    for (cli, own, other, peer) in [
+        (&cli, "198.51.100.10/32", "203.0.113.20/32", "tokyo"),
+        (&tokyo_cli, "203.0.113.20/32", "198.51.100.10/32", "london"),
+    ] {
+        cli.ok(&["sites", "withdraw", own]).unwrap();
+        cli.ok(&["routes", "add", other, "--via", peer, "--wait"]).unwrap();
+    }
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
     let reach = |mirror| sources(&london, mirror).into_iter().try_for_each(|seen| seen.map(drop));
-    wait("the public address responds", DEADLINE, || reach("203.0.113.20"));
     cli.ok(&["routes", "add", "172.16.2.2/32", "--via", "tokyo"]).unwrap();
     wait("the private address responds", DEADLINE, || reach("172.16.2.2"));
+}
+
+/// Tests that are slow because they follow whole pages.
+mod slow {
+    use super::*;
+
+    #[test]
+    fn the_guide_shows_the_real_output_beside_a_firewall() {
+        require!(PRODUCT);
+        Way::beside_a_firewall().unwrap().set_up_section("beside-the-router.md", "Beside a stateful").unwrap();
+    }
+
+    #[test]
+    fn the_guide_shows_the_real_output_in_a_cloud_and_the_hints_name_its_source_check() {
+        require!(PRODUCT);
+        let mut way = Way::cloud_network().unwrap();
+        way.set_up_section("beside-the-router.md", "In a cloud").unwrap();
+        way.check_health().unwrap();
+
+        let chain = "type filter hook forward priority 0; iifname to-tokyo ip saddr != 10.72.0.5 drop";
+        way.shell("cloud").host().sh(&format!("nft 'table ip check {{ chain forward {{ {chain}; }}; }}'")).unwrap();
+        for (host, command) in
+            [("london", &["test", "10.72.1.10:443", "--src", "10.71.1.2"][..]), ("tokyo", &["doctor"])]
+        {
+            let printed = way.shell(host).run(command).unwrap().stdout;
+            assert!(printed.contains("source/destination check"), "{printed}");
+        }
+    }
 }

@@ -7,7 +7,8 @@ use netns_tests::recipe::Way;
 use netns_tests::world::{DEADLINE, PRODUCT, eventually, wait};
 use serde_json::Value;
 
-const GUIDE: &str = include_str!("../../docs/guide/connect-sites.md");
+const GUIDE: &str =
+    concat!(include_str!("../../docs/guide/connect-sites.md"), include_str!("../../docs/guide/gateway-pair.md"));
 
 #[track_caller]
 fn wait_until_reached(from: &Site, to: u8, seen_as: std::net::IpAddr) {
@@ -132,6 +133,22 @@ fn the_guides_mapping_connects_sites_that_use_the_same_addresses() {
             Ok(())
         });
     }
+}
+
+#[test]
+fn two_sites_that_offer_the_same_subnet_are_warned_for_as_long_as_they_do() {
+    require!(PRODUCT);
+    let mut company = Company::new("same").unwrap();
+    let [office, branch] = [1, 2].map(|n| company.site_with(n, 1, false).unwrap());
+    company.found(&office).unwrap();
+    up(&branch.cli, 1, &["--join", &office.invite(&[]).unwrap()]).unwrap();
+    let is_warned = |site: &Site| site.cli.run(&["doctor"]).unwrap().stdout.contains("WARN  site.duplicate");
+    eventually("gateways with the same address warn", DEADLINE, || is_warned(&office) && is_warned(&branch));
+
+    branch.gateway.sh("ip address flush dev to-host2 && ip address add 10.71.1.254/24 dev to-host2").unwrap();
+    eventually("a gateway that does not find the other warns", DEADLINE, || is_warned(&branch));
+    branch.cli.ok(&["sites", "withdraw", "10.71.1.0/24"]).unwrap();
+    eventually("the warnings end", DEADLINE, || !is_warned(&office) && !is_warned(&branch));
 }
 
 #[test]

@@ -45,7 +45,7 @@ impl<'a> Recipe<'a> {
     }
 }
 
-/// Types commands, and pastes the latest invitation. The first command must create the cluster, and gets a license.
+/// Types commands, and pastes the latest invitation. The first `up` must create the cluster, and gets a license.
 pub struct Reader {
     license: PathBuf,
     has_cluster: bool,
@@ -68,14 +68,14 @@ impl Reader {
         Ok(printed)
     }
 
-    /// Begins an attempt, so that the next command creates a cluster.
+    /// Begins an attempt, so that the next `up` creates a cluster.
     fn begin(&mut self) {
         self.has_cluster = false;
     }
 
     fn complete(&mut self, command: &str) -> String {
         let command = with_word(command, "INVITATION", &self.invitation);
-        match std::mem::replace(&mut self.has_cluster, true) {
+        match !command.starts_with("arctic up") || std::mem::replace(&mut self.has_cluster, true) {
             true => command,
             // The tests' build accepts no self-signed license.
             false => format!("{command} --license-file {}", self.license.display()),

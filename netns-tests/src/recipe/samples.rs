@@ -13,7 +13,8 @@ use crate::agent::{Cli, arctic_binary};
 use crate::lab::Lab;
 
 /// The beginnings of samples that belong to other programs.
-const FOREIGN: [&str; 15] = [
+const FOREIGN: [&str; 16] = [
+    "- name: Connect the servers",
     "--allow-untrusted",
     "--arch",
     "--git",

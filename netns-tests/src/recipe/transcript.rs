@@ -17,7 +17,8 @@ use crate::lines::split_prompt;
 const OMISSION: &str = "…";
 /// The commands that change nothing. They are repeated until they print what the page shows, because the cluster may still be
 /// applying the command before them.
-const OBSERVING: [&str; 10] = ["doctor", "explain", "flows", "get", "list", "perf", "ping", "status", "test", "usage"];
+const OBSERVING: [&str; 12] =
+    ["-brief", "doctor", "explain", "flows", "get", "health", "list", "perf", "ping", "status", "test", "usage"];
 /// How long an observing command is repeated before an update takes its output as final.
 const SETTLING: Duration = Duration::from_secs(8);
 const UNITS: [&str; 12] = ["%", "ms", "s", "ago", "B", "kB", "MB", "GB", "bit/s", "kbit/s", "Mbit/s", "Gbit/s"];

@@ -1,4 +1,6 @@
-//! The networks in the diagrams of the guide's three ways, with the names and addresses that those pages print.
+//! The networks in the diagrams of the guide's walkthroughs, with the names and addresses that those pages print.
+
+mod existing;
 
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -10,9 +12,9 @@ use anyhow::{Context, Result, ensure};
 use super::{Reader, transcript};
 use crate::agent::{Agent, AgentSettings, Cli, arctic_binary};
 use crate::company::Company;
-use crate::deadline::DEADLINE;
+use crate::deadline::{DEADLINE, poll};
 use crate::house::plug;
-use crate::lab::Host;
+use crate::lab::{Host, Process};
 use crate::service::TcpService;
 use crate::wan::{Wan, path::Conditions};
 
@@ -23,6 +25,8 @@ const DOWNLOAD_BYTES: usize = 20_000_000;
 pub struct Way {
     agents: BTreeMap<String, Agent>,
     shells: BTreeMap<String, Cli>,
+    /// The other programs that run, by host and name.
+    daemons: BTreeMap<(String, &'static str), Process>,
     /// The hosts that forward IPv4 even without Arctic.
     routers: Vec<String>,
     attempts: usize,
@@ -48,6 +52,7 @@ impl Way {
             agents: BTreeMap::new(),
             shells: BTreeMap::new(),
             routers: vec![],
+            daemons: BTreeMap::new(),
             attempts: 0,
             servers: vec![],
             reader,
@@ -90,11 +95,41 @@ impl Way {
         Ok(way)
     }
 
-    /// Follows the numbered steps of a page.
+    /// Follows the numbered steps of a page, after which `doctor` must find no problem on any host.
     pub fn set_up(&mut self, page: &str) -> Result<()> {
         self.attempts += 1;
         self.reader.begin();
-        transcript::follow(self, page, |heading| heading.starts_with(|c: char| c.is_ascii_digit()))
+        transcript::follow(self, page, |heading| heading.starts_with(|c: char| c.is_ascii_digit()))?;
+        self.check_health()
+    }
+
+    /// Follows a section that creates a cluster of its own.
+    pub fn set_up_section(&mut self, page: &str, words: &str) -> Result<()> {
+        self.attempts += 1;
+        self.reader.begin();
+        self.follow(page, words)
+    }
+
+    pub fn check_health(&self) -> Result<()> {
+        self.agents.keys().try_for_each(|host| {
+            poll(DEADLINE, || {
+                let report = self.shell(host).run(&["doctor"])?.stdout;
+                ensure!(report.starts_with("No problems found."), "doctor on {host} prints:\n{report}");
+                Ok(())
+            })
+        })
+    }
+
+    pub fn shell(&self, host: &str) -> &Cli {
+        &self.shells[host]
+    }
+
+    pub fn agent(&mut self, host: &str) -> &mut Agent {
+        self.agents.get_mut(host).expect("the host has an agent")
+    }
+
+    pub fn internet(&self) -> &Host {
+        &self.company.internet
     }
 
     /// Follows the section of a page whose heading begins with these words.
@@ -107,7 +142,7 @@ impl Way {
     }
 
     /// Runs a command that must succeed at a terminal of 80 columns, and returns what the terminal then shows.
-    pub(super) fn type_in(&mut self, host: &str, command: &str) -> Result<String> {
+    pub fn type_in(&mut self, host: &str, command: &str) -> Result<String> {
         // The lab has no systemd.
         if command == "systemctl start arctic" {
             let mut stopped = self.agents.remove(host).with_context(|| format!("{host} has no agent"))?;
@@ -119,13 +154,18 @@ impl Way {
             self.start_agent(stopped.host())?;
             return Ok(String::new());
         }
+        match command {
+            "systemctl start keepalived" => return self.start_keepalived(host).map(|()| String::new()),
+            "systemctl stop keepalived" => return self.stop_keepalived(host).map(|()| String::new()),
+            _ => {}
+        }
         let shell = self.shells.get(host).with_context(|| format!("the diagram has no host {host}"))?;
         let line = format!("stty cols 80 rows 24 && {} </dev/null", self.reader.complete(command));
         let path = format!("{}:{}", arctic_binary()?.with_file_name("").display(), std::env::var("PATH")?);
         let mut terminal = shell.host().command("script");
         terminal.args(["--quiet", "--return", "--command", &line, "/dev/null"]).stdin(Stdio::null());
         terminal.env_clear().envs(shell.environment()).envs([("PATH", &*path), ("TERM", "dumb"), ("TZ", "UTC")]);
-        let output = terminal.output().context("running script")?;
+        let output = terminal.current_dir(self.company.lab.scratch()).output().context("running script")?;
         let text = String::from_utf8_lossy(&output.stdout);
         // After a carriage return, such as that of a progress message, the line is overwritten.
         let printed = Vec::from_iter(text.lines().filter_map(|line| line.rsplit('\r').next())).join("\n");

@@ -1,0 +1,84 @@
+//! Follows docs/guide/gateway-pair.md with the real keepalived, and lets the pair suffer.
+
+/// A test that is slow because it waits for keepalived after each failure.
+mod slow {
+    use anyhow::ensure;
+    use netns_tests::datagram::{DatagramService, ask_udp};
+    use netns_tests::recipe::Way;
+    use netns_tests::service::{TcpService, seen_from_within};
+    use netns_tests::world::{DEADLINE, PRODUCT, SHORT, eventually, wait};
+    use rustix::process::Signal;
+    use std::net::SocketAddr;
+
+    const PAGE: &str = "gateway-pair.md";
+    const PAIR: [&str; 2] = ["london1", "london2"];
+
+    fn ends() -> [(&'static str, SocketAddr); 2] {
+        [("client", ([10, 71, 1, 10], 7000).into()), ("server", ([10, 71, 2, 10], 7000).into())]
+    }
+
+    fn masters(way: &Way) -> Vec<&'static str> {
+        PAIR.into_iter().filter(|name| way.shell(name).host().ip("address").unwrap().contains("10.71.1.1/")).collect()
+    }
+
+    /// Waits until `master` has the router's address, and TCP and UDP keep their addresses in both directions.
+    fn wait_for_master(way: &Way, master: &str, after: &str) {
+        let took = wait(&format!("{master} carries the traffic after {after}"), DEADLINE, || {
+            ensure!(masters(way) == [master], "the masters are {:?}", masters(way));
+            for ((name, own), (_, other)) in ends().into_iter().zip(ends().into_iter().rev()) {
+                let host = way.shell(name).host();
+                let seen = [seen_from_within(host, other, SHORT)?, ask_udp(host, other, b"who asks", SHORT)?];
+                ensure!(seen == [own.ip(); 2], "{name} is seen as {seen:?}");
+            }
+            Ok(())
+        });
+        println!("{after}: {took:.0?}");
+    }
+
+    fn cut_off(way: &Way, host: &str) {
+        let chain = format!("type filter hook forward priority 0; iifname to-{host} drop; oifname to-{host} drop");
+        way.internet().sh(&format!("nft 'table inet outage {{ chain forward {{ {chain}; }}; }}'")).unwrap();
+    }
+
+    #[test]
+    fn the_guide_shows_the_real_output_and_the_pair_survives_each_failure() {
+        require!(PRODUCT);
+        let mut way = Way::gateway_pair().unwrap();
+        let _mirrors = ends().map(|(name, address)| {
+            let host = way.shell(name).host();
+            (TcpService::mirror(host, address).unwrap(), DatagramService::udp_mirror(host, address).unwrap())
+        });
+        way.set_up(PAGE).unwrap();
+        wait_for_master(&way, "london1", "the end of a pause");
+
+        cut_off(&way, "london1");
+        wait_for_master(&way, "london2", "the failure of a provider");
+        way.internet().sh("nft delete table inet outage").unwrap();
+        wait_for_master(&way, "london1", "the provider's return");
+
+        way.agent("london1").process().signal(Signal::STOP).unwrap();
+        wait_for_master(&way, "london2", "the agent has hung");
+        way.agent("london1").process().signal(Signal::CONT).unwrap();
+        wait_for_master(&way, "london1", "the agent has woken");
+
+        cut_off(&way, "tokyo");
+        for name in PAIR {
+            eventually("the check fails", DEADLINE, || {
+                way.shell(name).run(&["health", "--gateway"]).unwrap().exit == 6
+            });
+            way.shell(name).ok(&["health"]).unwrap();
+        }
+        // Only a new election shows that a gateway whose check fails can be the master.
+        way.type_in("london1", "systemctl stop keepalived").unwrap();
+        way.type_in("london1", "systemctl start keepalived").unwrap();
+        eventually("the site keeps its router", DEADLINE, || masters(&way) == ["london1"]);
+        way.internet().sh("nft delete table inet outage").unwrap();
+        wait_for_master(&way, "london1", "the far site's return");
+
+        way.reinstall("london1").unwrap();
+        wait_for_master(&way, "london2", "a new installation");
+        way.follow(PAGE, "Replace").unwrap();
+        wait_for_master(&way, "london1", "it has joined with the younger identity");
+        way.follow(PAGE, "Undo").unwrap();
+    }
+}

@@ -1,0 +1,80 @@
+//! Tests the warnings with which `routes add` says that a route cannot work.
+
+use netns_tests::agent::Cli;
+use netns_tests::company::Company;
+use netns_tests::house::{Mirror, wait_for_source};
+use netns_tests::lab::Host;
+use netns_tests::recipe::Way;
+use netns_tests::world::{DEADLINE, PRODUCT, wait};
+
+use crate::two_servers::{IPV4, IPV6, VPN, guard_vpn};
+
+fn add(cli: &Cli, network: &str, peer: &str) -> String {
+    let added = cli.run(&["routes", "add", network, "--via", peer, "--wait"]).unwrap();
+    assert_eq!(added.exit, 0, "{added:?}");
+    added.stderr
+}
+
+/// Runs the commands that the warnings give for a host, of which there must be some.
+fn apply(warnings: &str, host: &Host) {
+    let commands = Vec::from_iter(warnings.lines().filter_map(|line| line.split_once(&format!(" on {host}, run: "))));
+    assert!(!commands.is_empty(), "nothing for {host} in {warnings}");
+    for (_, command) in commands {
+        host.sh(command).unwrap();
+    }
+}
+
+#[test]
+fn a_route_to_a_peer_names_its_other_family_and_all_rules_that_a_vpn_needs() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    way.add_wireguard().unwrap();
+    guard_vpn(&way);
+    way.type_in("london", "arctic up --name london").unwrap();
+    way.type_in("tokyo", "arctic up --name tokyo --join INVITATION").unwrap();
+    let [london, tokyo] = ["london", "tokyo"].map(|name| way.shell(name));
+
+    let warnings = add(london, &format!("{}/32", IPV4[1]), "tokyo");
+    assert!(warnings.contains(IPV6[1]) && !warnings.contains("'s firewall"), "{warnings}");
+    assert!(!add(london, &format!("{}/128", IPV6[1]), "tokyo").contains("Warning"));
+
+    let _mirror = Mirror::start(tokyo.host(), VPN[1]).unwrap();
+    let warnings = add(london, &format!("{}/32", VPN[1]), "tokyo");
+    assert!(warnings.contains("chain INPUT of table ip filter"), "{warnings}");
+    apply(&warnings, london.host());
+    apply(&warnings, tokyo.host());
+    wait_for_source(london.host(), VPN[1], VPN[1]);
+}
+
+#[test]
+fn the_rules_for_a_target_suffice_even_if_only_a_probe_finds_them_and_no_server_notices() {
+    require!(PRODUCT);
+    let mut company = Company::new("new-route").unwrap();
+    let [near, far] = [1, 2].map(|n| company.site(n, false).unwrap());
+    company.found(&near).unwrap();
+    far.cli.ok(&["up", "--name", "site2", "--join", &near.invite(&[]).unwrap()]).unwrap();
+    far.host.sh("nft 'table ip seen { chain in { type filter hook prerouting priority 0; counter; }; }'").unwrap();
+    let forward = |rules| format!("chain forward {{ type filter hook forward priority 0; {rules}; }}");
+    let output = "chain output { type filter hook output priority 0; oifname to-host2 drop; }";
+
+    let firewalls = [
+        (forward("policy drop; ct state established accept; tcp dport 7000 accept; udp dport 53 accept"), false),
+        (forward("policy drop"), true),
+        // The length of a packet is unknown to the reader of the rules.
+        (format!("{}; {output}", forward("meta length > 1 drop")), true),
+    ];
+    for (chains, is_closed) in firewalls {
+        far.gateway.sh(&format!("nft 'table inet fw {{ {chains}; }}'")).unwrap();
+        far.host.sh("nft 'flush chain ip seen in; add rule ip seen in tcp flags syn counter'").unwrap();
+        let warnings = add(&near.cli, "10.71.2.0/24", "site2");
+        assert_eq!(warnings.contains("site2's firewall"), is_closed, "{warnings}");
+        assert!(far.host.sh("nft list table ip seen").unwrap().contains("packets 0 "));
+
+        if is_closed {
+            apply(&warnings, &far.gateway);
+        }
+        wait("the route works", DEADLINE, || near.reaches(2).map(drop));
+        near.cli.ok(&["routes", "delete", "10.71.2.0/24", "--yes", "--wait"]).unwrap();
+        far.gateway.sh("nft delete table inet fw").unwrap();
+    }
+}
