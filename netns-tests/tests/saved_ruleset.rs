@@ -5,6 +5,7 @@
 
 use crate::support::{Namespace, in_namespace, sh};
 use arctic::os::LinuxKernel;
+use arctic_core::routing::PublicSource;
 use arctic_host::kernel::{
     Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
     testing::contract::{on_sample_host, sample_rulesets},
@@ -35,6 +36,11 @@ fn samples() -> Vec<Ruleset> {
             delivery,
             ..on_sample_host(ruleset)
         };
+        proxied.public_sources.extend(["172.16.0.2/32", "172.17.0.0/16"].map(|own| PublicSource {
+            own: own.parse().unwrap(),
+            public: [198, 51, 100, 10].into(),
+            server: [203, 0, 113, 20].into(),
+        }));
         proxied.exceptions.defaults.insert((service, 3));
         let by_port =
             Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };

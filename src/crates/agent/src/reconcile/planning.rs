@@ -119,6 +119,9 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
     for (public, own) in &observed.surroundings.public_addresses {
         sites.insert_public_address(*public, *own);
     }
+    for bridge in observed.host.links.values().filter(|link| super::samples::is_container_bridge(&link.name)) {
+        bridge.set_addresses().for_each(|network| sites.insert_containers(network));
+    }
     compiled.forwarding.set_sites(sites);
     compiled.ruleset.public_sources = arctic_core::routing::PublicSource::all(&compiled.forwarding).collect();
     compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();

@@ -22,8 +22,14 @@ pub const NETWORKS_MAX: usize = 8;
 /// The most interfaces of containers and VPNs that are sampled. A host may have one for each container.
 const VIRTUAL_MAX: usize = 16;
 pub const TUNNEL_PREFIX: &str = "arctic-tun";
-/// How the managers of containers and virtual machines name their interfaces.
-const VIRTUAL_PREFIXES: [&str; 9] = ["docker", "podman", "cni", "virbr", "lxc", "lxdbr", "incusbr", "cali", "flannel"];
+/// How other managers of containers and virtual machines name their interfaces.
+const VIRTUAL_PREFIXES: [&str; 7] = ["cni", "virbr", "lxc", "lxdbr", "incusbr", "cali", "flannel"];
+
+/// Returns whether an interface has the name of a network of Docker or Podman.
+pub fn is_container_bridge(name: &str) -> bool {
+    let is_network_id = |id: &str| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit());
+    name.starts_with("docker") || name.starts_with("podman") || name.strip_prefix("br-").is_some_and(is_network_id)
+}
 
 /// A list of interfaces, each as its index and its name.
 pub type Interfaces = Vec<(u32, String)>;
@@ -58,8 +64,6 @@ impl Attachment {
         let is_link_local = |net: &IpNet| matches!(net.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
         let routed = facts.networks.iter().filter(|net| !is_link_local(net) && !attached.contains(net));
         let networks: Vec<_> = attached.iter().chain(routed).copied().collect();
-        let is_docker_network =
-            name.strip_prefix("br-").is_some_and(|id| id.len() == 12 && id.bytes().all(|b| b.is_ascii_hexdigit()));
         let role = if !link.up || name == LOOPBACK || name.starts_with(TUNNEL_PREFIX) {
             return None;
         } else if link.is_ours() {
@@ -69,7 +73,10 @@ impl Attachment {
         } else if networks.is_empty() {
             // An interface without networks is skipped. It may be a port of a bridge or a bond, which the firewall does not see.
             return None;
-        } else if link.mac.is_none() || is_docker_network || VIRTUAL_PREFIXES.iter().any(|p| name.starts_with(p)) {
+        } else if link.mac.is_none()
+            || is_container_bridge(name)
+            || VIRTUAL_PREFIXES.iter().any(|p| name.starts_with(p))
+        {
             Role::Virtual
         } else {
             Role::Lan

@@ -1,12 +1,13 @@
-//! Lets a server behind 1:1 NAT appear to other servers with its public address, as it does by plain routing (dataplane.md §4).
+//! Lets a server and its containers appear to other servers with the address that NAT gives them by plain routing (dataplane.md §4).
 
 use super::{Forwarding, is_single_address};
+use ipnet::IpNet;
 use std::net::IpAddr;
 
 /// A translation of the source of this host's own traffic to one server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PublicSource {
-    pub own: IpAddr,
+    pub own: IpNet,
     pub public: IpAddr,
     pub server: IpAddr,
 }
@@ -17,7 +18,7 @@ impl PublicSource {
         forwarding.sites.public_sources.iter().flat_map(|(&own, &public)| {
             let routes = forwarding.routes().iter().filter(|route| route.source.is_none() && route.ports.is_any());
             let servers = routes.filter_map(|route| route.dest).filter(|dest| is_single_address(*dest));
-            servers.filter(move |dest| dest.addr().is_ipv4() == own.is_ipv4()).map(move |dest| Self {
+            servers.filter(move |dest| dest.addr().is_ipv4() == public.is_ipv4()).map(move |dest| Self {
                 own,
                 public,
                 server: dest.addr(),
@@ -28,7 +29,7 @@ impl PublicSource {
     /// Returns the address under which the target peer learns of `client`.
     pub fn of(forwarding: &Forwarding, client: IpAddr, server: IpAddr) -> IpAddr {
         Self::all(forwarding)
-            .find(|found| found.own == client && found.server == server)
+            .find(|found| found.own.contains(&client) && found.server == server)
             .map_or(client, |found| found.public)
     }
 }

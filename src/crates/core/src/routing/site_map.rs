@@ -1,7 +1,7 @@
 //! Says which site an address belongs to, so that a host can contain restricted members (sites.md §3) and keep
 //! the addresses of clients (dataplane.md §4).
 
-use super::{DeliveryLimits, is_default_route};
+use super::{DeliveryLimits, is_default_route, is_single_address};
 use crate::model::PeerId;
 use ipnet::IpNet;
 use std::{
@@ -27,8 +27,8 @@ pub struct SiteMap {
     keeping: Vec<IpNet>,
     /// Whether the servers on this host itself see their clients too, even if the host offers nothing.
     pub keeps_for_host: bool,
-    /// The public address that 1:1 NAT gives each of this host's addresses, if other servers are to see that one.
-    pub public_sources: BTreeMap<IpAddr, IpAddr>,
+    /// The public address that NAT gives this host or its containers, if other servers are to see that one.
+    pub public_sources: BTreeMap<IpNet, IpAddr>,
 }
 
 impl SiteMap {
@@ -59,8 +59,15 @@ impl SiteMap {
         self.shared_addresses.entry(public).or_default().insert(own);
         // Other sites route an offered address back to this host, so their servers can go on seeing it.
         if self.keeps_for_host && !self.keeps_addresses_for(own) {
-            self.public_sources.insert(own, public);
+            self.public_sources.insert(own.into(), public);
         }
+    }
+
+    /// Notes a network of containers that this host masquerades. If the host is a server, they appear with its offered address.
+    pub fn insert_containers(&mut self, network: IpNet) {
+        let is_server = self.keeping.iter().copied().all(is_single_address);
+        let own = self.keeping.iter().map(IpNet::addr).find(|ip| is_server && ip.is_ipv4() && network.addr().is_ipv4());
+        self.public_sources.extend(own.map(|own| (network.trunc(), own)));
     }
 
     /// Lets the servers in `networks` see the addresses of their clients.
