@@ -7,7 +7,7 @@ use std::net::{IpAddr, SocketAddr};
 impl DeliveryProber for Firewall {
     fn send_probe(&self, client: Option<IpAddr>, dest: SocketAddr) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            self.judge(Probe { client, client_port: 0, dest, is_onward: false, is_established: false }).await;
+            self.judge(Probe::syn(client, 0, dest, false)).await;
         })
     }
 }

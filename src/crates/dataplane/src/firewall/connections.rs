@@ -59,17 +59,24 @@ impl Permission {
 }
 
 impl Firewall {
-    /// Waits for the decision on a new connection. Like a client's SYN, the probe is repeated for as long as it is dropped.
+    /// Waits for the decision on a new connection.
     pub async fn admit(self: &Arc<Self>, syn: Probe) -> Result<Permission, Denial> {
+        match self.judge(syn).await {
+            Verdict::Accepted(accepted) => {
+                let found = self.find_way(syn, accepted).await.map_err(|_| Denial::Unreachable)?;
+                found.ok_or(Denial::Steered).inspect_err(|_| self.report_steering(syn))
+            }
+            Verdict::Refused => Err(Denial::Refused),
+            Verdict::Unreachable => Err(Denial::Unreachable),
+        }
+    }
+
+    /// Waits for a verdict. Like a client's SYN, the probe is repeated for as long as it is dropped.
+    pub async fn judge(&self, syn: Probe) -> Verdict {
         let mut timeout = SYN_TIMEOUT;
         loop {
             match self.ask(syn, timeout).await {
-                Ok(Some(Verdict::Accepted(accepted))) => {
-                    let found = self.find_way(syn, accepted).await.map_err(|_| Denial::Unreachable)?;
-                    return found.ok_or(Denial::Steered).inspect_err(|_| self.report_steering(syn));
-                }
-                Ok(Some(Verdict::Refused)) => return Err(Denial::Refused),
-                Ok(Some(Verdict::Unreachable)) => return Err(Denial::Unreachable),
+                Ok(Some(verdict)) => return verdict,
                 Ok(None) => timeout *= 2,
                 Err(_) => sleep(DEVICE_POLL).await,
             }

@@ -93,7 +93,8 @@ impl Watcher<'_> {
             if has_firewall { self.ask_firewall(subjects).await } else { Ok(vec![Access::Tunnel; subjects.len()]) };
 
         // The survey is recorded after an error too, so that only another change repeats it.
-        let confirmed_after = if has_firewall { CHECK_INTERVAL } else { RESTART_WITHIN };
+        let is_loaded = chains.iter().any(|chain| chain.hook == subjects[0].hook() && !chain.is_presumed);
+        let confirmed_after = if is_loaded { CHECK_INTERVAL } else { RESTART_WITHIN };
         let survey = self.last.insert(Survey {
             at: Instant::now(),
             rule_changes,
