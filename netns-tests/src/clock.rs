@@ -2,9 +2,8 @@
 
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 
 /// Builds an `LD_PRELOAD` library that adds `seconds` to the wall clock of the program that loads it.
 pub fn off_by(directory: &Path, seconds: i64) -> Result<PathBuf> {
@@ -38,7 +37,6 @@ impl Stoppable {
 
 /// Compiles a `clock_gettime` that runs the C statements `change` on each reading of the wall clock.
 fn build(directory: &Path, name: &str, change: &str) -> Result<PathBuf> {
-    let (source, library) = (directory.join(format!("{name}.c")), directory.join(format!("{name}.so")));
     let text = format!(
         r"#define _GNU_SOURCE
 #include <errno.h>
@@ -55,8 +53,5 @@ int clock_gettime(clockid_t clock, struct timespec *now) {{
 }}
 "
     );
-    fs::write(&source, text)?;
-    let made = Command::new("cc").args(["-shared", "-fPIC", "-o"]).arg(&library).arg(&source).status();
-    ensure!(made.context("running cc")?.success(), "cc failed to build {}", library.display());
-    Ok(library)
+    crate::preload::compile(directory, name, &text)
 }

@@ -61,6 +61,7 @@ pub mod lab;
 pub mod lines;
 pub mod observer;
 pub mod office;
+pub mod preload;
 pub mod probe;
 pub mod recipe;
 pub mod service;

@@ -21,7 +21,7 @@ use socket2::SockRef;
 const SERVERS: [IpAddr; 2] = [SERVER, SERVER_V6];
 
 /// Gives tokyo a firewall that forwards only the client's traffic from the tunnel, and accepts no input from there.
-fn guarded(name: &str) -> World {
+pub fn guarded(name: &str) -> World {
     let world = World::new(name, Profile::CLEAN);
     world.wait_until_carried(DEADLINE);
     let rules = format!(
@@ -39,26 +39,26 @@ fn guarded(name: &str) -> World {
     world
 }
 
-fn nft(host: &Host, commands: &str) -> String {
+pub fn nft(host: &Host, commands: &str) -> String {
     host.sh(&format!("nft '{commands}'")).unwrap()
 }
 
 /// Replaces the rules of a chain with one for each address of the client.
-fn set_rule(tokyo: &Host, chain: &str, rest: &str) {
+pub fn set_rule(tokyo: &Host, chain: &str, rest: &str) {
     let add = |client: &str| format!("add rule inet fw {chain} {client} {rest}");
     let rules = [format!("ip saddr {CLIENT}"), format!("ip6 saddr {CLIENT_V6}")].map(|client| add(&client));
     nft(tokyo, &format!("flush chain inet fw {chain}; {}", rules.join("; ")));
 }
 
-fn has_counted(tokyo: &Host, counter: &str) -> bool {
+pub fn has_counted(tokyo: &Host, counter: &str) -> bool {
     !nft(tokyo, &format!("list counter inet fw {counter}")).contains("packets 0 ")
 }
 
-fn echo(mut stream: &TcpStream) -> Result<(), ErrorKind> {
+pub fn echo(mut stream: &TcpStream) -> Result<(), ErrorKind> {
     stream.write_all(&[7; 5000]).and_then(|()| stream.read_exact(&mut [0; 5000])).map_err(|e| e.kind())
 }
 
-fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
+pub fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
     let stream = client.run(|| TcpStream::connect_timeout(&to, DEADLINE)).map_err(|e| e.kind())?;
     stream.set_read_timeout(Some(DEADLINE)).unwrap();
     echo(&stream).map(|()| stream)
@@ -66,7 +66,7 @@ fn open(client: &Host, to: SocketAddr) -> Result<TcpStream, ErrorKind> {
 
 /// A first connection gets an early SYN-ACK, so it is reset instead of refused.
 #[track_caller]
-fn assert_rejected(client: &Host, to: SocketAddr) {
+pub fn assert_rejected(client: &Host, to: SocketAddr) {
     let error = open(client, to).err();
     let is_rejected =
         matches!(error, Some(ErrorKind::ConnectionRefused | ErrorKind::ConnectionReset | ErrorKind::BrokenPipe));
@@ -175,7 +175,7 @@ fn a_new_rule_ends_an_open_connection_unless_established_ones_are_accepted_first
         });
         assert_eq!(echo(stream), Ok(()));
     }
-    set_rule(tokyo, "first", "reject");
+    set_rule(tokyo, "first", "reject with tcp reset");
     for stream in &streams {
         wait("the rule ends the connection", DEADLINE, || {
             ensure!(matches!(echo(stream), Err(ErrorKind::ConnectionReset | ErrorKind::BrokenPipe)));
@@ -187,10 +187,21 @@ fn a_new_rule_ends_an_open_connection_unless_established_ones_are_accepted_first
 #[test]
 fn a_dropped_connection_stalls_and_resumes_when_the_rule_is_removed() {
     require!(PRODUCT);
-    let world = guarded("far-stall");
+    assert_stalls_and_resumes("far-stall", "drop");
+}
+
+/// A routed connection ignores ICMP errors too.
+#[test]
+fn a_connection_that_is_rejected_with_an_icmp_error_stalls_too() {
+    require!(PRODUCT);
+    assert_stalls_and_resumes("far-icmp", "reject");
+}
+
+fn assert_stalls_and_resumes(name: &str, verdict: &str) {
+    let world = guarded(name);
     let tokyo = &world.sites.tokyo;
     let mut stream = open(&world.sites.client, at(SERVER, ECHO_PORT)).unwrap();
-    set_rule(tokyo, "first", "counter name dropped drop");
+    set_rule(tokyo, "first", &format!("counter name dropped {verdict}"));
     stream.set_nonblocking(true).unwrap();
     let (mut sent, mut received) = (0, 0);
     eventually("the rule has dropped a probe", DEADLINE, || {
