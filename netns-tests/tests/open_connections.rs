@@ -46,6 +46,19 @@ fn a_connection_to_a_published_port_is_new_only_once_and_keeps_what_its_syn_left
 }
 
 #[test]
+fn a_connection_that_is_accepted_by_a_conntrack_label_goes_on() {
+    require!(PRODUCT);
+    let world = guarded("open-label");
+    let tokyo = &world.sites.tokyo;
+    let rules = "type filter hook forward priority 10; ct state new ct label set 5; ct label 5 accept; drop";
+    nft(tokyo, &format!("table inet fw {{ chain labels {{ {rules}; }}; }}"));
+
+    let stream = open(&world.sites.client, at(SERVER, ECHO_PORT)).unwrap();
+    outlast_a_verdict(tokyo, &stream);
+    outlast_a_verdict(tokyo, &stream);
+}
+
+#[test]
 fn a_blocked_client_cannot_use_the_entry_of_a_connection_with_the_same_port() {
     require!(PRODUCT);
     let world = guarded("open-same-port");
@@ -88,15 +101,29 @@ fn a_connection_follows_the_mark_of_its_probe_and_is_refused_where_it_cannot() {
     require!(PRODUCT);
     let world = guarded("open-steered");
     let (client, tokyo, server) = (&world.sites.client, &world.sites.tokyo, &world.sites.server);
-    tokyo.ip("link add vpn0 link to-server up type macvlan").unwrap();
-    tokyo.ip("address add 10.73.0.2/30 dev vpn0").unwrap();
+    let start_vpn = || {
+        tokyo.ip("link add vpn0 link to-server address 02:00:00:00:73:02 up type macvlan").unwrap();
+        tokyo.ip("address add 10.73.0.2/30 dev vpn0").unwrap();
+        tokyo.ip("route add default via 10.73.0.1 table 100").unwrap();
+    };
     server.ip("address add 10.73.0.1/30 dev to-tokyo").unwrap();
-    tokyo.ip("route add default via 10.73.0.1 table 100").unwrap();
+    tokyo.sh("echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore").unwrap();
+    start_vpn();
 
     let mark = r#"type filter hook prerouting priority mangle; iifname "arctic-tun0" meta mark set 5"#;
     nft(tokyo, &format!("table inet fw {{ chain marks {{ {mark}; }}; }}"));
     tokyo.ip("rule add priority 20000 fwmark 5/0xff lookup 100").unwrap();
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap().to_string(), "10.73.0.2");
+
+    let stream = open(client, at(SERVER, ECHO_PORT)).unwrap();
+    outlast_a_verdict(tokyo, &stream);
+    tokyo.ip("link delete vpn0").unwrap();
+    start_vpn();
+    outlast_a_verdict(tokyo, &stream);
+
+    tokyo.ip("rule delete priority 20000").unwrap();
+    tokyo.ip(&format!("rule add priority 20000 iif lo to {SERVER} lookup 100")).unwrap();
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "only the host itself uses the VPN");
 
     tokyo.ip("rule delete priority 20000").unwrap();
     tokyo.ip("rule add priority 20000 iif arctic-tun0 lookup 100").unwrap();

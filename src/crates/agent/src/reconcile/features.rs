@@ -99,7 +99,7 @@ impl KernelFeatures {
         };
 
         if self.has_conntrack_netlink == Some(false) {
-            let effect = "flows that are already open can stay unencrypted, and a new firewall rule may miss them";
+            let effect = "flows that are already open can stay unencrypted, and the firewall counts a connection as new each second";
             without_module("nf_conntrack_netlink", effect);
         }
         if self.delivery.is_some_and(|support| !support.can_log) {
@@ -156,7 +156,7 @@ pub fn lacking(expression: Expression) -> Finding {
 }
 
 fn refused(RefusedRules { expression, error }: &RefusedRules) -> Finding {
-    let effect = "this host cannot carry traffic: its routes drop theirs, except that a route for everything leaves it \
+    let effect = "this host carries nothing: its routes drop their traffic, except that a route for everything leaves it \
                   unencrypted unless it fails closed";
     let (missing, fix) = match expression {
         Some(name) => (without_expression(name), install(&module_of(name))),

@@ -17,7 +17,8 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, has_labels: b
         compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);
     }
     for (id, service) in compiled.forwarding.services.iter().filter(|(id, _)| desired.tcp_as_packets.contains(id)) {
-        let effect = if compiled.outgoing.contains(id) { "TCP passes the proxy" } else { "TCP packets are dropped" };
+        let effect =
+            if compiled.outgoing.contains(id) { "TCP is left to the proxy" } else { "TCP packets are dropped" };
         let skipped = if !is_licensed {
             lacks_feature(format!("the license does not include the feature {IP_TUNNEL}, so {effect}"))
         } else if !has_labels {

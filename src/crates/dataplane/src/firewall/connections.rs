@@ -5,8 +5,20 @@ use super::{
     probe::{Acceptance, Probe, Verdict, Way},
 };
 use arctic_core::model::{Finding, lock};
-use std::{future::poll_fn, io, net::SocketAddr, pin::Pin, sync::Arc, task::Poll, time::Duration};
-use tokio::time::{Instant, sleep, sleep_until};
+use arctic_linux::egress;
+use std::{
+    future::poll_fn,
+    io,
+    net::SocketAddr,
+    pin::Pin,
+    sync::{Arc, Weak},
+    task::Poll,
+    time::Duration,
+};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep, sleep_until},
+};
 
 /// When a dropped SYN is first repeated. It is TCP's initial retransmission timeout, because a rate limit counts every probe.
 const SYN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -31,6 +43,9 @@ pub(crate) struct Permission {
     pub followed: Option<Way>,
     /// The way of the last accepted probe.
     way: Option<Way>,
+    /// Whether the firewall accepts `segment`, once that is known. Its rules may depend on something that the probe's conntrack
+    /// entry lacks, such as a label or a zone.
+    is_recognised: Option<bool>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,12 +59,23 @@ pub(crate) enum Denial {
 impl Permission {
     /// Returns the permission of a connection that opens while the firewall is not asked.
     pub fn assumed(syn: Probe) -> Self {
-        Self { segment: Probe { is_established: true, ..syn }, mss: None, followed: None, way: None }
+        Self {
+            segment: Probe { is_established: true, ..syn },
+            mss: None,
+            followed: None,
+            way: None,
+            is_recognised: None,
+        }
     }
 
     fn new(syn: Probe, Acceptance { dest, mss, way, connection_mark }: Acceptance) -> Self {
         let segment = Probe { is_established: true, named: Some(syn.dest), dest, connection_mark, ..syn };
-        Self { segment, mss, followed: None, way }
+        Self { segment, mss, followed: None, way, is_recognised: None }
+    }
+
+    fn syn(&self) -> Probe {
+        let dest = self.segment.named.unwrap_or(self.segment.dest);
+        Probe { is_established: false, dest, named: None, ..self.segment }
     }
 
     /// Returns the destination after any port forward.
@@ -75,9 +101,17 @@ impl Firewall {
     pub async fn judge(&self, syn: Probe) -> Verdict {
         let mut timeout = SYN_TIMEOUT;
         loop {
+            match self.ask_when_possible(syn, timeout).await {
+                Some(verdict) => return verdict,
+                None => timeout *= 2,
+            }
+        }
+    }
+
+    async fn ask_when_possible(&self, syn: Probe, timeout: Duration) -> Option<Verdict> {
+        loop {
             match self.ask(syn, timeout).await {
-                Ok(Some(verdict)) => return verdict,
-                Ok(None) => timeout *= 2,
+                Ok(verdict) => return verdict,
                 Err(_) => sleep(DEVICE_POLL).await,
             }
         }
@@ -87,17 +121,15 @@ impl Firewall {
     async fn find_way(&self, syn: Probe, accepted: Acceptance) -> io::Result<Option<Permission>> {
         let permission = Permission::new(syn, accepted);
         let Some(way) = self.other_way(syn, accepted)? else { return Ok(Some(permission)) };
-        if way.link.is_none() {
-            // A transparent proxy on this host has taken the probe.
-            return Ok(None);
-        }
-        if self.leads_by(way, accepted.dest, self.own_mark | way.mark)? {
+        // Without a link, a transparent proxy on this host has taken the probe.
+        let Some(link) = way.link else { return Ok(None) };
+        if lock(&self.routes).can_bind_to(link, accepted.dest, self.own_mark | way.mark).map_err(io::Error::other)? {
             return Ok(Some(Permission { followed: Some(way), ..permission }));
         }
 
         // A policy rule applies only to forwarded packets. The socket's own way will do, unless the firewall forbids it.
         let second = Probe { uses_main_table: true, ..syn };
-        match self.ask(second, SYN_TIMEOUT).await? {
+        match self.ask_when_possible(second, SYN_TIMEOUT).await {
             Some(Verdict::Accepted(accepted)) if self.other_way(second, accepted)?.is_none() => {
                 Ok(Some(Permission::new(second, accepted)))
             }
@@ -108,31 +140,41 @@ impl Firewall {
     /// Returns the way of an accepted probe, unless the agent's socket takes it by itself.
     fn other_way(&self, probe: Probe, accepted: Acceptance) -> io::Result<Option<Way>> {
         let Some(way) = accepted.way.filter(|_| !probe.is_onward) else { return Ok(None) };
-        Ok((!self.leads_by(way, accepted.dest, self.own_mark)?).then_some(way))
-    }
-
-    fn leads_by(&self, way: Way, dest: SocketAddr, mark: u32) -> io::Result<bool> {
-        lock(&self.routes).leads_by(way.link, dest, mark).map_err(io::Error::other)
+        let is_own = lock(&self.routes).leads_by(way.link, accepted.dest, self.own_mark).map_err(io::Error::other)?;
+        Ok((!is_own).then_some(way))
     }
 
     /// Runs the `work` of an open connection while the firewall accepts its segments. Returns `None` if the connection must be
-    /// reset. The firewall is asked only when `work` is woken, so an idle connection costs nothing.
+    /// reset. The firewall is normally asked only when `work` is woken, so an idle connection costs nothing.
     pub async fn supervise<F: Future + Unpin>(
         &self,
         mut permission: Permission,
+        server: Weak<TcpStream>,
         is_enabled: impl Fn() -> bool,
         mut work: F,
     ) -> Option<F::Output> {
         loop {
             let expiry = Instant::now() + VERDICT_LIFETIME;
+            // Nothing would wake a connection whose socket is bound to an interface that has gone.
+            let mut timer = permission.followed.map(|_| Box::pin(sleep_until(expiry)));
             let until_expiry = poll_fn(|cx| {
-                if Instant::now() < expiry { Pin::new(&mut work).poll(cx).map(Some) } else { Poll::Ready(None) }
+                let has_expired =
+                    timer.as_mut().map_or(Instant::now() >= expiry, |timer| timer.as_mut().poll(cx).is_ready());
+                if has_expired { Poll::Ready(None) } else { Pin::new(&mut work).poll(cx).map(Some) }
             });
             if let Some(done) = until_expiry.await {
                 return Some(done);
             }
             if !Box::pin(self.wait_until_accepted(&mut permission, &is_enabled)).await {
                 return None;
+            }
+
+            // A socket that follows its probes also moves with them, as when a VPN's interface is created anew.
+            if permission.followed.is_some_and(|way| Some(way) != permission.way)
+                && let Some(server) = server.upgrade()
+            {
+                permission.followed = permission.way;
+                egress::bind(&*server, permission.way?.link).ok()?;
             }
         }
     }
@@ -161,15 +203,43 @@ impl Firewall {
     /// Asks about one segment. If routing has begun to send the client another way than the socket, the verdict on the socket's
     /// way counts.
     async fn renew(&self, permission: &mut Permission, timeout: Duration) -> io::Result<Option<Verdict>> {
-        let verdict = self.ask(permission.segment, timeout).await?;
+        let (probe, verdict) = self.ask_about_open(permission, timeout).await?;
         let Some(Verdict::Accepted(accepted)) = verdict else { return Ok(verdict) };
 
         let has_moved = accepted.way != permission.way && permission.followed.is_none();
-        if has_moved && self.other_way(permission.segment, accepted)?.is_some() {
-            return self.ask(Probe { uses_main_table: true, ..permission.segment }, timeout).await;
+        if has_moved && self.other_way(probe, accepted)?.is_some() {
+            return self.ask(Probe { uses_main_table: true, ..probe }, timeout).await;
         }
-        permission.way = accepted.way;
+        permission.way = accepted.way.or(permission.way);
         Ok(verdict)
+    }
+
+    /// Returns the verdict on an open connection, with the probe that got it. The SYN stands in for a segment that the firewall
+    /// has never accepted, because that need not mean a ban.
+    async fn ask_about_open(
+        &self,
+        permission: &mut Permission,
+        timeout: Duration,
+    ) -> io::Result<(Probe, Option<Verdict>)> {
+        let (segment, syn) = (permission.segment, permission.syn());
+        let segment_timeout = if permission.is_recognised == Some(false) { Duration::ZERO } else { timeout };
+        let verdict = match self.ask(segment, segment_timeout).await {
+            Err(e) if e.kind() == io::ErrorKind::Unsupported => None,
+            asked => asked?,
+        };
+        if matches!(verdict, Some(Verdict::Accepted(_))) {
+            permission.is_recognised = Some(true);
+            return Ok((segment, verdict));
+        }
+
+        // A successor of version 0.5.0 sends the segment without its NAT and its mark.
+        if permission.is_recognised == Some(true) && !self.lifecycle.phase().is_retired() {
+            return Ok((segment, verdict));
+        }
+        let Ok(Some(Verdict::Accepted(accepted))) = self.ask(syn, timeout).await else { return Ok((segment, verdict)) };
+        permission.segment = Permission::new(syn, accepted).segment;
+        permission.is_recognised = Some(false);
+        Ok((syn, Some(Verdict::Accepted(accepted))))
     }
 
     /// Reports the first of a series of connections that are refused for their way.

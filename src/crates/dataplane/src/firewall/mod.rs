@@ -152,7 +152,11 @@ impl Firewall {
         let frame = [&[0; FRAME_HEADER_BYTES][..], &probe.packet(*last_token)?].concat();
 
         if probe.is_established {
-            verdicts.track(&probe.connection()).map_err(io::Error::other)?;
+            verdicts.track(&probe.connection()).map_err(|e| match e.errno {
+                // The kernel lacks nf_conntrack_netlink, or its support for NAT.
+                Some(libc::EINVAL | libc::EOPNOTSUPP) => io::ErrorKind::Unsupported.into(),
+                _ => io::Error::other(e),
+            })?;
         }
         device.write(&frame)?;
         waiting.insert(*last_token, None);

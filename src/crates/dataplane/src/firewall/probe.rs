@@ -153,6 +153,10 @@ pub(super) fn read_accepted(Logged { packet, mark, leaves_by }: Logged<'_>) -> O
     ))
 }
 
+pub(crate) fn is_reset(packet: &[u8], header: &Header) -> bool {
+    header.protocol == TCP && packet.get(header.transport + FLAGS_OFFSET).is_some_and(|flags| flags & RST != 0)
+}
+
 /// Reads a reset or an ICMP error about a probe, and returns the probe's token and the verdict.
 pub(super) fn read_rejection(packet: &[u8], header: &Header) -> Option<(u32, Verdict)> {
     let transport = packet.get(header.transport..)?;

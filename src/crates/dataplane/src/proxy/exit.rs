@@ -375,10 +375,11 @@ impl Exit {
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
+        let socket = Arc::downgrade(&server);
         // Boxing keeps this memory out of idle connections that wait for their next stream.
         let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
         let supervised =
-            self.firewall.supervise(permission, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
+            self.firewall.supervise(permission, socket, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {

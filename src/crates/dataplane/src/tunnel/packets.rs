@@ -7,7 +7,7 @@ use super::{
     treatment::treatment_of,
 };
 use crate::{
-    firewall::probe::announcement,
+    firewall::probe::{announcement, is_reset},
     host::Host,
     protocols::{Protocols, Unflushed},
     shaper::{FlowId, Shaper},
@@ -149,7 +149,8 @@ impl Packets {
     }
 
     pub fn take_from_device(&mut self, out: &mut Output<'_>, packet: &mut [u8], mut header: Header) {
-        if self.is_judged(header.dest) {
+        // A reset may come from the firewall itself.
+        if self.is_judged(header.dest) && !is_reset(packet, &header) {
             self.answered.note_response(packet, &header);
         }
         match gate::filter(&mut self.gate, None, &mut header, packet, out.now) {

@@ -11,6 +11,8 @@ use arctic_host::kernel::{KernelError, Label, MarkMask};
 
 /// The lifetime of an entry that replaces an offloaded one, until its next packet renews it.
 const REPLACED_FOR_SECONDS: u32 = 300;
+/// The same for TCP. It exceeds the usual keepalive time of two hours, so that an idle connection keeps its NAT.
+const TCP_REPLACED_FOR_SECONDS: u32 = 24 * 60 * 60;
 /// The most attempts to replace an entry. An attempt fails if a packet recreates the entry right after its deletion.
 const REPLACEMENTS_MAX: usize = 3;
 
@@ -21,10 +23,12 @@ pub(crate) fn reroute_carried(netlink: &Netlink, mask: MarkMask) -> Result<(), K
         status(entry) & STATUS_OFFLOADED != 0 && (has_label(entry, Label::Carried) || is_marked())
     };
 
+    // A failure must not leave the other flows offloaded.
+    let mut outcome = Ok(());
     for entry in list(netlink, is_selected)? {
-        replace(netlink, &entry, parse(&entry).map_or(0, |flow| flow.mark))?;
+        outcome = outcome.and(replace(netlink, &entry, parse(&entry).map_or(0, |flow| flow.mark)));
     }
-    Ok(())
+    outcome
 }
 
 /// Replaces an offloaded entry by a copy that has `mark`. Only the deletion of its entry ends a flow's offloading. One request
@@ -58,7 +62,7 @@ fn write_copy(w: &mut Writer, message: &Message, mark: u32) {
     }
 
     w.be32(STATUS, status(message) & STATUS_KEPT);
-    w.be32(TIMEOUT, REPLACED_FOR_SECONDS);
+    w.be32(TIMEOUT, if entry.protocol == TCP { TCP_REPLACED_FOR_SECONDS } else { REPLACED_FOR_SECONDS });
     w.be32(MARK, mark);
     if entry.protocol == TCP {
         w.nested(PROTOCOL_INFO, |w| w.nested(INFO_TCP, describe_established));

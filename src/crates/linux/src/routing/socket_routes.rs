@@ -26,13 +26,19 @@ pub struct SocketRoutes(Option<Netlink>);
 impl SocketRoutes {
     /// Returns whether a connection with this fwmark can reach `dest` by `link`. `None` stands for this host itself.
     pub fn leads_by(&mut self, link: Option<u32>, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
-        if self.look_up(None, dest, mark)?.contains(&link) {
+        if self.look_up(None, dest, mark, None)?.contains(&link) {
             return Ok(true);
         }
 
         // A socket is routed again once it has a source, for which the host may have rules or routes.
         let Some(source) = source_towards(dest, mark, None) else { return Ok(false) };
-        Ok(self.look_up(Some(source), dest, mark)?.contains(&link))
+        Ok(self.look_up(Some(source), dest, mark, None)?.contains(&link))
+    }
+
+    /// Returns whether a connection with this fwmark has a route to `dest` once it is bound to `link`.
+    pub fn can_bind_to(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
+        Ok(self.look_up(None, dest, mark, Some(link))?.contains(&Some(link))
+            || self.leads_by(Some(link), dest, mark)?)
     }
 
     fn look_up(
@@ -40,6 +46,7 @@ impl SocketRoutes {
         source: Option<IpAddr>,
         dest: SocketAddr,
         mark: u32,
+        bound_to: Option<u32>,
     ) -> Result<Vec<Option<u32>>, KernelError> {
         let attempted = "looking up the route to a server";
         let netlink = self.0.take().map_or_else(|| Netlink::open(NETLINK_ROUTE), Ok);
@@ -51,6 +58,7 @@ impl SocketRoutes {
             w.raw(&RTM_F_FIB_MATCH.to_ne_bytes());
             w.bytes(libc::RTA_DST, &octets(dest.ip()));
             source.into_iter().for_each(|source| w.bytes(libc::RTA_SRC, &octets(source)));
+            bound_to.into_iter().for_each(|link| w.bytes(libc::RTA_OIF, &link.to_ne_bytes()));
             w.bytes(libc::RTA_MARK, &mark.to_ne_bytes());
             w.bytes(RTA_IP_PROTO, &[TCP]);
             w.bytes(RTA_DPORT, &dest.port().to_be_bytes());
