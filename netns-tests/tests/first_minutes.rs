@@ -175,6 +175,26 @@ fn a_failed_join_shows_in_status_and_does_not_fix_the_role() {
     assert!(!tokyo.run_line("arctic status", "").stdout.contains("joining"));
 }
 
+#[test]
+fn a_join_whose_handshake_has_failed_gives_way_to_one_for_another_role() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    way.type_in("london", "arctic up --name london").unwrap();
+    let invited: Value = way.shell("london").json(&["peers", "invite"]).unwrap();
+    let body = serde_json::json!({ "invitation": invited["invitation"] });
+    let redeem = format!("curl -sf -H 'Content-Type: application/json' -d '{body}' http://127.0.0.1:8080/v1/bootstrap");
+    way.shell("tokyo").host().sh(&redeem).unwrap();
+
+    way.type_in("london", "arctic peers invite --restricted").unwrap();
+    let printed = way.type_in("tokyo", "arctic up --name tokyo --join INVITATION").unwrap();
+    assert!(printed.contains("An earlier join") && printed.contains("tokyo is a member"), "{printed}");
+    way.check_health().unwrap();
+
+    // An identity that has met a member is never discarded.
+    way.type_in("london", "arctic peers invite").unwrap();
+    assert!(way.type_in("tokyo", "arctic up --join INVITATION").unwrap().contains("already"));
+}
+
 /// A test that is slow because it measures the emulated lines, in each of two attempts.
 mod slow {
     use super::*;

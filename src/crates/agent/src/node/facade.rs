@@ -303,6 +303,7 @@ impl Node {
     /// Redeems an invitation although this agent has its license already, so that the inviting peer lets it in.
     pub async fn present(&self, invitation: &Invitation) -> Result<(), Refused> {
         let own = self.inner.shared.local.participant()?.identity;
+        self.inner.cluster.membership.make_way_for(own.peer_id, invitation).await?;
         self.inner.cluster.membership.redeem_as(&own, invitation).await.map(drop)
     }
 

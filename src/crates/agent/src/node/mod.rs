@@ -52,6 +52,7 @@ pub use cluster::{
     membership::{
         bootstrap::{BootstrapRequest, Bootstrapped},
         init::ClusterInit,
+        progress::JOIN_ABANDONED,
     },
     sites::{OfferStatus, SeenOffer},
     view::{ClusterView, PeerHealth},
@@ -177,6 +178,11 @@ impl Node {
 /// joining side takes the other's cluster policy.
 pub fn joining(node: &Node) -> impl Send + use<> {
     node.inner.cluster.handshakes.joins.token()
+}
+
+/// Returns a token that is cancelled if the agent must start again once it has stopped.
+pub fn restart_request(node: &Node) -> tokio_util::sync::CancellationToken {
+    node.inner.cluster.membership.restart.clone()
 }
 
 /// Returns a future that keeps recording the usage of the old process of a reload until `drained` is cancelled.

@@ -149,6 +149,7 @@ impl Node {
         drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         drivers.spawn(diagnostics.doctor.clone().drive_gauges(stop.clone()));
+        drivers.spawn(cluster.membership.clone().drive_join(stop.clone()));
         drivers.spawn(uplinks.clone().drive_uplinks(stop.clone()));
         drivers.spawn(reports.clone().drive_reports(stop.clone()));
         drivers.spawn(notifier.clone().drive_notifications(stop.clone()));

@@ -58,7 +58,7 @@ pub enum DaemonError {
     Predecessor { pid: u32, source: std::io::Error },
     #[error("the new agent cannot start, so the running agent continues")]
     Preflight(#[from] preflight::Obstacle),
-    #[error("no new agent took over during the reload, and this agent cannot restart itself")]
+    #[error("no new agent took over, and this agent cannot restart itself")]
     NoSuccessor(#[source] std::io::Error),
     #[error(transparent)]
     DataDir(#[from] DataDirError),
@@ -121,9 +121,14 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let joining = tokio::spawn(first_start::join(node.clone()));
     let drained = CancellationToken::new();
     let recording = arctic_agent::node::record_usage_until(&node, drained.clone());
+    let restart = arctic_agent::node::restart_request(&node);
     let outcome = node.run(token.ok(), stop.clone()).await;
     checking.abort();
     joining.abort();
+    if outcome.is_ok() && restart.is_cancelled() && !stop.is_cancelled() {
+        tracing::info!("starting again, so that this host can join under a new identity");
+        return Err(DaemonError::NoSuccessor(start_again()));
+    }
     if outcome.is_ok() && handover.is_retiring() {
         // From here on, the new process owns the data directory, the host lock and the kernel state.
         drop((held, claim));
@@ -133,6 +138,9 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
             handover.drain(stop).await
         };
         if tokio::join!(draining, recording).0.is_err() {
+            tracing::error!(
+                "the new agent failed after this agent had started draining; restarting with the old settings"
+            );
             return Err(DaemonError::NoSuccessor(start_again()));
         }
     }
@@ -148,11 +156,10 @@ async fn check_takeover(pid: u32, config: &Config, roots: &TrustRoots) -> Result
     Ok(other)
 }
 
-/// Restarts this agent with its current binary and settings after a failed reload, and returns only if the restart
-/// fails. Exiting would not help, because a supervisor would start the new binary with the new settings, which have
+/// Restarts this agent with its current binary and settings, and returns only if the restart fails. After a failed
+/// reload, exiting would not help, because a supervisor would start the new binary with the new settings, which have
 /// just failed. `/proc/self/exe` still refers to the old binary after an upgrade has replaced its file.
 fn start_again() -> std::io::Error {
-    tracing::error!("the new agent failed after this agent had started draining; restarting with the old settings");
     log::flush();
     Command::new("/proc/self/exe").arg0("arctic").args(["agent", "run"]).exec()
 }

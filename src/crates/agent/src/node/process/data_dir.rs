@@ -54,7 +54,7 @@ pub fn check_data_dir(path: &Path) -> Result<(), DataDirError> {
 /// Returns the files that agents have created in `directory`, followed by the directory itself, in an order in which
 /// they can be removed. Other files are not included.
 pub fn made_in(directory: &Path) -> Vec<PathBuf> {
-    const BEGINNINGS: [&str; 18] = [
+    const BEGINNINGS: &[&str] = &[
         "agent.lock",
         "api.crt",
         "api.key",
@@ -65,6 +65,8 @@ pub fn made_in(directory: &Path) -> Vec<PathBuf> {
         "events.jsonl",
         "guards.json",
         "host-settings.",
+        "joined",
+        "joining",
         "paths.",
         "peer-history.jsonl",
         "reports.json",

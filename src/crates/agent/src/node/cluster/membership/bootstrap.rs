@@ -57,7 +57,15 @@ impl Membership {
     /// ALREADY_BOOTSTRAPPED.
     pub async fn bootstrap(&self, request: BootstrapRequest) -> Result<Bootstrapped, Refused> {
         let _guard = self.local.membership_lock().await;
-        let license = Arc::new(self.check_bootstrap(&request)?);
+        self.check_unbootstrapped()?;
+        let checked = self.check_bootstrap(&request);
+        match &checked {
+            Err(refused) if self.has_redeemed() => *lock(&self.join) = Some(Join::Refused(refused.text.clone())),
+            Ok(_) if !self.has_redeemed() => self.end_join(),
+            _ => {}
+        }
+
+        let license = Arc::new(checked?);
         let now = self.env.clock.unix();
         let clock = EffectiveClock::start(now, self.env.clock.mono());
 
@@ -112,7 +120,7 @@ impl Membership {
     pub fn check_unbootstrapped(&self) -> Result<(), Refused> {
         match self.store.read(|v| v.cluster())? {
             Some(_) => Err(Refused::new(Code::AlreadyBootstrapped, "agent is already bootstrapped")),
-            None => Ok(()),
+            None => self.check_not_restarting(),
         }
     }
 
@@ -128,7 +136,12 @@ impl Membership {
     /// Loads or creates the identity for redeeming an invitation. Fails unless both or neither are of a restricted member.
     fn identity_for(&self, invitation: &Invitation) -> Result<Arc<Identity>, Refused> {
         let (dir, now) = (&self.config.data_dir, self.env.clock.unix());
-        let own = Arc::new(match identity::load(dir).map_err(Refused::internal)? {
+        let mut known = identity::load(dir).map_err(Refused::internal)?;
+        if known.take_if(|own| self.was_made_for_another(own.peer_id, invitation)).is_some() {
+            self.discard_identity()?;
+        }
+
+        let own = Arc::new(match known {
             Some(own) => own,
             None => identity::candidate(dir, invitation.is_restricted, now, &mut self.env.rng("identity"))
                 .map_err(Refused::internal)?,
@@ -180,7 +193,10 @@ impl Membership {
         let license = redeemed.inspect_err(|refused| *lock(&self.join) = Some(Join::Refused(refused.text.clone())))?;
         let dir = &self.config.data_dir;
         match identity::load(dir).map_err(Refused::internal)? {
-            None => identity::adopt(dir, &own).map_err(Refused::internal)?,
+            None => {
+                self.note_new_identity(own.peer_id, invitation.cluster_id)?;
+                identity::adopt(dir, &own).map_err(Refused::internal)?;
+            }
             Some(known) if known.peer_id == own.peer_id => {}
             Some(_) => return Err(Refused::new(Code::Conflict, "this host has accepted another invitation meanwhile")),
         }

@@ -3,7 +3,7 @@
 pub mod bootstrap;
 pub mod init;
 mod leave;
-mod progress;
+pub mod progress;
 
 use super::{
     gossip::GossipDriver,
@@ -26,8 +26,10 @@ use crate::{
     },
     store::{GuardFile, Store, StoreError},
 };
+use arctic_core::model::lock;
 use arctic_host::env::Env;
 use std::sync::{Arc, Mutex};
+use tokio_util::sync::CancellationToken;
 
 /// Bootstraps this peer, resumes its membership after a restart, starts a new cluster, and leaves one.
 pub struct Membership {
@@ -46,6 +48,8 @@ pub struct Membership {
     gossip: Arc<GossipDriver>,
     cluster_lock: Arc<ClusterLock>,
     join: Mutex<Option<progress::Join>>,
+    /// Is cancelled if the agent must start again once it has stopped.
+    pub restart: CancellationToken,
 }
 
 impl Membership {
@@ -74,6 +78,7 @@ impl Membership {
             gossip: gossip.clone(),
             cluster_lock: cluster_lock.clone(),
             join: Mutex::default(),
+            restart: CancellationToken::new(),
         })
     }
 
@@ -123,6 +128,7 @@ impl Membership {
         self.upkeep.write_start(&identity, license.license_id()).await?;
         self.upkeep.report_behind()?;
         let licensed = self.licensing.resumed(license, kept);
+        *lock(&self.join) = self.inviting_cluster(identity.peer_id).map(|_| progress::Join::Redeemed);
         self.begin_membership(identity, licensed);
         Ok(())
     }

@@ -1,12 +1,20 @@
-//! Remembers how far a join has come, so that `status` can show one that is unfinished.
+//! Remembers how far a join has come, so that `status` can show one that is unfinished, and another can replace it.
 
 use super::Membership;
-use crate::store::StoreError;
-use arctic_core::model::{Check, Finding, Verdict, lock};
+use crate::{node::process::identity, store::StoreError};
+use arctic_core::model::{Check, ClusterId, Code, Finding, Invitation, PeerId, Refused, Verdict, lock};
+use std::{fs, io, sync::Arc};
+use tokio_util::sync::CancellationToken;
+
+/// The file that names a new identity and the cluster that has invited it, until the host has met a member.
+const FILE_NAME: &str = "joining";
+
+/// The response to an invitation that has ended an unfinished join, which the CLI recognises.
+pub const JOIN_ABANDONED: &str = "the agent has given up its unfinished join, and is starting again";
 
 pub(super) enum Join {
     Asking,
-    /// The last attempt to redeem an invitation has failed for this reason.
+    /// The last attempt has failed for this reason, before the agent was bootstrapped.
     Refused(String),
     /// The host has the license, and still needs a handshake with the inviter.
     Redeemed,
@@ -15,6 +23,9 @@ pub(super) enum Join {
 impl Membership {
     /// Returns what keeps an agent that is not bootstrapped from joining, if it has tried to.
     pub fn join_obstacle(&self) -> Option<String> {
+        if self.restart.is_cancelled() {
+            return Some(JOIN_ABANDONED.to_owned());
+        }
         lock(&self.join).as_ref().map(|join| match join {
             Join::Refused(reason) => reason.clone(),
             Join::Asking | Join::Redeemed => "it is waiting for the peer that created the invitation".to_owned(),
@@ -23,16 +34,79 @@ impl Membership {
 
     /// Reports a host that has redeemed an invitation and is still alone, which otherwise looks like a new cluster.
     pub fn join_check(&self) -> Result<Option<Check>, StoreError> {
-        if self.store.read(|v| v.trusted_peers())?.len() > 1 {
-            self.end_join();
-        }
         let cause = "this host has not finished joining: it has used its invitation, but has met no member yet";
-        let finding =
-            Finding::new("agent.member", cause, "Repeat `arctic up --join INVITATION`, which names the obstacle.");
-        Ok(matches!(*lock(&self.join), Some(Join::Redeemed)).then(|| Check::from(finding).as_bad_as(Verdict::Warn)))
+        let fix = "Repeat `arctic up --join INVITATION`, which names the obstacle.";
+        let check = Check::from(Finding::new("agent.member", cause, fix)).as_bad_as(Verdict::Warn);
+        Ok((self.has_redeemed() && self.is_alone()?).then_some(check))
+    }
+
+    /// Ends the join once this host has met a member, whichever of them has dialled.
+    pub async fn drive_join(self: Arc<Self>, stop: CancellationToken) {
+        let mut revision = self.store.revision();
+        while self.has_redeemed() {
+            if self.is_alone().is_ok_and(|is_alone| !is_alone) {
+                self.end_join();
+            } else if !matches!(stop.run_until_cancelled(revision.changed()).await, Some(Ok(()))) {
+                break;
+            }
+        }
+        stop.cancelled().await;
+    }
+
+    /// Gives up an unfinished join that `invitation` cannot continue, and then fails with [`JOIN_ABANDONED`]. The agent must
+    /// start again, because its tasks and its data plane hold the discarded identity.
+    pub async fn make_way_for(self: &Arc<Self>, own: PeerId, invitation: &Invitation) -> Result<(), Refused> {
+        if !self.was_made_for_another(own, invitation) || !self.is_alone()? {
+            return Ok(());
+        }
+
+        self.leave_cluster().await?;
+        self.restart.cancel();
+        self.discard_identity()?;
+        self.check_not_restarting()
+    }
+
+    pub(super) fn check_not_restarting(&self) -> Result<(), Refused> {
+        if self.restart.is_cancelled() {
+            return Err(Refused::new(Code::Conflict, JOIN_ABANDONED).with_hint("repeat the command"));
+        }
+        Ok(())
+    }
+
+    /// Returns whether `own` has never met a member, and was made for another role or cluster than that of `invitation`.
+    pub(super) fn was_made_for_another(&self, own: PeerId, invitation: &Invitation) -> bool {
+        self.inviting_cluster(own)
+            .is_some_and(|cluster| cluster != invitation.cluster_id || own.is_restricted() != invitation.is_restricted)
+    }
+
+    pub(super) fn discard_identity(&self) -> Result<(), Refused> {
+        fs::remove_file(self.config.data_dir.join(identity::FILE_NAME)).map_err(Refused::internal)
+    }
+
+    pub(super) fn note_new_identity(&self, own: PeerId, cluster: ClusterId) -> Result<(), Refused> {
+        fs::write(self.config.data_dir.join(FILE_NAME), format!("{own} {cluster}")).map_err(Refused::internal)
+    }
+
+    /// Returns the cluster that `own` was made for, unless it has met a member. In doubt, an identity counts as established.
+    pub(super) fn inviting_cluster(&self, own: PeerId) -> Option<ClusterId> {
+        let text = fs::read_to_string(self.config.data_dir.join(FILE_NAME)).ok()?;
+        text.strip_prefix(&format!("{own} "))?.parse().ok()
+    }
+
+    pub(super) fn has_redeemed(&self) -> bool {
+        matches!(*lock(&self.join), Some(Join::Redeemed))
     }
 
     pub fn end_join(&self) {
         *lock(&self.join) = None;
+        if let Err(e) = fs::remove_file(self.config.data_dir.join(FILE_NAME))
+            && e.kind() != io::ErrorKind::NotFound
+        {
+            tracing::warn!("cannot delete the file {FILE_NAME} in the data directory: {e}");
+        }
+    }
+
+    fn is_alone(&self) -> Result<bool, StoreError> {
+        Ok(self.store.read(|v| v.trusted_peers())?.len() <= 1)
     }
 }

@@ -2,6 +2,7 @@
 
 mod corrections;
 mod site;
+mod unfinished;
 
 use super::{
     access::{self, IssuedCredential},
@@ -58,21 +59,21 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     let globals = &Globals { recovery_token, url, is_pinning: true, ..globals.clone() };
     let new = CliSession::for_bootstrap(globals, agent.clone())?;
     let identity = new.identity().await.map_err(not_running)?;
-    let is_new = identity.cluster_id.is_empty();
-    let session = if is_new {
+    let mut existing = None;
+    if !identity.cluster_id.is_empty() {
+        existing = continue_as_member(globals, &agent, &identity.cluster_id, invitation.as_ref()).await?;
+    }
+    let is_new = existing.is_none();
+    let session = if let Some(session) = existing {
+        session
+    } else {
         super::agent::check::require_clock()?;
+        // The agent may have started again, so what the first session knows of it no longer holds.
+        let new = if identity.cluster_id.is_empty() { new } else { CliSession::for_bootstrap(globals, agent)? };
         let made = bootstrap(&new, globals, args).await?;
         check_role(invitation.as_ref(), &made)?;
         enter(globals, new, made).await?
-    } else {
-        let session = of_member(globals, &agent, &identity.cluster_id).await?;
-        access::pin_members(&session).await?;
-        session
     };
-    if let Some(invitation) = invitation.as_ref().filter(|_| !is_new) {
-        // An invitation of another cluster is refused before anything changes.
-        membership_of(session.peers().await?, &identity.cluster_id, invitation)?;
-    }
     let is_corrected = corrections::apply(&session, args, is_new).await?;
 
     // A gateway's guards are in force before it learns of any offer. A server must first know how it reaches its peers.
@@ -124,6 +125,26 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         access::sync_cluster(&session, None).await;
     }
     sites::review_offers(&session, &site, &args.advertise, inviter.filter(|_| is_new)).await
+}
+
+/// Opens a session with a bootstrapped agent, unless `invitation` makes it give up an unfinished join.
+async fn continue_as_member(
+    globals: &Globals,
+    agent: &Endpoint,
+    cluster_id: &str,
+    invitation: Option<&Invitation>,
+) -> Result<Option<CliSession>, CliError> {
+    let session = of_member(globals, agent, cluster_id).await?;
+    access::pin_members(&session).await?;
+    let Some(invitation) = invitation else { return Ok(Some(session)) };
+
+    // A member of another cluster is refused before anything changes.
+    let membership = membership_of(session.peers().await?, cluster_id, invitation)?;
+    if matches!(membership, Membership::Alone) && unfinished::abandon(&session, invitation).await {
+        unfinished::wait_for_restart(&CliSession::for_bootstrap(globals, agent.clone())?).await?;
+        return Ok(None);
+    }
+    Ok(Some(session))
 }
 
 /// Keeps a host that was invited as a restricted member from being pinned as an administrator.
