@@ -78,3 +78,39 @@ fn the_rules_for_a_target_suffice_even_if_only_a_probe_finds_them_and_no_server_
         far.gateway.sh("nft delete table inet fw").unwrap();
     }
 }
+
+#[test]
+fn a_server_learns_of_the_rules_with_which_ufw_and_firewalld_stop_its_traffic() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    let [london, tokyo] = ["london", "tokyo"].map(|name| way.shell(name).host().clone());
+    for rule in ["-i lo -j ACCEPT", "-m addrtype ! --dst-type LOCAL -j DROP", "! -i wan0 -j DROP"] {
+        london.sh(&format!("iptables -A INPUT {rule}")).unwrap();
+    }
+    let strict =
+        "type filter hook prerouting priority 10; meta l4proto udp meta nfproto ipv6 fib saddr . iif oif missing drop";
+    tokyo.sh(&format!("nft 'table inet firewalld {{ chain reverse {{ {strict}; }}; }}'")).unwrap();
+    let _mirror = Mirror::start(&london, IPV4[0]).unwrap();
+
+    way.type_in("london", "arctic up --name london --host-to-host").unwrap();
+    let warnings =
+        way.type_in("tokyo", "arctic up --name tokyo --host-to-host --join INVITATION >said 2>&1 && cat said").unwrap();
+    assert!(warnings.contains("IPv6_rpfilter=no"), "{warnings}");
+    apply(&warnings, &london);
+    wait_for_source(&tokyo, IPV4[0], IPV4[1]);
+}
+
+#[test]
+fn a_probe_finds_a_drop_in_iptables_legacy_whose_other_rules_stay_unknown() {
+    require!(PRODUCT);
+    let mut company = Company::new("legacy-route").unwrap();
+    let [near, far] = [1, 2].map(|n| company.site(n, false).unwrap());
+    company.found(&near).unwrap();
+    far.cli.ok(&["up", "--name", "site2", "--join", &near.invite(&[]).unwrap()]).unwrap();
+    far.gateway.sh("iptables-legacy -P FORWARD DROP").unwrap();
+
+    let warnings = add(&near.cli, "10.71.2.0/24", "site2");
+    assert!(warnings.contains("site2 may have rules in iptables-legacy"), "{warnings}");
+    apply(&warnings, &far.gateway);
+    wait("the route works", DEADLINE, || near.reaches(2).map(drop));
+}

@@ -127,6 +127,22 @@ impl Traffic {
         if is_default_route(self.dest) { stranger(self.family()) } else { self.dest }
     }
 
+    /// Returns the first packet of a flow as it arrives for this host on `from`.
+    pub fn arriving(&self, protocol: u8, from: Interfaces, leg: Leg) -> Option<Need> {
+        let packet = SamplePacket { hook: BarrierHook::Input, ..self.packet(protocol, from, vec![])? };
+        Some(Need { leg, sample: packet.into() })
+    }
+
+    /// Returns the reply to this host's own flow as it arrives on `from`.
+    pub fn returning(&self, protocol: u8, from: Interfaces, leg: Leg) -> Option<Need> {
+        let mut need = self.arriving(protocol, from, leg)?;
+        let packet = &mut need.sample.packet;
+        std::mem::swap(&mut packet.source, &mut packet.dest);
+        std::mem::swap(&mut packet.source_port, &mut packet.dest_port);
+        packet.is_reply = true;
+        Some(need)
+    }
+
     /// Returns the first packet of a forwarded flow, or `None` if the route does not carry that protocol.
     pub fn packet(&self, protocol: u8, enters_by: Interfaces, leaves_by: Interfaces) -> Option<SamplePacket> {
         let range = if self.ports.is_any() { None } else { self.ports.entries().find(|(of, _)| *of == protocol)?.1 };

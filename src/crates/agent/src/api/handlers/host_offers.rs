@@ -14,7 +14,11 @@ use arctic_core::{
 };
 use arctic_host::kernel::UplinkFacts;
 use ipnet::IpNet;
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
+use tokio::time::{Instant, timeout_at};
+
+/// How long a host that has just joined waits for the first offer of another.
+const OFFERS_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct HostOffers {
     pub networks: Vec<IpNet>,
@@ -27,6 +31,7 @@ impl HostOffers {
         let mut links = r.node().env().kernel.read_uplinks().await.map_err(Refused::internal)?;
         links.retain(|facts| !facts.link.name.starts_with(TUNNEL_PREFIX) && addresses(facts).next().is_some());
         let chosen = choose(&links, names)?;
+        wait_for_offers(r).await?;
         check_vpn(r, &links, &chosen).await?;
 
         let mut own = BTreeSet::from_iter(chosen.iter().copied().flat_map(addresses));
@@ -49,6 +54,23 @@ impl HostOffers {
             return Err(invalid(format!("a host can offer at most {OFFERS_MAX} networks and addresses")));
         }
         Ok(Self { networks: Vec::from_iter(networks), notice })
+    }
+}
+
+/// The checks of the VPN and the firewalls need the other servers' offers, which may still be on their way after a join.
+async fn wait_for_offers(r: &Request) -> Result<(), Refused> {
+    let own = r.identity()?.peer_id;
+    let store = r.node().store();
+    let mut revision = store.revision();
+    let deadline = Instant::now() + OFFERS_WITHIN;
+
+    loop {
+        let is_alone = store.read(|v| v.trusted_peers())?.len() <= 1;
+        let has_offers =
+            store.read(|v| membership::sites(v))?.iter().any(|(peer, site)| *peer != own && !site.advertise.is_empty());
+        if is_alone || has_offers || !matches!(timeout_at(deadline, revision.changed()).await, Ok(Ok(()))) {
+            return Ok(());
+        }
     }
 }
 

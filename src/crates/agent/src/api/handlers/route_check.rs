@@ -38,6 +38,8 @@ struct Question {
 #[derive(Default, Serialize, Deserialize)]
 struct Answer {
     gaps: Gaps,
+    #[serde(default)]
+    has_unread_rules: bool,
     /// For a route to an address of the target itself, the addresses of the other family on the same interface.
     other_family: BTreeSet<IpAddr>,
 }
@@ -73,6 +75,12 @@ async fn check(r: &Request, service: &Service, warnings: &mut Vec<String>) -> Re
         wait_until_applied(r, &question).await;
         let name = super::test_connection::own_name(r)?;
         warnings.extend(probes.check_as_source(&name, service.id, &question.routes).await.map_err(failed)?);
+        // `Doctor::missing_rules_for` has already warned of the tables for which there is any evidence.
+        if r.node().env().kernel.check_firewall_is_readable().await.is_ok()
+            && probes.has_unread_rules().await.map_err(failed)?
+        {
+            warnings.push(unread_rules(&name));
+        }
     }
 
     question.routes.iter_mut().for_each(|route| *route = probes.as_delivered(route));
@@ -86,9 +94,17 @@ async fn check(r: &Request, service: &Service, warnings: &mut Vec<String>) -> Re
             Answer { other_family, ..Answer::default() }
         });
         warnings.extend(answer.gaps.warnings(&name));
+        warnings.extend(answer.has_unread_rules.then(|| unread_rules(&name)));
         warnings.extend(left_out(r, service, &name, answer.other_family)?);
     }
     Ok(())
+}
+
+fn unread_rules(host: &str) -> String {
+    format!(
+        "{host} may have rules in iptables-legacy, which cannot be read, so they may stop \
+         other ports than the probed one; try yours with `arctic test`"
+    )
 }
 
 async fn ask(r: &Request, target: &PeerRow, question: &Question) -> Result<Answer, String> {
@@ -158,6 +174,7 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
             return Err(Refused::new(Code::Conflict, "it has not received the route yet"));
         }
         answer.gaps = probes.check_as_target(peer, &question.routes).await.map_err(failed)?;
+        answer.has_unread_rules = probes.has_unread_rules().await.map_err(failed)?;
     }
 
     for link in r.node().env().kernel.read_host().await.map_err(failed)?.links.values() {

@@ -24,7 +24,8 @@ const STATE_ESTABLISHED: u32 = 2;
 const STATE_NEW: u32 = 8;
 pub(super) const STATE_UNTRACKED: u32 = 64;
 const STATUS_DEST_NAT: u32 = 0x20;
-pub(super) const ROUTE_UNICAST: u32 = 1;
+const ROUTE_UNICAST: u32 = 1;
+const ROUTE_LOCAL: u32 = 2;
 /// A prerouting chain with a priority above this value runs after conntrack and after Arctic has marked the packet. For
 /// other prerouting chains, the firewall check treats the fwmark and the conntrack state as unknown.
 const PRIORITY_MARKED: i32 = -149;
@@ -37,6 +38,11 @@ const JUMPS_MAX: usize = 16;
 
 pub(super) fn family_of(packet: &SamplePacket) -> u8 {
     if packet.dest.addr().is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+}
+
+/// Returns the address type of the destination. A packet for another host reaches the input hook only by its mark.
+pub(super) fn dest_type(packet: &SamplePacket) -> u32 {
+    if packet.hook == BarrierHook::Input && packet.mark == 0 { ROUTE_LOCAL } else { ROUTE_UNICAST }
 }
 
 pub(super) fn tcp_flags(sample: &Sample) -> u8 {
@@ -206,7 +212,7 @@ impl<'a> Evaluation<'a> {
                 "meta" | "ct" if number(2) == 3 => self.mark = None,
                 // This loads the address type of the destination.
                 "fib" if number(2) == 3 && number(3) == 2 => {
-                    registers.write(number(1), known(&ROUTE_UNICAST.to_ne_bytes()));
+                    registers.write(number(1), known(&dest_type(&self.sample.packet).to_ne_bytes()));
                 }
                 // A strict reverse-path check finds no interface for a reply from the tunnel, whose source is routed elsewhere.
                 "fib" if number(2) == 1 && number(3) & FIB_STRICT == FIB_STRICT && self.is_reply_from_tunnel() => {

@@ -1,7 +1,7 @@
 //! Evaluates the matches that iptables-nft puts into nftables rules. Their layouts come from `linux/netfilter/xt_*.h`.
 
 use super::{
-    evaluate::{ROUTE_UNICAST, STATE_UNTRACKED, tcp_flags},
+    evaluate::{STATE_UNTRACKED, dest_type, tcp_flags},
     values::Holds,
 };
 use arctic_host::kernel::Sample;
@@ -73,8 +73,10 @@ fn decide(name: &str, revision: u32, info: &[u8], seen: &Seen<'_>) -> Option<boo
             }
             Some(is_listed != (byte(47)? != 0))
         }
-        // Only tests of the destination's type are supported. No sample packet is addressed to this host.
-        ("addrtype", 1) if half(0)? == 0 => Some((half(2)? & (1 << ROUTE_UNICAST) != 0) != (word(4)? & 2 != 0)),
+        // Only tests of the destination's type are supported.
+        ("addrtype", 1) if half(0)? == 0 => {
+            Some((half(2)? & (1 << dest_type(&seen.sample.packet)) != 0) != (word(4)? & 2 != 0))
+        }
         _ => None,
     }
 }

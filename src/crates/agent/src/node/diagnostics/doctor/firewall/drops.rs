@@ -189,7 +189,7 @@ fn blockage_of(gauge: Gauge, all: &[ForeignChain]) -> Option<Blockage> {
 }
 
 /// Leaves out the presumed chains, unless there are no others.
-fn prefer_known(mut chains: Vec<ForeignChain>) -> Vec<ForeignChain> {
+pub(super) fn prefer_known(mut chains: Vec<ForeignChain>) -> Vec<ForeignChain> {
     if chains.iter().any(|chain| !chain.is_presumed) {
         chains.retain(|chain| !chain.is_presumed);
     }

@@ -112,7 +112,7 @@ impl Gaps {
     /// Notes the chains that may have dropped a probe for the server `dest` behind the interface `to`.
     pub fn add_blockage(&mut self, blockage: Blockage, dest: SocketAddr, to: Option<&str>) {
         let is_forwarded = blockage.hook == Hook::Forward;
-        for found in blockage.chains {
+        for found in super::drops::prefer_known(blockage.chains) {
             let family = found.nft_family().to_owned();
             let chain = ChainName { family, table: found.table, name: found.name, is_legacy: found.is_legacy };
             self.add(&chain, Place::Start(dest), Missing::on(blockage.leg, to.filter(|_| is_forwarded)));
@@ -151,8 +151,12 @@ impl Gaps {
                 Place::Start(_) | Place::Before { jumps: true, .. } => " Keep your rules that block clients in front.",
                 _ => "",
             };
+            let opens_host = gap.rules.contains(&Missing::FromTunnel(None));
+            let reach =
+                if opens_host { " The fix admits peers to all ports, so narrow it if you need to." } else { "" };
             format!(
-                "{host}'s firewall stops {what} in chain {name} of table {family} {table}.{caution} To accept it on {host}, run: {}",
+                "{host}'s firewall stops {what} in chain {name} of table {family} {table}.{caution}{reach} \
+                 To accept it on {host}, run: {}",
                 self.command(gap)
             )
         };

@@ -83,6 +83,7 @@ impl Doctor {
         found.extend(self.opening_checks(&outgoing, capture, occasion).await?);
         if is_target {
             found.extend(self.delivery_check(delivery).await);
+            found.extend(self.hidden_clients_check().await?);
         }
         Ok(found)
     }
@@ -121,6 +122,29 @@ impl Doctor {
     /// Returns a warning for each rule that the firewall lacks for the routes of `service`, which need not be applied yet.
     pub async fn missing_rules_for(&self, service: &Service) -> Result<Vec<String>, Refused> {
         Ok(self.warnings(&Traffic::of([service]), &[], self.capture.get()?, self.delivery_mode()?).await)
+    }
+
+    /// Returns whether the rules of nftables are certain to drop every connection of this traffic. Anything less may be deliberate,
+    /// and would then fail both gateways of a pair for good.
+    pub async fn stops_all_tcp(&self, outgoing: &[Traffic], incoming: &[Traffic]) -> Result<bool, KernelError> {
+        let (Ok(capture), Ok(delivery)) = (self.capture.get(), self.delivery_mode()) else { return Ok(false) };
+        let gateway = self.gateway().await?;
+
+        let mut flows = vec![];
+        for traffic in outgoing {
+            let [likely, ..] = client_interfaces(&gateway, traffic);
+            flows.push(gateway.connection(traffic, &likely, capture));
+        }
+        for traffic in incoming.iter().filter(|_| delivery == DeliveryMode::Forward) {
+            let [likely, _] = gateway.servers_of(traffic);
+            flows.push(gateway.delivery(traffic, TCP, &likely, delivery).into_iter().take(1).collect());
+        }
+        flows.retain(|flow| !flow.is_empty());
+        for need in flows.iter_mut().flatten() {
+            need.sample.any_port = true;
+            need.sample.reads_sets = false;
+        }
+        Ok(!flows.is_empty() && !passing(&*self.kernel, &flows).await?.contains(&true))
     }
 
     pub fn tcp_capture(&self) -> Result<TcpCapture, Refused> {
@@ -220,6 +244,13 @@ impl Doctor {
                 needs
             }));
         }
+        for traffic in outgoing.iter().filter(|traffic| has_tunnel && !is_forwarded(traffic)) {
+            let own = served.iter().find(|own| Family::of(own.addr()) == traffic.family());
+            let reply = own.and_then(|&source| {
+                Traffic { source, ..traffic.clone() }.returning(UDP, gateway.tunnel.clone(), Leg::ReplyFromTunnel)
+            });
+            expected.extend(reply.map(|likely| Expectation { likely, other: None, of_virtual: None }));
+        }
         for traffic in incoming.iter().filter(|traffic| has_tunnel && !served.contains(&traffic.dest)) {
             // A hub passes the traffic on through one of its own routes, so it leaves by the tunnel again.
             let is_onward = gateway.towards(traffic.dest).is_none()
@@ -275,7 +306,10 @@ impl Doctor {
         let mut dropped = vec![];
         for (obstacle, &[other_passes, virtual_passes]) in obstacles.into_iter().zip(passes.as_chunks().0) {
             let Expectation { likely: need, other, of_virtual } = &expected[obstacle.barrier.packet];
-            if other.is_some() && other_passes
+            // A server's input rules may admit only some replies on purpose, whereas a reverse-path check drops all.
+            let is_own_reply = need.leg == Leg::ReplyFromTunnel && obstacle.barrier.hook == BarrierHook::Input;
+            if is_own_reply
+                || other.is_some() && other_passes
                 || obstacle.barrier.hook == BarrierHook::Prerouting && self.has_reverse_path_into_tunnel(need).await?
             {
                 continue;

@@ -3,15 +3,18 @@
 use super::{Doctor, Occasion};
 use crate::{
     node::is_public_address,
-    reconcile::samples::{NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
+    reconcile::{
+        ESSENTIAL_FEATURE,
+        samples::{NETWORKS_MAX, ROUTES_MAX, Role, Traffic, passing, stranger},
+    },
 };
 use arctic_cluster::membership::site_record;
 use arctic_core::{
-    model::{Check, DeliveryMode, Finding, Refused, TcpCapture},
+    model::{Check, DeliveryMode, Finding, Refused, TcpCapture, Verdict},
     routing::{is_default_route, is_single_address, overlap},
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Family, HostSetting, KernelError, Leg, Sample};
+use arctic_host::kernel::{Family, Hook, HostSetting, KernelError, Leg, Sample};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
@@ -121,6 +124,31 @@ impl Doctor {
             None => format!("Run {steps}"),
         };
         Some(Finding::new("fw.delivery_open", cause, fix).into())
+    }
+
+    /// Reports a target peer that has only its firewall to block remote clients, although that cannot see their addresses.
+    pub(super) async fn hidden_clients_check(&self) -> Result<Option<Check>, Refused> {
+        let (Some(own), Some(observer)) = (self.local.identity(), self.kernel.observer()) else { return Ok(None) };
+        let sees_aliases = self.kernel.delivery_support().await.is_ok_and(|support| !support.can_rewrite);
+        if !sees_aliases
+            || self.store.read(|v| v.policy(own.peer_id))?.or(self.store.read(|v| v.cluster_policy())?).is_some()
+        {
+            return Ok(None);
+        }
+
+        let chains = match observer.read_chains().await {
+            Ok(chains) => chains,
+            Err(e) => return Ok(Some(Check::skipped(ESSENTIAL_FEATURE, e.to_string()))),
+        };
+        let filter =
+            chains.iter().find(|chain| matches!(chain.hook, Hook::Forward | Hook::Input) && !chain.is_presumed);
+        Ok(filter.map(|chain| {
+            let cause = format!(
+                "{chain} cannot block a remote client by its address in this container, and this host has no policy"
+            );
+            let fix = "Decide with `arctic policy` which remote clients may reach this site.";
+            Check::from(Finding::new(ESSENTIAL_FEATURE, cause, fix)).as_bad_as(Verdict::Warn)
+        }))
     }
 
     /// Reports a host that outsiders can use as a router because Arctic enabled IP forwarding. A host that already had

@@ -16,7 +16,7 @@ use arctic_core::{
     routing::{PublicSource, is_default_route},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::kernel::{BarrierHook, Blockage, Hook, KernelError, LOOPBACK, Leg, Obstacle, SamplePacket};
+use arctic_host::kernel::{BarrierHook, Blockage, Hook, KernelError, LOOPBACK, Leg, Obstacle};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, SocketAddr};
@@ -68,27 +68,17 @@ fn loopback() -> Interfaces {
     vec![(1, LOOPBACK.to_owned())]
 }
 
-/// Returns the first packet of a flow as it arrives for this host on `from`.
-fn arriving(traffic: &Traffic, protocol: u8, from: Interfaces, leg: Leg) -> Option<Need> {
-    let packet = SamplePacket { hook: BarrierHook::Input, ..traffic.packet(protocol, from, vec![])? };
-    Some(Need { leg, sample: packet.into() })
-}
-
-/// Returns the reply to this host's own flow as it arrives on `from`.
-fn returning(traffic: &Traffic, protocol: u8, from: Interfaces, leg: Leg) -> Option<Need> {
-    let mut need = arriving(traffic, protocol, from, leg)?;
-    let packet = &mut need.sample.packet;
-    std::mem::swap(&mut packet.source, &mut packet.dest);
-    std::mem::swap(&mut packet.source_port, &mut packet.dest_port);
-    packet.is_reply = true;
-    Some(need)
-}
-
 impl ProbeRunner {
-    /// Returns whether another program has a chain that could drop anything.
+    /// Returns whether another program has, or may have, a chain that could drop anything.
     pub async fn has_firewall(&self) -> Result<bool, KernelError> {
         let Some(observer) = self.kernel.observer() else { return Ok(false) };
         Ok(!observer.read_chains().await?.is_empty())
+    }
+
+    /// Returns whether the host has, or may have, rules that only a probe can test.
+    pub async fn has_unread_rules(&self) -> Result<bool, KernelError> {
+        let Some(observer) = self.kernel.observer() else { return Ok(false) };
+        Ok(observer.read_chains().await?.iter().any(|chain| chain.is_legacy && chain.table == "filter"))
     }
 
     /// Guesses who will use a route: the clients that it names, or else the host's LAN, or else the host itself.
@@ -126,10 +116,10 @@ impl ProbeRunner {
         let gateway = self.doctor.gateway().await?;
         let mut gaps = self.no_gaps().await?;
         for own in Vec::from_iter(routes.iter().filter_map(|route| Some(route.traffic(route.own?.into())))) {
-            let mut needs = Vec::from_iter(arriving(&own, TCP, loopback(), Leg::Loopback));
+            let mut needs = Vec::from_iter(own.arriving(TCP, loopback(), Leg::Loopback));
             needs.iter_mut().for_each(|need| need.sample.packet.mark = self.mask.service(1));
-            needs.extend(returning(&own, TCP, loopback(), Leg::Loopback));
-            needs.extend(returning(&own, UDP, gateway.tunnel.clone(), Leg::ReplyFromTunnel));
+            needs.extend(own.returning(TCP, loopback(), Leg::Loopback));
+            needs.extend(own.returning(UDP, gateway.tunnel.clone(), Leg::ReplyFromTunnel));
             self.read_gaps(&needs, &mut gaps).await?;
         }
 

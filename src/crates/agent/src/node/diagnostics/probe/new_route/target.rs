@@ -1,6 +1,6 @@
 //! The target peer's part of the check of a new route.
 
-use super::{NewRoute, arriving, host_in, loopback, returning};
+use super::{NewRoute, host_in, loopback};
 use crate::{
     node::diagnostics::{
         doctor::gaps::Gaps,
@@ -81,7 +81,7 @@ impl TargetCheck<'_> {
         );
         needs.iter_mut().for_each(|need| need.sample.any_port = route.ports.is_any());
         if let Some(own) = self.runner.own_address_towards(server).await.filter(|_| !is_onward) {
-            needs.extend(returning(&route.traffic(own.into()), TCP, to.clone(), Leg::ReplyFromServer));
+            needs.extend(route.traffic(own.into()).returning(TCP, to.clone(), Leg::ReplyFromServer));
         }
         self.runner.read_gaps(&needs, &mut self.gaps).await?;
 
@@ -102,7 +102,7 @@ impl TargetCheck<'_> {
 
         let mut ports = kernel.read_server_ports().await?;
         ports.retain(|port| route.ports.matches(Destination::tcp((own.addr(), *port).into())));
-        let by_plain = |protocol| arriving(&traffic, protocol, plain.clone(), Leg::OutOfTunnel);
+        let by_plain = |protocol| traffic.arriving(protocol, plain.clone(), Leg::OutOfTunnel);
         let listening = ports.into_iter().take(SERVER_PORTS_MAX).filter_map(|port| Some(at_port(by_plain(TCP)?, port)));
         let flows = Vec::from_iter(listening.chain(by_plain(TCP)).chain(by_plain(UDP)).map(|need| vec![need]));
         let passes = passing(kernel, &flows).await?;
