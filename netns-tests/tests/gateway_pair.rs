@@ -61,6 +61,18 @@ mod slow {
         way.agent("london1").process().signal(Signal::CONT).unwrap();
         wait_for_master(&way, "london1", "the agent has woken");
 
+        let closed = "nft 'table inet closed { chain forward { type filter hook forward priority 0; policy drop; }; }'";
+        for (failure, repair) in [
+            (closed, "nft delete table inet closed"),
+            ("arctic sites withdraw 10.71.1.0/24", "arctic sites advertise 10.71.1.0/24"),
+            ("ip link set lan0 down", "ip link set lan0 up"),
+        ] {
+            way.type_in("london1", failure).unwrap();
+            wait_for_master(&way, "london2", failure);
+            way.type_in("london1", repair).unwrap();
+            wait_for_master(&way, "london1", repair);
+        }
+
         cut_off(&way, "tokyo");
         for name in PAIR {
             eventually("the check fails", DEADLINE, || {

@@ -1,11 +1,12 @@
 //! Decides whether this gateway can carry its site's traffic, for `arctic health --gateway` (sites.md §1).
 
-use crate::{node::Node, store::StoreError};
-use arctic_cluster::membership::site_record;
+use crate::{node::Node, reconcile::samples::Traffic, store::StoreError};
+use arctic_cluster::membership::{self, Detour, site_record};
 use arctic_core::{
     model::{PeerId, PeerStatus},
     routing::CompiledRoute,
 };
+use arctic_host::kernel::KernelError;
 use std::collections::BTreeSet;
 
 /// Anybody may read these texts, so they name no peer and no network.
@@ -17,6 +18,12 @@ pub enum Unfit {
     NoRoutes,
     #[error("no other site responds")]
     CutOff,
+    #[error("it does not offer its network, which another gateway does")]
+    NoOffer,
+    #[error("its firewall stops all TCP to and from other sites")]
+    Firewall,
+    #[error("its network configuration cannot be read")]
+    Kernel(#[from] KernelError),
     #[error("its database cannot be read")]
     Store(#[from] StoreError),
 }
@@ -41,11 +48,33 @@ impl Node {
             return Err(Unfit::NoRoutes);
         }
 
-        // A path that has not been probed since the agent's start counts as reachable, so the peer must have been heard too.
+        let sites = self.store().read(|v| membership::sites(v))?;
+        let offers = |peer: PeerId| sites.get(&peer).into_iter().flat_map(|site| &site.advertise);
+        let is_twin = |peer| offers(peer).any(|theirs| offers(own).any(|ours| ours == theirs));
         let responds = |peer: &PeerId| {
-            !forwarding.unreachable.contains(peer)
-                && self.cluster().health.brief_health(*peer).status == PeerStatus::Healthy
+            let health = self.cluster().health.brief_health(*peer);
+            // A gateway that needs the other one as its relay has lost its own line.
+            let needs_twin = matches!(health.detour, Some(Detour::Relay(relay)) if is_twin(relay));
+            // A path that has not been probed since the agent's start counts as reachable, so the peer must have been heard too.
+            !forwarding.unreachable.contains(peer) && health.status == PeerStatus::Healthy && !needs_twin
         };
         if remote.iter().any(responds) { Ok(()) } else { Err(Unfit::CutOff) }
+    }
+
+    /// Runs the part of the check that reads the kernel's state.
+    pub(crate) async fn check_gateway_host(&self) -> Result<(), Unfit> {
+        let own = self.identity().ok_or(Unfit::NoRoutes)?.peer_id;
+        let sites = self.store().read(|v| membership::sites(v))?;
+        if sites.get(&own).is_none_or(|site| site.advertise.is_empty()) {
+            let attached = self.env().kernel.read_host().await?.networks();
+            if sites.values().flat_map(|site| &site.advertise).any(|offer| attached.contains(offer)) {
+                return Err(Unfit::NoOffer);
+            }
+        }
+
+        let services = self.store().read(|v| v.capturing_services())?;
+        let outgoing = Traffic::of(services.iter().filter(|s| s.body.source_peer_id == own));
+        let incoming = Traffic::of(services.iter().filter(|s| s.body.targets().any(|target| target == own)));
+        if self.doctor().stops_all_tcp(&outgoing, &incoming).await? { Err(Unfit::Firewall) } else { Ok(()) }
     }
 }

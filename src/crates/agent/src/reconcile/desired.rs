@@ -57,7 +57,7 @@ pub struct Desired {
     /// The state of the path to each target peer of a service whose source is this peer.
     pub paths: Paths,
     pub cut_off: CutOff,
-    /// The targets that keep addresses and have their site's virtual router address, so that all replies return through them.
+    /// The targets that have the virtual router address of a site with kept addresses, so that all replies return through them.
     pub masters: BTreeSet<PeerId>,
     /// The policy that limits what this host delivers, if it has one.
     pub policy: Option<Arc<Policy>>,

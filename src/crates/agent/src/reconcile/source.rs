@@ -131,9 +131,13 @@ impl Source for StoreSource {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
             let own = desired.services.iter().filter(|service| service.body.source_peer_id == local);
-            for target in own.clone().filter(|s| !s.body.fallback_peer_ids.is_empty()).flat_map(|s| s.body.targets()) {
-                let site = site_record(v, target)?;
-                desired.masters.extend((site.keep_addresses && site.is_master()).then_some(target));
+            for service in own.clone().filter(|service| !service.body.fallback_peer_ids.is_empty()) {
+                let sites =
+                    service.body.targets().map(|target| site_record(v, target)).collect::<Result<Vec<_>, _>>()?;
+                if sites.iter().any(|site| site.keep_addresses) {
+                    let masters = service.body.targets().zip(sites).filter(|(_, site)| site.is_master());
+                    desired.masters.extend(masters.map(|(target, _)| target));
+                }
             }
             for service in own.filter(|service| desired.tcp_as_packets.contains(&service.id)) {
                 for target in service.body.targets() {

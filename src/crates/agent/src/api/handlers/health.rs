@@ -32,6 +32,7 @@ pub(in crate::api) async fn live(r: Request) -> ApiResult {
 
 pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     r.query.only(&["verbose", "exclude", "gateway"])?;
+    let as_gateway = if r.query.flag("gateway")? == Some(true) { Some(("gateway", gateway(&r).await)) } else { None };
     let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
     let node = r.node();
     let status = node.reconcile_status();
@@ -42,7 +43,6 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
         ("license", license(node)),
         ("api", Ok("serving".into())),
     ];
-    let as_gateway = (r.query.flag("gateway")? == Some(true)).then(|| ("gateway", gateway(&r)));
     let results: Vec<_> =
         own.into_iter().chain(reconcilers).chain(as_gateway).filter(|(name, _)| !excluded.contains(name)).collect();
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
@@ -54,10 +54,12 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     ApiAnswer::json(http_status(is_healthy), &readiness)
 }
 
-fn gateway(r: &Request) -> Result<String, String> {
-    // Without traffic, an outage would show only at the next heartbeat. Other hosts must not be able to cause probes.
+async fn gateway(r: &Request) -> Result<String, String> {
+    // The endpoint is public, so other hosts must not be able to cause this work.
     if r.source.to_canonical().is_loopback() {
+        // Without traffic, an outage would show only at the next heartbeat.
         r.node().diagnostics().liveness.start_probes();
+        r.node().check_gateway_host().await.map_err(|unfit| unfit.to_string())?;
     }
     r.node().check_gateway().map(|()| "another site responds".to_owned()).map_err(|unfit| unfit.to_string())
 }
