@@ -42,7 +42,8 @@ fn two_servers_with_firewalls_see_each_other_in_both_families_and_up_can_be_repe
     block(&way, &format!("th dport {PORT}"));
     let firewall = "table inet filter {
         chain input { type filter hook input priority 0; policy drop; iif lo accept; ct state established,related accept
-            meta l4proto ipv6-icmp accept; meta l4proto { tcp, udp } th dport { 443, 8080, 51840 } accept; }
+            meta l4proto ipv6-icmp accept; meta l4proto { tcp, udp } th dport { 443, 51840 } accept
+            iifname wan0 tcp dport 8080 accept; }
         chain forward { type filter hook forward priority 0; policy drop; }
     }";
     for (name, join) in [("london", ""), ("tokyo", " --join INVITATION")] {

@@ -88,6 +88,8 @@ pub struct ProbeRunner {
     net: Arc<dyn Net>,
     usage: Arc<UsageMeter>,
     mask: MarkMask,
+    /// The agent's TCP ports, which its peers reach by plain routing.
+    own_ports: [u16; 2],
     status: Arc<tokio::sync::watch::Sender<Status>>,
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
@@ -113,6 +115,7 @@ impl ProbeRunner {
             net: shared.env.net.clone(),
             usage: shared.usage.clone(),
             mask: shared.config.fwmark_mask,
+            own_ports: [shared.config.api_bind.port(), shared.config.data_ports.tproxy],
             status: shared.status.clone(),
             engines: shared.engines.clone(),
             reachability: reachability.clone(),

@@ -126,7 +126,9 @@ impl Advisor<'_> {
                 tcp if tcp == dropped.len() => "the TCP connections",
                 _ => "the TCP connections and the other packets",
             };
-            let cause = format!("the host's firewall drops {what} of clients in {chain}");
+            let is_incoming = dropped.iter().all(|one| one.need.leg.is_at_target());
+            let clients = if is_incoming { "clients at other sites" } else { "clients" };
+            let cause = format!("the host's firewall drops {what} of {clients} in {chain}");
             let verdict = dropped.iter().map(|one| one.verdict).fold(Verdict::Warn, Verdict::min);
             Check::from(Finding::new(id, cause, self.fix(&dropped))).as_bad_as(verdict)
         };

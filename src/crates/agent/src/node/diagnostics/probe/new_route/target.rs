@@ -101,6 +101,7 @@ impl TargetCheck<'_> {
         let plain = Vec::from_iter(hop.and_then(|hop| Some((hop.link, links.get(&hop.link)?.name.clone()))));
 
         let mut ports = kernel.read_server_ports().await?;
+        ports.retain(|port| !self.runner.own_ports.contains(port));
         ports.retain(|port| route.ports.matches(Destination::tcp((own.addr(), *port).into())));
         let by_plain = |protocol| traffic.arriving(protocol, plain.clone(), Leg::OutOfTunnel);
         let listening = ports.into_iter().take(SERVER_PORTS_MAX).filter_map(|port| Some(at_port(by_plain(TCP)?, port)));
