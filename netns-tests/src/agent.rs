@@ -126,6 +126,7 @@ impl Agent {
         if !settings.as_root {
             unit::prepare_files(&data_dir, &settings.recovery_token()).context("giving the agent its files")?;
         }
+        host.set_token_path((!settings.as_root).then(|| settings.recovery_token()));
 
         let log = File::options().create(true).append(true).open(settings.log()).context("opening the agent's log")?;
         let mut command = agent_command(host, &settings)?;
@@ -343,13 +344,16 @@ impl Cli {
     }
 
     /// Returns the environment variables that point the `arctic` CLI to the home directory, configuration and cache of
-    /// this simulated operator.
-    pub fn environment(&self) -> [(&'static str, PathBuf); 3] {
-        [
+    /// this simulated operator. The CLI does not ask an agent of another user for its token's path, so a variable stands in for
+    /// the settings file.
+    pub fn environment(&self) -> Vec<(&'static str, PathBuf)> {
+        let mut variables = vec![
             ("HOME", self.home.clone()),
             ("XDG_CONFIG_HOME", self.home.join(".config")),
             ("XDG_CACHE_HOME", self.home.join(".cache")),
-        ]
+        ];
+        variables.extend(self.host.token_path().map(|path| ("RECOVERY_TOKEN_PATH", path)));
+        variables
     }
 
     /// Prepares `arctic <arguments>` to run on the host, without starting it.

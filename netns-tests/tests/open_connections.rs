@@ -14,7 +14,8 @@ use crate::target_firewall::{assert_rejected, echo, guarded, has_counted, nft, o
 
 /// Uses a connection until the firewall has been asked about it again.
 fn outlast_a_verdict(tokyo: &Host, stream: &TcpStream) {
-    nft(tokyo, "add counter inet fw probes; reset counter inet fw probes");
+    nft(tokyo, "add counter inet fw probes");
+    nft(tokyo, "reset counter inet fw probes");
     set_rule(tokyo, "first", "ct state established counter name probes");
     eventually("the firewall has judged the open connection", DEADLINE, || {
         assert_eq!(echo(stream), Ok(()));

@@ -220,7 +220,7 @@ fn sh_with_hosts(host: &Host, hosts: &Path, command: &str) -> Result<String> {
 
 /// Returns the shell words that run `arctic` with the operator's environment.
 fn arctic_of(operator: &Cli) -> String {
-    let home = operator.environment().map(|(name, path)| format!("{name}={}", path.display()));
+    let home = Vec::from_iter(operator.environment().iter().map(|(name, path)| format!("{name}={}", path.display())));
     format!("{} {}", home.join(" "), arctic_binary().unwrap().display())
 }
 

@@ -4,8 +4,9 @@ use std::ffi::OsStr;
 use std::fmt;
 use std::os::unix::process::CommandExt;
 use std::panic::resume_unwind;
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::thread;
 
 use anyhow::{Context, Result, bail};
@@ -21,12 +22,22 @@ pub struct Host(Arc<Inner>);
 struct Inner {
     name: String,
     namespace: NetNs,
+    /// The file in which the agent that started last keeps its recovery token.
+    token_path: Mutex<Option<PathBuf>>,
 }
 
 impl Host {
     /// Wraps an existing namespace as a host. Another process may have created the namespace.
     pub fn new(name: &str, namespace: NetNs) -> Host {
-        Host(Arc::new(Inner { name: name.to_owned(), namespace }))
+        Host(Arc::new(Inner { name: name.to_owned(), namespace, token_path: Mutex::default() }))
+    }
+
+    pub(crate) fn token_path(&self) -> Option<PathBuf> {
+        self.0.token_path.lock().unwrap().clone()
+    }
+
+    pub(crate) fn set_token_path(&self, path: Option<PathBuf>) {
+        *self.0.token_path.lock().unwrap() = path;
     }
 
     pub fn name(&self) -> &str {

@@ -566,13 +566,7 @@ impl Gossip {
 
     /// Returns whether no gossip request is pending and no gossip message is waiting to be sent.
     pub fn is_idle(&self) -> bool {
-        self.is_idle_except(&[])
-    }
-
-    /// Like [`Gossip::is_idle`], but ignores what is pending for the peers `ignored`.
-    #[doc(hidden)]
-    pub fn is_idle_except(&self, ignored: &[PeerId]) -> bool {
-        self.transmits.is_empty() && self.links.values().all(|link| link.is_idle() || ignored.contains(&link.peer()))
+        is_idle_except(self, &[])
     }
 
     /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find
@@ -672,6 +666,11 @@ impl Gossip {
     fn status_event(&self, peer: PeerId) -> Event {
         Event::PeerStatus { peer, status: self.links.get(&peer).map_or(PeerStatus::Unhealthy, status_of) }
     }
+}
+
+/// Like [`Gossip::is_idle`], but ignores what is pending for the peers `ignored`.
+pub fn is_idle_except(gossip: &Gossip, ignored: &[PeerId]) -> bool {
+    gossip.transmits.is_empty() && gossip.links.values().all(|link| link.is_idle() || ignored.contains(&link.peer()))
 }
 
 fn status_of(link: &Link) -> PeerStatus {

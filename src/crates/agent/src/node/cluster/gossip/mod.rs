@@ -18,7 +18,7 @@ use crate::{
     store::{Store, StoreError, Tx},
 };
 use arctic_cluster::{
-    gossip::{self, Event, Reject, RequestFailed, Transmit},
+    gossip::{self, Event, Reject, RequestFailed, Transmit, is_idle_except},
     license::{Entitlement, State},
     membership::{self, JOINS_AT_ONCE_MAX, Member},
 };
@@ -456,7 +456,7 @@ impl GossipDriver {
             let elapsed = self.env.clock.mono() - started;
             let silent = silent_peers();
             let is_over = silent.iter().all(|peer| elapsed >= OPTIONAL_PEER_TIMEOUT && optional.contains(peer))
-                && self.member.lock().as_ref().is_none_or(|member| member.gossip.is_idle_except(&silent));
+                && self.member.lock().as_ref().is_none_or(|member| is_idle_except(&member.gossip, &silent));
             if is_over || elapsed >= within {
                 return peers.len() - silent.len();
             }
