@@ -114,3 +114,22 @@ fn a_probe_finds_a_drop_in_iptables_legacy_whose_other_rules_stay_unknown() {
     apply(&warnings, &far.gateway);
     wait("the route works", DEADLINE, || near.reaches(2).map(drop));
 }
+
+#[test]
+fn no_rule_is_given_that_would_disable_the_kill_switch_of_a_vpn_at_the_target() {
+    require!(PRODUCT);
+    let mut company = Company::new("steered-route").unwrap();
+    let [near, far] = [1, 2].map(|n| company.site(n, false).unwrap());
+    company.found(&near).unwrap();
+    far.cli.ok(&["up", "--name", "site2", "--join", &near.invite(&[]).unwrap()]).unwrap();
+    let forward =
+        "type filter hook forward priority 0; policy drop; ct state established accept; oifname to-host2 accept";
+    far.gateway.sh(&format!("nft 'table inet fw {{ chain forward {{ {forward}; }}; }}'")).unwrap();
+    far.gateway.ip("route add default via 10.71.2.2 table 77").unwrap();
+    far.gateway.ip("rule add iif arctic-tun0 to 192.0.2.0/25 table 77 priority 20000").unwrap();
+
+    for (network, is_steered) in [("192.0.2.0/25", true), ("192.0.2.128/25", false)] {
+        let warnings = add(&near.cli, network, "site2");
+        assert_eq!(warnings.contains("site2's firewall"), !is_steered, "{warnings}");
+    }
+}

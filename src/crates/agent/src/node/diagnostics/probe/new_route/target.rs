@@ -83,12 +83,33 @@ impl TargetCheck<'_> {
         if let Some(own) = self.runner.own_address_towards(server).await.filter(|_| !is_onward) {
             needs.extend(route.traffic(own.into()).returning(TCP, to.clone(), Leg::ReplyFromServer));
         }
-        self.runner.read_gaps(&needs, &mut self.gaps).await?;
 
-        let Some(dest) = route.server(&self.gateway).filter(|_| !is_onward) else { return Ok(()) };
+        let Some(dest) = route.server(&self.gateway).filter(|_| !is_onward) else {
+            return self.runner.read_gaps(&needs, &mut self.gaps).await;
+        };
         let single = Traffic::between(route.client.into(), server.into());
         let syn = self.gateway.delivery(&single, TCP, &to, mode).into_iter().next();
+        if !self.runner.obstacles(&needs).await?.is_empty() && self.is_steered(route.client, dest, syn.clone()).await? {
+            return Ok(());
+        }
+
+        self.runner.read_gaps(&needs, &mut self.gaps).await?;
         self.probe(route.client, dest, syn, &to).await
+    }
+
+    /// Returns whether a probe passes although the rules drop its sample `syn`. Policy routing then sends it by another interface,
+    /// such as that of a VPN, and a rule for the sampled one would disable that VPN's kill switch.
+    async fn is_steered(&self, client: IpAddr, dest: SocketAddr, syn: Option<Need>) -> Result<bool, KernelError> {
+        let syn = Vec::from_iter(syn.map(|syn| at_port(syn, dest.port())));
+        Ok(self.forwarding.asks_firewall
+            && self.may_probe(client, dest)
+            && !self.runner.obstacles(&syn).await?.is_empty()
+            && self.probe_delivery(client, dest).await?.is_none())
+    }
+
+    fn may_probe(&self, client: IpAddr, dest: SocketAddr) -> bool {
+        let allowed = self.forwarding.check_delivery(self.peer, Some(client), Destination::tcp(dest));
+        allowed.is_ok() && is_routable_host(dest.ip())
     }
 
     /// A host's firewall closes most of its ports on purpose, so only those count that the client reaches by plain routing.
@@ -137,8 +158,7 @@ impl TargetCheck<'_> {
         syn: Option<Need>,
         to: &Interfaces,
     ) -> Result<(), KernelError> {
-        let allowed = self.forwarding.check_delivery(self.peer, Some(client), Destination::tcp(dest));
-        if allowed.is_err() || !is_routable_host(dest.ip()) {
+        if !self.may_probe(client, dest) {
             return Ok(());
         }
 
