@@ -250,8 +250,8 @@ impl Firewall {
         }
 
         let cause = format!(
-            "this host refuses TCP connections such as one to {}, because it sends remote clients through a VPN, a line or \
-             a proxy that the agent's own connection would bypass",
+            "this host has recently refused TCP connections such as one to {}, because it sends remote clients through a \
+             VPN, a line or a proxy that the agent's own connection would bypass",
             syn.dest
         );
         let fix = "Run `arctic services update SERVICE --tcp-as-packets` for the services that lead to this host.";

@@ -11,6 +11,8 @@ use arctic_core::model::{DeliveryMode, TcpCapture};
 use serde_json::{Map, Value};
 
 const PATH: &str = "/v1/capture";
+const OWN_SERVERS: &str = "If other sites use SSH or another server on this host itself, its input rules must accept that traffic \
+    from arctic-tun*. The dry run does not check this.";
 
 pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
@@ -44,6 +46,9 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
         text += &format!("\nThe delivery mode {delivery_verb} {delivery}{meaning}");
     }
     session.print_result(&text, capture.json.clone())?;
+    if session.writing.dry_run && changes[1] && capture.delivery.as_deref() == Some(DeliveryMode::Forward.text()) {
+        session.log.hint(OWN_SERVERS);
+    }
     match command {
         CaptureCommand::Get => Ok(()),
         CaptureCommand::Set { .. } => session.writing.check(&capture.json),
