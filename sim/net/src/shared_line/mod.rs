@@ -1,8 +1,6 @@
 //! An office whose line carries one transfer through Arctic to a far site, and other people's traffic to a near server.
 
-mod site;
-
-pub(crate) use site::Site;
+pub(crate) mod site;
 
 use crate::{
     Link,
@@ -11,6 +9,7 @@ use crate::{
     random::SplitMix,
 };
 use arctic_core::model::TrafficClass;
+use site::Site;
 use std::{fmt, time::Duration};
 
 /// The transfer has recovered once it has this share of its earlier rate.

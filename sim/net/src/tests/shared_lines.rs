@@ -1,8 +1,14 @@
 //! A transfer beside traffic that does not pass through Arctic.
 
 use super::*;
-use crate::{flows::Program, load::Stream, random::SplitMix, shared_line::Site, world::ns};
-use arctic_core::model::GivingWay;
+use crate::{
+    flows::Program,
+    load::{Star, Stream},
+    random::SplitMix,
+    shared_line::site::{Shares, Site},
+    world::ns,
+};
+use arctic_core::model::{GivingWay, TrafficClass, UplinkRole};
 
 /// Returns a download on a slow line with a short queue, which is quick to simulate.
 fn office() -> SharedLine {
@@ -89,6 +95,67 @@ mod slow {
                 let shares = site.run(30);
                 assert!(shares.neighbours > least && shares.arctic > 0.1, "{office}: {shares:?}");
             }
+        }
+    }
+
+    // BBR's start overloads a policer, and that loss must not pass for the path's random loss.
+    #[test]
+    fn a_neighbour_keeps_its_share_behind_a_policer_with_a_small_bucket() {
+        let shares = shares_beside_a_lasting_neighbour(&SharedLine::generated(220));
+        assert!(shares.neighbours > 0.3 && shares.arctic > 0.25, "{shares:?}");
+    }
+
+    #[test]
+    fn the_class_background_finds_a_neighbour_at_a_policer_and_at_a_queue_of_8_ms() {
+        for office in [214, 206].map(|seed| SharedLine::generated(seed).in_background()) {
+            let shares = shares_beside_a_lasting_neighbour(&office);
+            assert!(shares.neighbours > 0.7 && shares.arctic > 0.1, "{office}: {shares:?}");
+        }
+    }
+
+    fn shares_beside_a_lasting_neighbour(office: &SharedLine) -> Shares {
+        let mut site = transferring(office, 1);
+        site.run(2);
+        site.start_neighbour(0);
+        site.run(40)
+    }
+
+    #[test]
+    fn the_class_background_fills_an_idle_lossy_line_with_a_queue_of_5_ms() {
+        let outcome = SharedLine::generated(216).in_background().run(1);
+        assert!(outcome.alone > 0.8, "{outcome}");
+    }
+
+    #[test]
+    fn several_peers_fill_an_idle_line_with_the_class_background() {
+        let [.., dsl] = SharedLine::named();
+        let mut world = Star::star(&[(dsl.line.clone(), UplinkRole::Primary)], std::slice::from_ref(&dsl.haul), 3, 1);
+        world.connect();
+        for hub in 1..=3 {
+            let mut stream = Stream::endless(SITE, HUB);
+            stream.class = TrafficClass::Background;
+            world.open(hub, stream);
+            world.run_for(ms(2000));
+        }
+        world.run_for(ms(34_000));
+
+        let read: usize = world.application.iter().flat_map(|load| &load.streams).map(|stream| stream.read[SITE]).sum();
+        let share = read as f64 / 40.0 / dsl.payload_rate();
+        assert!(share > 0.75, "{share}");
+    }
+
+    #[test]
+    fn the_class_background_follows_a_policer_that_becomes_slower() {
+        let [_, policed, ..] = SharedLine::named();
+        for share in [0.3, 0.6] {
+            let mut site = transferring(&policed.in_background(), 1);
+            let policer = path::Policer { rate_bps: (share * 20e6) as u64, burst_bytes: 100_000 };
+            let now = ns(site.world.now);
+            site.world.down().set(now, path::Conditions { policer: Some(policer), ..policed.line.down });
+            site.run(20);
+
+            let shares = site.run(20);
+            assert!(shares.arctic > 0.8 * share, "{share}: {shares:?}");
         }
     }
 

@@ -4,7 +4,7 @@
 //! | Module | Job |
 //! |---|---|
 //! | `samples` | Keeps the rates, the queue and the loss of the last seconds. |
-//! | `baseline` | Knows the jitter and the loss of the path without other traffic. |
+//! | `baseline` | Knows the jitter, the random loss and the queue's size. |
 //! | `counted` | Gives way to the traffic that an uplink's counters show, if it competes. |
 //! | `background` | Gives way to whatever causes congestion, for the class `background`. |
 
@@ -34,7 +34,7 @@ struct Shares {
 }
 
 const NORMAL: Shares = Shares { beside_bursts: 0.6, beside_transfer: 0.5 };
-const BACKGROUND: Shares = Shares { beside_bursts: 0.48, beside_transfer: 0.2 };
+const BACKGROUND: Shares = Shares { beside_bursts: 0.48, beside_transfer: 0.18 };
 
 /// The host whose uplink carries other traffic.
 #[derive(Clone, Copy)]
@@ -66,15 +66,19 @@ impl Ceiling {
             return;
         }
 
-        self.background.on_sample(now, &self.samples);
+        self.background.on_sample(now, &self.samples, self.is_counted());
         let shares = if self.background.is_active() { BACKGROUND } else { NORMAL };
         for end in 0..self.counted.len() {
             // Below one end's ceiling, the rate says nothing about the other end's line.
-            if self.counted.iter().all(|counted| counted.ceiling().is_none()) {
+            if !self.is_counted() {
                 self.counted[end].consider(now, &self.samples, max_bw, self.background.capacity().unwrap_or(0.0));
             }
             self.counted[end].review(now, &self.samples, shares);
         }
+    }
+
+    fn is_counted(&self) -> bool {
+        self.counted.iter().any(|counted| counted.ceiling().is_some())
     }
 
     pub fn shows_longer_route(&self) -> bool {

@@ -45,15 +45,21 @@ pub(super) struct Sample {
     pub delivered: f64,
     others: [f64; 2],
     /// The mean queueing delay in seconds.
-    queue: f64,
+    pub queue: f64,
     pub queued: f64,
     pub backlogged: f64,
     /// The packets that one ACK frame shows to be lost count as one, because random loss can come in bursts.
     pub tally: Tally,
     pub is_congested: bool,
+    pub uses_short_queue: bool,
 }
 
 impl Sample {
+    /// Returns whether the line was full. This is more sensitive than `is_congested`, and only the class `background` heeds it.
+    pub fn is_full(&self) -> bool {
+        self.is_congested || self.uses_short_queue
+    }
+
     pub fn others(&self, end: End) -> f64 {
         self.others[end as usize]
     }
@@ -118,6 +124,10 @@ impl Samples {
             ..sums
         });
         self.all[0].is_congested = self.shows_congestion(Mono::default());
+
+        self.baseline.learn_queue_size(&self.all[0]);
+        self.all[0].uses_short_queue =
+            self.baseline.short_queue_threshold().is_some_and(|used| self.all[0].queue > used);
     }
 
     pub fn latest(&self) -> Sample {
@@ -132,6 +142,11 @@ impl Samples {
     /// Returns the number of samples whose packets were all sent after a time.
     pub fn count_since(&self, since: Mono) -> usize {
         self.all.iter().take_while(|sample| sample.sent_from >= since).count()
+    }
+
+    /// Returns when the last packet of the complete samples was sent.
+    pub fn sent_until(&self) -> Mono {
+        self.sums.sent_from
     }
 
     /// Returns the mean of the newest `count` samples, of which missing ones count as zero.
@@ -152,6 +167,21 @@ impl Samples {
         let earlier = self.last(count).skip(1).take_while(|sample| !self.baseline.is_exceeded(sample.tally)).count();
         let is_lossy = (0..=earlier).any(|earlier| self.baseline.is_exceeded(self.tally(0..1 + earlier)));
         count > 0 && (latest.queued > 0.0 || (is_lossy && latest.tally.lost > self.baseline.expected(latest.tally)))
+    }
+
+    /// Returns whether the latest packets have met congestion, or a short queue in use. It ignores those sent before `since`.
+    pub fn shows_full_line(&self, since: Mono) -> bool {
+        self.shows_congestion(since) || (self.count_since(since) > 0 && self.latest().uses_short_queue)
+    }
+
+    pub fn has_short_queue(&self) -> bool {
+        self.baseline.short_queue_threshold().is_some()
+    }
+
+    /// Returns the share of the packets that the newest `count` samples have lost beyond the random loss.
+    pub fn excess_loss(&self, count: usize) -> f64 {
+        let tally = self.tally(0..count);
+        (tally.lost - self.baseline.expected(tally)) / (tally.packets + 1.0)
     }
 
     fn tally(&self, samples: Range<usize>) -> Tally {

@@ -179,11 +179,11 @@ impl LowDelay {
         }
     }
 
-    /// Replaces the rate, and the cut or the growth that has led to it.
+    /// Replaces the rate by one that is known to be low, so that it grows quickly from there.
     pub fn set_rate(&mut self, rate: f64) {
         self.rate = rate.max(RATE_MIN);
         self.is_draining = false;
-        self.grown = 0.0;
+        self.grown = 1.4 * CYCLE;
     }
 
     pub fn limit_rate(&mut self, most: f64) {
