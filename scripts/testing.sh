@@ -5,9 +5,13 @@ PATH="$PWD/.vendor/nextest/bin:$PWD/.vendor/tayga/usr/sbin:$PATH:$HOME/.cargo/bi
 
 # The programs under test accept only the licenses of a throwaway vendor. Its key reaches the build through the environment,
 # so that a later `cargo build` or `cargo install` does not embed it.
-VENDOR_KEY=1 CLIPPY=1 BUILD_ONLY=1 scripts/setup
-ARCTIC_LICENSE_KEYS="$(printf '%s:' .vendor/*.pub)"
-export ARCTIC_LICENSE_KEYS
+BUILD_ONLY=1 scripts/setup
+if VENDOR_KEY=1 BUILD_ONLY=1 scripts/setup; then
+    ARCTIC_LICENSE_KEYS="$(printf '%s:' .vendor/*.pub)"
+    export ARCTIC_LICENSE_KEYS
+else
+    echo "The build goes on without a vendor key, which only the namespace tests need." >&2
+fi
 
 # Each release of Rust adds lints, so they are fatal only with the version that Cargo.toml names. With any other version,
 # even a lint that is an error by default only warns.
@@ -18,8 +22,8 @@ else
 fi
 
 # Clippy compiles the workspace, so that the code is not analysed twice.
-RUSTC_WORKSPACE_WRAPPER="$(rustc --print sysroot)/bin/clippy-driver"
-export RUSTC_WORKSPACE_WRAPPER CLIPPY_ARGS=$lint_flag
+clippy="$(rustc --print sysroot)/bin/clippy-driver"
+[[ ! -x $clippy ]] || export RUSTC_WORKSPACE_WRAPPER=$clippy CLIPPY_ARGS=$lint_flag
 # The compiler is faster with its memory in large pages.
 export MALLOC_CONF=thp:always,metadata_thp:always
 

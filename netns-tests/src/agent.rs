@@ -94,7 +94,7 @@ impl AgentSettings {
             replaces: None,
             program: None,
             cgroup: None,
-            as_root: false,
+            as_root: unit::is_root_the_only_user(),
         }
     }
 

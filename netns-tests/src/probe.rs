@@ -29,16 +29,6 @@ pub enum Feature {
 }
 
 impl Feature {
-    pub const ALL: [Feature; 7] = [
-        Feature::Root,
-        Feature::Veth,
-        Feature::Macvlan,
-        Feature::Tun,
-        Feature::NftTproxy,
-        Feature::NftSocket,
-        Feature::Bbr,
-    ];
-
     /// Tests the kernel feature in a new network namespace, and returns the reason if it is unavailable.
     pub fn probe(self) -> Result<()> {
         ensure!(rustix::process::geteuid().is_root(), "the process is not running as root");
@@ -56,7 +46,7 @@ impl Feature {
             }
             Feature::NftSocket => load_rule(&host, "socket transparent 1 meta mark set 1 accept"),
             Feature::Bbr => {
-                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+                let socket = host.run(|| Socket::new(Domain::IPV4, Type::STREAM, None))?;
                 socket.set_tcp_congestion(b"bbr").context("setting TCP_CONGESTION to bbr")
             }
         }

@@ -16,6 +16,13 @@ const UNIT: &str = include_str!("../../src/crates/cli/src/cli/commands/agent/arc
 /// The user id and the group id that stand for the unit's user. Debian reserves this id, and systemd does not assign it.
 pub const USER_ID: u32 = 65_530;
 
+/// Returns whether this process is in a user namespace that maps only root, so that the unit's user cannot exist.
+pub fn is_root_the_only_user() -> bool {
+    // A kernel without user namespaces lacks this file.
+    fs::read_to_string("/proc/self/uid_map")
+        .is_ok_and(|map| matches!(Vec::from_iter(map.split_whitespace())[..], ["0", _, "1"]))
+}
+
 /// A shell command that gives the current mount namespace a TUN device with the mode that `arctic agent prepare` sets.
 pub const OPEN_TUN_DEVICE: &str = "if [ \"$(stat -c %a /dev/net/tun)\" != 666 ]; then
     mount -n -t tmpfs none /dev/net

@@ -4,9 +4,10 @@
 //! | Module | Job |
 //! |---|---|
 //! | `path`, `trace` | Decide the fate of each packet in one direction of a link, whose conditions may vary. |
-//! | `link`, `generator` | Both directions of a link, the links that have names, and random links from a seed. |
+//! | `link`, `profile`, `generator` | Both directions of a link, the links that have names, and random links from a seed. |
 //! | `line` | A host's Internet connection, with its NAT and its faults. |
 //! | `cubic`, `bbr`, `neighbour` | Models of the TCP flows that compete with a session. |
+//! | `plain_tcp` | The rates that those models reach alone, for the simulated demo. |
 //! | `world` | Hosts that run `session::Peer`, and the event loop of all the scenarios below. |
 //! | `load` | The streams and datagrams between a site and its peers, which the next five measure. |
 //! | `transfer` | A download over one or several uplinks. |
@@ -31,6 +32,8 @@ pub mod mesh;
 mod neighbour;
 mod office;
 pub mod path;
+pub mod plain_tcp;
+mod profile;
 mod random;
 mod shared_line;
 #[cfg(test)]
@@ -46,6 +49,7 @@ pub use flows::{Controller, Download, FlowCase, FlowComparison, FlowFigures, Med
 pub use link::Link;
 pub use load::{DatagramFlow, FlowOutcome};
 pub use office::{Office, OfficeOutcome};
+pub use profile::Profile;
 pub use shared_line::{SharedLine, SharedLineOutcome};
 pub use timeline::Timeline;
 pub use transfer::{Outcome, Transfer};

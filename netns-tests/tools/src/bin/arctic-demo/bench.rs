@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use netns_tests::bulk::{self, Throughput};
+use netns_tests::probe::Feature;
 use netns_tests::topology::{SERVER, SERVER_DIRECT, at};
 
 use crate::holder::BULK_PORT;
@@ -26,8 +27,12 @@ pub fn run(world: &World) -> Result<()> {
 
     let cubic = bulk::download(client, direct, "cubic", WINDOW).context("measuring the direct cubic download")?;
     print_row("without Arctic", "cubic", &cubic, &cubic);
-    let bbr = bulk::download(client, direct, "bbr", WINDOW).context("measuring the direct bbr download")?;
-    print_row("without Arctic", "bbr", &bbr, &cubic);
+    if Feature::Bbr.probe().is_ok() {
+        let bbr = bulk::download(client, direct, "bbr", WINDOW).context("measuring the direct bbr download")?;
+        print_row("without Arctic", "bbr", &bbr, &cubic);
+    } else {
+        println!("{:<16} bbr is not available; load it with `sudo modprobe tcp_bbr`", "without Arctic");
+    }
     let (arctic, on_wan) = through_arctic(world).context("measuring the download through Arctic")?;
     print_row("through Arctic", &format!("cubic, {on_wan} on the WAN"), &arctic, &cubic);
 

@@ -17,9 +17,8 @@ mod world;
 
 use std::process::ExitCode;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Result, ensure};
 use clap::{Parser, Subcommand};
-use netns_tests::probe::Feature;
 use netns_tests::topology::Profile;
 use world::World;
 
@@ -108,25 +107,17 @@ fn run(arguments: &Arguments) -> Result<()> {
                 Ok(())
             }
         },
-        Step::Uplinks { chart } => check_kernel().and_then(|()| uplinks::run(chart.as_deref())),
-        Step::Call => check_kernel().and_then(|()| call::run()),
+        Step::Uplinks { chart } => uplinks::run(chart.as_deref()),
+        Step::Call => call::run(),
         Step::Hold => holder::run(arguments.profile, arguments.seed),
     }
 }
 
 fn up(arguments: &Arguments) -> Result<World> {
     ensure!(!holder::is_up()?, "a demo is already running; stop it with `scripts/demo down`");
-    check_kernel()?;
     let world = World::make(arguments.profile, arguments.seed)?;
     steps::run(&world).inspect_err(|_| world.print_log_tails())?;
     Ok(world)
-}
-
-fn check_kernel() -> Result<()> {
-    for feature in Feature::ALL.into_iter().filter(|feature| *feature != Feature::Macvlan) {
-        feature.probe().with_context(|| format!("this kernel lacks {feature}"))?;
-    }
-    Ok(())
 }
 
 /// Prints one line of progress.

@@ -8,7 +8,7 @@ use std::net::Shutdown;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
@@ -62,7 +62,10 @@ impl World {
         let Ok(connection) = UnixStream::connect_addr(&holder::address()?) else { return Ok(None) };
         let mut line = String::new();
         BufReader::new(&connection).read_line(&mut line)?;
-        World::enter(serde_json::from_str(&line)?, None).map(Some)
+
+        let description: Description = serde_json::from_str(&line)?;
+        enter_user_namespace(description.pid).context("entering the demo; run this as the user who started it")?;
+        World::enter(description, None).map(Some)
     }
 
     pub fn host(&self, name: &str) -> Result<&Host> {
@@ -179,4 +182,15 @@ impl World {
             thread::sleep(Duration::from_millis(20));
         }
     }
+}
+
+/// Joins the user namespace of a demo that was started without privileges. This process must have only one thread.
+fn enter_user_namespace(holder_pid: u32) -> Result<()> {
+    let own = Path::new("/proc/self/ns/user");
+    let holders = format!("/proc/{holder_pid}/ns/user");
+    if own.exists() && fs::read_link(own)? != fs::read_link(&holders)? {
+        move_into_link_name_space(File::open(holders)?.as_fd(), Some(LinkNameSpaceType::User))?;
+        ensure!(rustix::process::geteuid().is_root(), "the demo belongs to another user");
+    }
+    Ok(())
 }
