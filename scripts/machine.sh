@@ -35,3 +35,14 @@ check_kernel() { # OPTION…
         attempt "add an IPv6 address" "Enable IPv6 in the kernel." "ip address add fd71::1/64 dev lo" "$@" &&
         attempt "load the rules of a transparent proxy" "$modules" "nft 'table inet probe { chain probe { $chain }; }'" "$@"
 }
+
+# The tests change to other users, and load rules that the kernel refuses in a user namespace.
+check_real_root() {
+    if ((EUID != 0)); then
+        printf '%s\n' "Only root can run agents under the user of their systemd unit." "$gain_privileges"
+        return 1
+    elif [[ -e /proc/self/uid_map ]] && ! grep -qw 4294967295 /proc/self/uid_map; then
+        printf '%s\n' "This is a user namespace, in which the kernel refuses some rules." "Use a host or a virtual machine."
+        return 1
+    fi
+}
