@@ -87,7 +87,8 @@
 //! - Arctic edits no other program's configuration, and touches no kernel object that it cannot recognise as its own.
 //! - Only three commands start other programs: `agent install` (systemd's tools and useradd), `support bundle` (the tools
 //!   whose output it collects) and `dashboard` (a browser).
-//! - No lock is held across an await, no queue is unbounded, and no retry is unlimited.
+//! - No blocking lock is held across an await, and no queue is unbounded. Work that must not interleave takes an asynchronous
+//!   lock, such as `commit_lock`.
 
 #![forbid(unsafe_code)]
 #![allow(deprecated, reason = "released names stay exported after they are deprecated")]
