@@ -37,9 +37,14 @@ build_programs() {
     cargo_test --no-run --test license_build
 }
 
-# Turns a list of namespace tests into a filter for cargo-nextest.
+# Turns a list of tests into a filter for cargo-nextest.
+named() { # FILE
+    printf 'test(/^(%s)/)' "$(sed -E '/^(#|$)/d; s/[^:]$/&$/' "$1" | paste -sd '|')"
+}
+
+# Does the same for a list of namespace tests.
 listed() { # FILE
-    printf '(binary(=all) & test(/^(%s)/))' "$(sed -E '/^(#|$)/d; s/[^:]$/&$/' "$1" | paste -sd '|')"
+    printf '(binary(=all) & %s)' "$(named "$1")"
 }
 
 # A container must be able to write its network sysctls as a real host can, because newer versions of systemd pass a
