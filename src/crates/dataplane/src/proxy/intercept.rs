@@ -135,7 +135,12 @@ mod tests {
         });
         tokio::select! {
             biased;
-            closed = closing => closed.unwrap(),
+            closed = closing => match closed {
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {
+                    return crate::tests::skip("CAP_NET_ADMIN, which its kernel requires for a filter on a TCP socket");
+                }
+                closed => closed.unwrap(),
+            },
             late = TcpStream::connect(addr) => panic!("a later SYN was answered: {late:?}"),
         }
         assert_eq!(admitted, [early.local_addr().unwrap()]);
