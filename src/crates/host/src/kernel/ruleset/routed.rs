@@ -43,8 +43,10 @@ impl Ruleset {
         table.base("postrouting", ChainKind::Filter, Hook::Postrouting, priority::FIRST, postrouting);
         table.chain("into_tunnel", self.entering_tunnel());
         table.chain("marked", self.marked_leaving());
-        let misrouted = self.misrouted(table, shape);
-        table.chain("misrouted", misrouted);
+        if self.may_leave_captured() {
+            let misrouted = self.misrouted(table, shape);
+            table.chain("misrouted", misrouted);
+        }
     }
 
     /// The kernel would offload a carried flow with the plain route, if one of its replies arrived beside the tunnel.
@@ -135,7 +137,10 @@ impl Ruleset {
             // Routing leads the host's own datagrams to loopback while the tunnel's device is unusable.
             self.tunnel_marks().map(|captured| stop_leak([captured, to_loopback()])),
             accept([to_loopback()], "skip a segment for the proxy"),
-            self.captured_marks().map(|captured| goto([captured], "misrouted")),
+            self.captured_marks().map(|captured| match self.may_leave_captured() {
+                true => goto([captured], "misrouted"),
+                false => stop_leak([captured]),
+            }),
         ];
         rules![
             accept([self.has_mark(self.mask.own())], "skip a packet of the agent"),
@@ -144,14 +149,14 @@ impl Ruleset {
         ]
     }
 
+    fn may_leave_captured(&self) -> bool {
+        self.lost_device.is_none() && self.captures.iter().any(Capture::is_for_everything)
+    }
+
     /// Returns the rules for a captured packet of this host that leaves by an ordinary interface. That of a socket which is bound
     /// to an interface does so despite its fwmark, and a route for everything allows that. No rule can tell its first packet from
     /// a misrouted one.
     fn misrouted(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
-        if self.lost_device.is_some() || !self.captures.iter().any(Capture::is_for_everything) {
-            return rules![stop_leak([])];
-        }
-
         let narrow = self.captures.iter().filter(|capture| capture.is_narrow());
         let unyielding = self.captures.iter().filter(|capture| {
             capture.is_for_everything()

@@ -63,15 +63,26 @@ impl Ruleset {
     }
 
     fn capture_own_tcp(&self) -> Vec<Rule> {
+        // The conntrack entries of version 0.4.0 have no room for a label. If a firewall saves whole fwmarks, they get the mark
+        // for the proxy or that of the agent, which has the same bits and one more.
+        let established = self.mask.established();
+        let has_saved_mark = Match::ConnectionMark { value: established, mask: established };
+        let is_of_program = Match::SocketMark { value: 0, mask: self.mask.bits() };
+
         rules![
             accept([self.has_own_socket()], OWN_PACKETS),
             self.has_labels.then(|| {
                 rule(
                     [Match::Label(Label::EarlierLocalClient), Match::Original, Match::NotOpening, Match::Alive],
-                    [self.accept_with_mark(self.mask.established())],
+                    [self.accept_with_mark(established)],
                     "deliver a connection that version 0.5.0 has captured to the proxy",
                 )
             }),
+            rule(
+                [has_saved_mark, is_of_program, Match::Original, Match::NotOpening, Match::Alive],
+                [self.accept_with_mark(established)],
+                "deliver a connection that version 0.4.0 has captured to the proxy",
+            ),
             jump([], "plain_tcp"),
             jump([], "exclusions"),
             goto([], "routes_output"),
