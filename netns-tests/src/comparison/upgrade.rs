@@ -12,7 +12,7 @@ use super::pair::{Pair, in_parallel};
 use super::plan::*;
 use super::probes::{access_probes, large_probes, probes, wait_for_tunnel};
 use crate::agent::{Agent, AgentSettings};
-use crate::deadline::{ATTEMPT, DEADLINE};
+use crate::deadline::{ATTEMPT, DEADLINE, poll};
 
 /// A flow that has passed both by plain routing and with the earlier release.
 struct Passed<'a> {
@@ -52,6 +52,7 @@ pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
             running.extend([agent.reload_with(settings)?, agent]);
         }
 
+        running.iter().try_for_each(wait_for_new_rules)?;
         wait_for_tunnel(pair)?;
         check(pair, "a new flow", &mut passed, |flow| flow.probe.run(flow.network))?;
         if !restarts {
@@ -59,6 +60,16 @@ pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
         }
     }
     Ok(())
+}
+
+/// Until then, the rules of the earlier release serve, with the fault that docs/guide/upgrade.md describes.
+fn wait_for_new_rules(agent: &Agent) -> Result<()> {
+    poll(DEADLINE, || {
+        let log = agent.log()?;
+        let since_start = log.rsplit("reconciler=firewall started").next().unwrap_or_default();
+        ensure!(since_start.contains("reconciler=firewall applied"), "the new process has not written its rules");
+        Ok(())
+    })
 }
 
 /// Returns a probe for each generated rule, except for the limits, which a probe would use up.

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 
+use super::flow::Outcome;
 use super::generator::Configuration;
 use super::network::Network;
 use super::pair::{NETWORK_NAMES, Pair, alongside, in_parallel};
@@ -18,7 +19,7 @@ use super::plan::{GATEWAY_WAN, LAPTOP, PRINTER, port};
 use super::probes::wait_for_tunnel;
 use full_table::Filler;
 use gateway::Gateway;
-use traffic::{Failures, Queries, Traffic};
+use traffic::{BUSY_CONNECTION, Failures, Queries, Traffic};
 pub use trouble::{Event, Side, Trouble};
 
 const QUIET_TIME: Duration = Duration::from_secs(62);
@@ -37,7 +38,15 @@ pub fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Trouble])
     for &trouble in troubles {
         pair.phase = format!("with {trouble}");
         let networks = pair.networks.into_iter().zip(NETWORK_NAMES);
-        let damage = in_parallel(networks, |(network, name)| suffer(trouble, network, configuration).context(name))?;
+        let mut damage =
+            in_parallel(networks, |(network, name)| suffer(trouble, network, configuration).context(name))?;
+
+        // docs/guide/limits.md lists this under "A firewall that flushes the ruleset". It needs a segment within milliseconds.
+        if (trouble.event, trouble.side) == (Event::ReloadWithFlush, Side::Source) && !pair.settings.fails_closed {
+            let failures = &mut damage[1].failures;
+            failures
+                .retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::OpenedThenReset);
+        }
 
         let differences = differences(&damage[0], &damage[1]);
         pair.findings.unlisted.extend(differences.iter().map(|difference| format!("with {trouble}, {difference}")));

@@ -20,6 +20,8 @@ const QUERY_INTERVAL: Duration = Duration::from_millis(60);
 /// So many requests outlast the two seconds within which a ban takes effect, however slow the machine is.
 const REQUESTS_AFTER_CHANGE: usize = 10;
 
+pub const BUSY_CONNECTION: &str = "a busy connection";
+
 /// Describes each client that has failed, with the outcome of its first failed request.
 pub type Failures = BTreeMap<String, Outcome>;
 
@@ -91,7 +93,7 @@ fn keep_busy(flow: &mut Flow, changed: &AtomicBool) -> Result<Failures> {
     let mut remaining = REQUESTS_AFTER_CHANGE;
     loop {
         remaining -= usize::from(changed.load(Ordering::Relaxed));
-        let failures = request("a busy connection", flow)?;
+        let failures = request(BUSY_CONNECTION, flow)?;
         if remaining == 0 || !failures.is_empty() {
             return Ok(failures);
         }
