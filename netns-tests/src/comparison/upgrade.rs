@@ -66,8 +66,8 @@ pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
 fn wait_for_new_rules(agent: &Agent) -> Result<()> {
     poll(DEADLINE, || {
         let log = agent.log()?;
-        let since_start = log.rsplit("reconciler=firewall started").next().unwrap_or_default();
-        ensure!(since_start.contains("reconciler=firewall applied"), "the new process has not written its rules");
+        let of_new_process = log.split("reconciler=firewall started").nth(2).unwrap_or_default();
+        ensure!(of_new_process.contains("reconciler=firewall applied"), "the new process has not written its rules");
         Ok(())
     })
 }
