@@ -529,6 +529,10 @@ def check_flows(visitor):
     names = page.locator("td[data-name=Service]").get_by_text(SERVICE, exact=True)
     expect(names.first).to_be_visible()
     assert names.evaluate_all("names => names.every(name => name.getClientRects().length === 1)"), "a service name wraps"
+    is_open = [text.startswith("open") for text in page.locator("td[data-name=State]").all_text_contents()]
+    assert is_open[0] and is_open == sorted(is_open, reverse=True), "the open flows are not listed first"
+    has_one_line = "all => all.every(one => one.offsetHeight < 2 * parseFloat(getComputedStyle(one).lineHeight))"
+    assert page.locator(".verdict summary").evaluate_all(has_one_line), "a verdict wraps"
 
     search = page.get_by_label("Search")
     # The port alone would also match the beginning of a client's port.

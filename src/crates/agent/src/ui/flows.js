@@ -21,6 +21,7 @@ const CHOICES = [["", "all flows"], ...[BUSIEST, "open", "ended", "refused"].map
 const isIcmp = (flow) => flow.protocol.startsWith("icmp");
 const totalRate = (flow) => (flow.state === "open" ? flow.bps_to_target + flow.bps_to_source : 0);
 const isIdlePing = (flow) => isIcmp(flow) && totalRate(flow) === 0;
+const openFirst = (a, b) => Number(b.state === "open") - Number(a.state === "open");
 const flowState = (flow) => state(flow.state, { open: "ok", refused: "bad" }[flow.state] ?? "none");
 
 /** Returns the address of a flow's client or destination. If the protocol has no ports, the API's 0 or ping ID is removed. */
@@ -54,6 +55,7 @@ function verdict(flow, prefix = "") {
     const [main, ...others] = flow.waits ?? [];
     if (!main) return "";
     const lines = [
+        flow.observation,
         others.length > 0 && `Also: ${others.map(share).join("; ")}.`,
         flow.server_response_ms !== null && `The server responds in ${roundTrip(flow.server_response_ms)}.`,
         flow.advice.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part)),
@@ -156,17 +158,20 @@ export default {
         const filter = query.get("state");
         if (query.get("find")) {
             const searched = await list(SEARCHED, filter);
-            searched.flows.sort((a, b) => totalRate(b) - totalRate(a));
+            searched.flows.sort((a, b) => openFirst(a, b) || totalRate(b) - totalRate(a));
             return searched;
         }
         const most = narrow.matches ? SHOWN_NARROW : SHOWN;
         if (filter && filter !== "open") return list(most, filter);
-        // The newest flows would miss long transfers, and the busiest would miss refused flows.
-        const [busiest, newest] = await Promise.all([list(most / 2, BUSIEST), list(SHOWN, filter)]);
-        const active = busiest.flows.filter((flow) => totalRate(flow) > 0);
-        const others = newest.flows.filter(({ id }) => !active.some((flow) => flow.id === id));
-        others.sort((a, b) => isIdlePing(a) - isIdlePing(b));
-        return { ...newest, flows: [...active, ...others], order: "busiest and newest" };
+        // The newest flows would miss old ones that are still open, and the busiest would miss refused flows.
+        const [busiest, newest] = await Promise.all([list(most, BUSIEST), list(SHOWN, filter)]);
+        const flows = [...new Map([...busiest.flows, ...newest.flows].map((flow) => [flow.id, flow])).values()];
+        flows.sort((a, b) => openFirst(a, b) || isIdlePing(a) - isIdlePing(b));
+        // Idle connections must not crowd out every flow that has ended or was refused.
+        const open = flows.filter((flow) => flow.state === "open").length;
+        const room = most - Math.min(flows.length - open, Math.floor(most / 3));
+        flows.push(...flows.splice(room, open - room));
+        return { ...newest, flows, order: "busiest and newest" };
     },
     view(page) {
         const { cluster, query, go, loaded } = page;
