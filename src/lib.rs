@@ -6,7 +6,7 @@
 //!
 //! # Crates
 //!
-//! A crate depends only on crates above it in this table. The first three do no I/O and do not depend on tokio or SQLite:
+//! A crate depends only on crates above it in this table. The first four do no I/O and do not depend on tokio or SQLite:
 //! time and randomness are arguments of their state machines.
 //!
 //! | Crate | Modules | Job |
@@ -14,11 +14,12 @@
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `policy`, `lock`, `license` | The protocols that make hosts a cluster. |
 //! | `arctic-transport` | `session`, `multiplexer`, `packet`, `congestion`, `streams`, `datagrams`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
+//! | `arctic-waits` | `recorder`, `triage` | The verdict on what a TCP flow waits for. |
 //! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
-//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster` and `arctic-host`. |
+//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits` and `arctic-host`. |
 //! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
 //!
 //! `arctic-testing`, `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests. Small differences in the formats of

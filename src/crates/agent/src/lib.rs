@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+pub mod amounts;
 pub mod api;
 pub mod node;
 pub mod reconcile;

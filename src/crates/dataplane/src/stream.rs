@@ -57,6 +57,10 @@ pub(crate) trait Carrier: Send + 'static {
     }
     /// Returns the number of sent bytes that the peer has not acknowledged.
     fn undelivered_bytes(&self) -> usize;
+    /// Returns the number of accepted bytes that have not been transmitted once.
+    fn unsent_bytes(&self) -> usize {
+        0
+    }
     /// Returns whether unsent data waits only for the other peer's receive window, and not for the path.
     fn is_peer_window_full(&self) -> bool {
         false

@@ -34,6 +34,7 @@ pub mod ports;
 pub mod reinject;
 mod routing;
 mod rtnl;
+pub mod run_queue;
 pub mod segmentation;
 pub mod sockets;
 pub mod synack;

@@ -207,6 +207,10 @@ impl Carrier for KcpStream {
         self.view.with_session(|session| session.streams.undelivered_bytes(self.view.stream)).unwrap_or(0)
     }
 
+    fn unsent_bytes(&self) -> usize {
+        self.view.with_session(|session| session.streams.unsent_bytes(self.view.stream)).unwrap_or(0)
+    }
+
     fn is_peer_window_full(&self) -> bool {
         self.view.with_session(|session| session.streams.is_peer_window_full(self.view.stream)).unwrap_or(false)
     }

@@ -8,10 +8,11 @@ use super::{
 };
 use crate::platform::Platform;
 use arctic_core::{
-    model::{POLICY_RULES_MAX, PeerId, ServiceId, WaitTimes, lock},
+    model::{POLICY_RULES_MAX, PeerId, ServiceId, lock},
     routing::{Forwarding, Withheld},
 };
 use arctic_host::env::{FlowEnds, Handshakes, ObservedFlow, Traffic, WaitObserver};
+use arctic_waits::WaitTimes;
 use std::{
     collections::BTreeMap,
     fmt,

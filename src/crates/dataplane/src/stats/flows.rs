@@ -1,14 +1,10 @@
 //! The flow table behind `arctic flows`: every open flow, and the most recent flows that ended or were refused.
 
-use super::{
-    load::Load,
-    meter::Meter,
-    service::ServiceCounters,
-    waits::{Check, Progress, WaitRecorder},
-};
+use super::{load::Load, meter::Meter, service::ServiceCounters};
 use crate::{platform::Platform, stream::RoundTrip};
-use arctic_core::model::{Account, Accounts, FlowState, PeerId, UnixTime, WaitTimes, lock};
+use arctic_core::model::{Account, Accounts, FlowState, Mono, PeerId, UnixTime, lock};
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, Flows, ObservedFlow};
+use arctic_waits::{Check, End, Progress, WaitRecorder, WaitTimes};
 use std::{
     borrow::Cow,
     cmp::Reverse,
@@ -63,15 +59,19 @@ struct Entry {
 struct Past(u64, Flow);
 
 impl Entry {
+    fn age(&self, now: Instant) -> Mono {
+        Mono::from_duration(now - self.opened_at)
+    }
+
     fn show(&self, now: Instant) -> Flow {
         Flow { carried: self.meter.read(now), round_trip: (self.round_trip)(), ..self.flow.clone() }
     }
 
     fn observe(&self, now: Instant) -> Option<ObservedFlow> {
         let (peer, _) = (*lock(&self.accounted))?;
-        let [recent, total] = lock(&self.waits).as_ref()?.read(now);
+        let record = lock(&self.waits).as_ref()?.read(self.age(now));
         let Flow { number, ends, .. } = self.flow;
-        Some(ObservedFlow { number, ends, peer, age: now - self.opened_at, is_open: true, recent, total })
+        Some(ObservedFlow { number, ends, peer, age: now - self.opened_at, is_open: true, record })
     }
 
     fn ended(&self, at: UnixTime, reason: &'static str) -> Flow {
@@ -256,22 +256,29 @@ impl OpenFlow {
         self.entry.meter.count(true, bytes as u64);
     }
 
+    /// Returns the time since the flow was opened, by which its waits are recorded.
+    pub fn age(&self, now: Instant) -> Mono {
+        self.entry.age(now)
+    }
+
     /// Begins to record what a TCP flow waits for.
-    pub fn record_waits(&self, recorder: WaitRecorder) {
+    pub fn record_waits(&self, local: End, progress: Progress, check: Check) {
+        let has_request = self.entry.meter.totals() != [0, 0];
+        let recorder = WaitRecorder::new(local, has_request, progress, check);
         *lock(&self.entry.waits) = Some(Box::new(recorder));
     }
 
     /// See [`WaitRecorder::handle_poll`].
     pub fn handle_poll(&self, began: Instant, ended: Instant, progress: Progress) {
         if let Some(recorder) = &mut *lock(&self.entry.waits) {
-            recorder.handle_poll(began, ended, progress);
+            recorder.handle_poll(self.age(began), self.age(ended), progress);
         }
     }
 
     /// See [`WaitRecorder::handle_check`].
     pub fn handle_check(&self, now: Instant, check: Check) {
-        let is_overloaded = || lock(&self.table.load).is_overloaded(now);
-        self.count_waits(|recorder| recorder.handle_check(now, check, is_overloaded));
+        let shortage = || lock(&self.table.load).shortage(now, self.entry.flow.ends.carrier);
+        self.count_waits(|recorder| recorder.handle_check(self.age(now), check, shortage));
     }
 
     /// Adds the times that `settle` takes from the flow's recorder to the counters of its service.
@@ -296,7 +303,7 @@ impl Drop for OpenFlow {
         self.table.settle(&self.entry);
         let flow = self.entry.ended(self.table.platform.unix(), self.reason);
         let now = Instant::now();
-        self.count_waits(|recorder| recorder.finish(now));
+        self.count_waits(|recorder| recorder.finish(self.age(now)));
         let observed = self.entry.observe(now);
         let mut listed = self.table.lock();
         listed.open.remove(&flow.number);

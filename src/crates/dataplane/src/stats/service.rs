@@ -1,8 +1,8 @@
 //! The counters of one service.
 
 use super::{meter::Meter, refusal::Refusals};
-use arctic_core::model::WaitTimes;
 use arctic_host::env::ServiceTraffic;
+use arctic_waits::WaitTimes;
 use std::sync::{
     Mutex,
     atomic::{AtomicU64, Ordering::Relaxed},

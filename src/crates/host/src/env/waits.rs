@@ -4,7 +4,8 @@
 //! other interfaces between them are released and cannot grow.
 
 use super::{FlowEnds, Handshakes, UsageMeter};
-use arctic_core::model::{PeerId, ServiceId, WaitTimes, lock};
+use arctic_core::model::{PeerId, ServiceId, lock};
+use arctic_waits::{Record, WaitTimes};
 use std::{
     collections::BTreeMap,
     sync::{Arc, Weak},
@@ -22,9 +23,7 @@ pub struct ObservedFlow {
     /// The time since the flow was opened. It tells apart flows that have used the same ports.
     pub age: Duration,
     pub is_open: bool,
-    /// The times of the flow's last five to ten seconds.
-    pub recent: WaitTimes,
-    pub total: WaitTimes,
+    pub record: Record,
 }
 
 pub trait WaitObserver: Send + Sync {

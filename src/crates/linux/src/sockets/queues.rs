@@ -38,6 +38,11 @@ pub fn undelivered_bytes(stream: &TcpStream) -> usize {
     }
 }
 
+/// Returns the number of queued bytes that have not been transmitted once.
+pub fn unsent_bytes(stream: &TcpStream) -> usize {
+    info(stream).map_or(0, |info| info.tcpi_notsent_bytes as usize)
+}
+
 /// Returns whether unsent data waits only for the other end's receive window. A window that is full because the receiver
 /// waits for a lost segment does not count. Before Linux 5.4 the window is unknown, and always counts as full.
 pub fn is_peer_window_full(stream: &TcpStream) -> bool {

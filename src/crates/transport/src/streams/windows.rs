@@ -75,6 +75,11 @@ impl Streams {
         self.all.get(&id).is_some_and(|stream| stream.sending.lacks_credit())
     }
 
+    /// Returns the number of written bytes that have not been transmitted once.
+    pub fn unsent_bytes(&self, id: StreamId) -> usize {
+        self.all.get(&id).filter(|stream| !stream.is_reset()).map_or(0, |stream| stream.sending.unsent())
+    }
+
     /// Returns the number of written bytes that the peer has not acknowledged. An unacknowledged end of stream counts
     /// as one byte.
     pub fn undelivered_bytes(&self, id: StreamId) -> usize {

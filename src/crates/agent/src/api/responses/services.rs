@@ -248,6 +248,14 @@ view! {
         waits: Vec<WaitShareView>,
         /// Mean time that the server took to begin a response, in milliseconds
         server_response_ms: Option<f64>,
+        /// What was seen of a flow whose verdict is unsure, as a sentence
+        observation: Option<String>,
+        /// Bytes that the programs keep under way in each round trip, if the verdict is unsure and the path has room
+        in_flight_bytes: Option<u64>,
+        /// End that sent last, if the verdict is unsure and the flow is silent: client or server
+        last_sender: Option<&'static str>,
+        /// Length of that silence, in milliseconds
+        silent_ms: Option<u64>,
         /// What would make the flow faster, or that Arctic cannot
         advice: Option<String>,
         /// Why the peer at the other end has not contributed to the verdict

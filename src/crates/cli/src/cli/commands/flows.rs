@@ -189,7 +189,7 @@ fn details(flow: &Flow) -> String {
     }
     let no_verdict = "This flow has no verdict. Only TCP that an agent of release 0.5.0 or later proxies has one.";
     let advice = flow.advice.as_deref().or((flow.state != "refused").then_some(no_verdict));
-    let paragraphs = advice.into_iter().chain(flow.caveat.as_deref());
+    let paragraphs = flow.observation.as_deref().into_iter().chain(advice).chain(flow.caveat.as_deref());
     output::labelled(rows) + &String::from_iter(paragraphs.map(|text| format!("\n{}\n", output::visible(text))))
 }
 

@@ -1,29 +1,10 @@
 //! Formats byte counts, rates and times for display.
 
+pub use arctic_agent::amounts::{bytes_text, rate_text};
 use arctic_agent::api::responses::{Flow, Traffic};
 
 pub fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
-}
-
-pub fn bytes_text(bytes: u64) -> String {
-    scaled(bytes, "B")
-}
-
-/// Formats a rate in the notation of bandwidth limits, such as `8.1Mbit`.
-pub fn rate_text(bits_per_second: u64) -> String {
-    scaled(bits_per_second, "bit")
-}
-
-/// Formats an amount with an SI prefix (powers of 1000). Prefixed values below 100 get one decimal place.
-fn scaled(amount: u64, unit: &str) -> String {
-    let (mut value, mut scale) = (amount as f64, 0);
-    while value >= 999.5 && scale < 5 {
-        (value, scale) = (value / 1000.0, scale + 1);
-    }
-    let prefix = ["", "k", "M", "G", "T", "P"][scale];
-    let decimals = usize::from(scale > 0 && value < 99.95);
-    format!("{value:.decimals$}{prefix}{unit}")
 }
 
 /// Returns the bytes that a flow has carried in both directions together.

@@ -394,6 +394,10 @@ impl Carrier for TlsStream {
         self.unsent.rest().len() + sockets::undelivered_bytes(self.tcp())
     }
 
+    fn unsent_bytes(&self) -> usize {
+        self.unsent.rest().len() + sockets::unsent_bytes(self.tcp())
+    }
+
     fn is_peer_window_full(&self) -> bool {
         sockets::is_peer_window_full(self.tcp())
     }

@@ -1,23 +1,29 @@
 //! Puts the verdict on a flow into words, and says what would help.
 
-use super::{
-    reports::Missing,
-    triage::{Cause, Verdict},
-};
+use super::{paths::PathFacts, reports::Missing};
+use crate::amounts::{bytes_text, rate_text};
 use arctic_core::model::{FlowCarrier, ServiceBody, shell_word};
+use arctic_waits::{Cause, End, Evidence, Observation, Silence, Verdict};
+use std::time::Duration;
 
-/// The names that the explanation of one flow uses.
+/// A cause with a smaller share of the time is not presented as the only one.
+const MAIN_SHARE_MIN: f64 = 0.5;
+
+/// The names and facts that the explanation of one flow uses.
 pub(super) struct Wording<'a> {
     pub source: &'a str,
     pub target: &'a str,
     /// The flow's service, unless it has been deleted.
     pub service: Option<&'a ServiceBody>,
     pub carrier: FlowCarrier,
+    /// The name of the relay in `path`.
+    pub relay: Option<&'a str>,
+    pub path: PathFacts,
 }
 
 impl Wording<'_> {
     /// Returns a few words that complete "The flow waits for".
-    pub fn name(&self, cause: Cause) -> String {
+    pub fn name(&self, cause: Cause, observation: Option<Observation>) -> String {
         match cause {
             Cause::Client | Cause::Server | Cause::Path => format!("the {cause}"),
             Cause::Limit => "the bandwidth limit".to_owned(),
@@ -25,7 +31,11 @@ impl Wording<'_> {
             Cause::TargetProcessor => format!("{}'s processor", self.target),
             Cause::RoundTrips => "round trips".to_owned(),
             Cause::Idle => "nothing (idle)".to_owned(),
-            Cause::Unsure => "unsure".to_owned(),
+            Cause::Unsure => match observation {
+                Some(Observation::InFlight(bytes)) => format!("unsure ({}/RTT)", bytes_text(bytes)),
+                Some(Observation::Silence(silence)) => format!("unsure (silent {})", time_text(silence.length)),
+                None => "unsure".to_owned(),
+            },
         }
     }
 
@@ -38,58 +48,149 @@ impl Wording<'_> {
     }
 
     pub fn advice(&self, verdict: &Verdict) -> String {
-        let Self { source, target, service, carrier } = *self;
-        let (update, may_use_kcp) = (self.update_command(), service.is_none_or(|service| !service.fully_transparent));
-        let service = service.map_or("its service", |service| &service.name);
-        let application = |who: &str, gateway: &str| {
-            let fault =
-                if verdict.is_slow_reader { "reads data more slowly than it arrives" } else { "is slow to send" };
-            format!(
-                "The {who} {fault}. Arctic cannot speed that up. Look at the {who}'s program, its disk and the network \
-                 between it and {gateway}."
-            )
+        let (cause, share) = verdict.shares[0];
+        let advice = match cause {
+            Cause::Client => on_end(End::Client, self.source, verdict.evidence),
+            Cause::Server => on_end(End::Server, self.target, verdict.evidence),
+            Cause::Path => self.on_path(),
+            Cause::Limit => self.on_limit(),
+            Cause::SourceProcessor => self.on_processor(self.source),
+            Cause::TargetProcessor => self.on_processor(self.target),
+            Cause::RoundTrips => self.on_round_trips(),
+            Cause::Idle => "Neither the client nor the server has sent anything.".to_owned(),
+            Cause::Unsure => return self.on_observation(verdict.observation),
         };
-        let processor = |gateway: &str| {
-            let cheaper = match carrier {
-                FlowCarrier::Kcp => format!(" On a path without loss, tcp needs less: `{update} --transport tcp`."),
-                _ => String::new(),
-            };
-            format!(
-                "The agent on {gateway} does not get enough processor time. A faster processor or a higher CPU quota \
-                 would help, and so would less other work on that host.{cheaper}"
-            )
-        };
-        match verdict.shares[0].0 {
-            Cause::Client => application("client", source),
-            Cause::Server => application("server", target),
-            Cause::Path => {
-                let repair = match carrier {
-                    FlowCarrier::Tcp if may_use_kcp => {
-                        format!(" If the path loses packets, kcp may be faster: `{update} --transport kcp`.")
-                    }
-                    _ => String::new(),
-                };
-                format!(
-                    "The path between {source} and {target} delivers the data no faster. A faster line or a second \
-                     uplink would help, and `arctic top` shows which flows share the path.{repair}"
-                )
-            }
-            Cause::Limit => format!(
-                "The flows of {service} use up its bandwidth limit. To raise the limit, run `{update} \
-                 --bandwidth-limit MBPS`; 0 removes it."
-            ),
-            Cause::SourceProcessor => processor(source),
-            Cause::TargetProcessor => processor(target),
-            Cause::RoundTrips => format!(
-                "The client and the server take turns, and each turn crosses the path between {source} and {target}. \
-                 More bandwidth would not help, and Arctic cannot shorten the distance. Let the program send several \
-                 requests at once, or move the server closer."
-            ),
-            Cause::Idle => "Neither the client nor the server has anything to send.".to_owned(),
-            Cause::Unsure => {
-                "The observations show no cause. The flow may be changing, or awaiting a late response.".to_owned()
-            }
+
+        if share < MAIN_SHARE_MIN {
+            return format!("No cause takes most of the time, so removing the largest may gain little. {advice}");
         }
+        advice
+    }
+
+    fn on_path(&self) -> String {
+        let Self { source, target, path, .. } = *self;
+        let mut text = format!("The path between {source} and {target} delivers the data no faster.");
+
+        let rate = rate_text(path.other_bps);
+        match path.other_flows {
+            0 => {}
+            1 => text += &format!(" Another flow takes {rate} of it, which `arctic top` shows."),
+            count => text += &format!(" It carries {count} other flows with {rate} in all, which `arctic top` shows."),
+        }
+        if path.is_giving_way {
+            text += " The line is shared with other traffic, and Arctic leaves part of it to that traffic.";
+        }
+
+        match self.relay {
+            Some(relay) => {
+                text += &format!(
+                    " The path now leads through the relay {relay}, whose line may be the limit. For a direct path, let \
+                     {source} or {target} accept inbound connections."
+                );
+            }
+            None if path.other_flows > 0 || path.is_giving_way => {
+                text += " Less other traffic would help, and so would a faster line or a second uplink.";
+            }
+            None => text += " A faster line or a second uplink would help.",
+        }
+        if self.carrier == FlowCarrier::Tcp && self.service.is_none_or(|service| !service.fully_transparent) {
+            let update = self.update_command();
+            text += &format!(" If the path loses packets, kcp may be faster: `{update} --transport kcp`.");
+        }
+        text
+    }
+
+    fn on_limit(&self) -> String {
+        let service = self.service.map_or("its service", |service| &service.name);
+        let update = self.update_command();
+        format!(
+            "The flows of {service} use up its bandwidth limit. To raise the limit, run `{update} --bandwidth-limit \
+             MBPS`; 0 removes it."
+        )
+    }
+
+    fn on_processor(&self, gateway: &str) -> String {
+        let mut text = format!(
+            "The agent on {gateway} does not get enough processor time. A faster processor, a higher priority or a \
+             higher CPU quota would help, and so would less other work on that host."
+        );
+        if self.carrier == FlowCarrier::Kcp {
+            text += &format!(" On a path without loss, tcp needs less: `{} --transport tcp`.", self.update_command());
+        }
+        text
+    }
+
+    fn on_round_trips(&self) -> String {
+        let Self { source, target, .. } = *self;
+        let bandwidth = if self.path.other_flows > 0 || self.path.is_giving_way {
+            "More bandwidth would help only if other traffic on the path has raised the RTT"
+        } else {
+            "More bandwidth would not help"
+        };
+        format!(
+            "The client and the server take turns, and each turn crosses the path between {source} and {target}. \
+             {bandwidth}, and Arctic cannot shorten the distance. Let the program send more at once, or move the server \
+             closer.{}",
+            self.on_detour()
+        )
+    }
+
+    fn on_observation(&self, observation: Option<Observation>) -> String {
+        match observation {
+            Some(Observation::InFlight(_)) => format!(
+                "If that is their window, a larger one or more requests at once would help. Otherwise one of them sets \
+                 the pace, and Arctic cannot see which.{}",
+                self.on_detour()
+            ),
+            Some(Observation::Silence(Silence { last_sender: End::Client, .. })) => {
+                "Arctic cannot see whether the server is working on a response, or whether none is due.".to_owned()
+            }
+            Some(Observation::Silence(_)) => {
+                "Arctic cannot see whether the connection is unused, or whether one end is still working.".to_owned()
+            }
+            None => "The observations show no cause.".to_owned(),
+        }
+    }
+
+    fn on_detour(&self) -> String {
+        let detour = |relay| format!(" The path now leads through the relay {relay}, and a direct one may be shorter.");
+        self.relay.map(detour).unwrap_or_default()
+    }
+}
+
+/// An end that takes its time need not be at fault, so only a full socket is called slow.
+fn on_end(end: End, gateway: &str, evidence: Evidence) -> String {
+    let seen = match (evidence, end) {
+        (Evidence::FullSocket, _) => "reads data more slowly than it arrives",
+        (Evidence::OwnPace, _) => "sends at its own pace, and the path could carry more",
+        (Evidence::Turn, End::Client) => "takes this time between a response and its next request",
+        (Evidence::Turn, End::Server) => "takes this time between a request and its response",
+    };
+    format!(
+        "The {end} {seen}. Arctic cannot speed that up. If you expect more, look at the {end}'s program, its disk and \
+         the network between it and {gateway}."
+    )
+}
+
+pub(super) fn describe(observation: Observation, is_open: bool) -> String {
+    match observation {
+        Observation::InFlight(bytes) => {
+            let state = if is_open { "has room, and the programs keep" } else { "had room, and the programs kept" };
+            format!("The path {state} {} under way in each round trip.", bytes_text(bytes))
+        }
+        Observation::Silence(Silence { last_sender, length }) => {
+            let when = if is_open { "ago" } else { "before the end" };
+            format!("The {last_sender} sent last, {} {when}.", time_text(length))
+        }
+    }
+}
+
+fn time_text(time: Duration) -> String {
+    match time.as_secs() {
+        0 => format!("{}ms", time.as_millis()),
+        seconds @ 1..120 => format!("{seconds}s"),
+        seconds @ 120..7200 => format!("{}m", seconds / 60),
+        seconds => format!("{}h", seconds / 3600),
     }
 }
 
@@ -103,4 +204,49 @@ pub(super) fn caveat(missing: Missing, peer: &str) -> String {
     format!(
         "Only this agent has contributed, because {peer} {reason}. A cause at that end shows as unsure or as the path."
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn advice(cause: Cause, share: f64, relay: Option<&str>, path: PathFacts) -> String {
+        let verdict = Verdict {
+            shares: vec![(cause, share)],
+            evidence: Evidence::Turn,
+            observation: None,
+            main_sender: End::Server,
+            server_response: None,
+        };
+        Wording { source: "london", target: "tokyo", service: None, carrier: FlowCarrier::Kcp, relay, path }
+            .advice(&verdict)
+    }
+
+    #[test]
+    fn a_relay_is_named_instead_of_a_faster_line() {
+        for cause in [Cause::Path, Cause::RoundTrips] {
+            let text = advice(cause, 1.0, Some("oslo"), PathFacts::default());
+            assert!(text.contains("the relay oslo") && !text.contains("faster line"), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_advice_says_what_shares_the_path() {
+        let path = PathFacts { relay: None, other_flows: 3, other_bps: 12_000_000, is_giving_way: true };
+        let text = advice(Cause::Path, 1.0, None, path);
+        assert!(text.contains("3 other flows with 12.0Mbit") && text.contains("The line is shared"), "{text}");
+    }
+
+    #[test]
+    fn an_end_that_only_has_the_turn_is_not_called_slow() {
+        for evidence in [Evidence::Turn, Evidence::OwnPace] {
+            assert!(End::ALL.iter().all(|end| !on_end(*end, "london", evidence).contains("slow")));
+        }
+    }
+
+    #[test]
+    fn a_small_share_is_not_stated_as_the_cause() {
+        let is_qualified = |share| advice(Cause::Path, share, None, PathFacts::default()).starts_with("No cause");
+        assert_eq!([0.32, 0.9].map(is_qualified), [true, false]);
+    }
 }

@@ -1,12 +1,12 @@
 //! `GET /v1/flows` and `/v1/traffic` (api.md §5): the flows that this agent carried or refused, and the traffic of each
 //! service.
 //!
-//! To say what a flow waits for, `reports` fetches the other peer's observations, `triage` combines them with this
-//! agent's, and `advice` puts the verdict into words.
+//! To say what a flow waits for, `reports` fetches the other peer's observations, [`triage`] combines them with this
+//! agent's, and `advice` puts the verdict into words, with what `paths` knows.
 
 mod advice;
+mod paths;
 pub(in crate::api) mod reports;
-pub(super) mod triage;
 
 use super::{
     decisions::{Crossing, Policies},
@@ -26,12 +26,13 @@ use arctic_core::{
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, ServiceTraffic};
+use arctic_waits::{Observation, Verdict, triage};
+use paths::{PathFacts, Paths};
 use reports::Missing;
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
-use triage::{Verdict, triage};
 
 const SHOWN_DEFAULT: usize = 1000;
 
@@ -72,27 +73,29 @@ pub(in crate::api) async fn traffic(r: Request) -> ApiResult {
 struct Judged {
     verdict: Verdict,
     source: PeerId,
+    path: PathFacts,
     /// The other peer, if it has not contributed, and why not.
     missing: Option<(PeerId, Missing)>,
 }
 
 /// Returns the verdicts on the TCP flows among `flows`, by the number of the flow.
-async fn judge(r: &Request, own_id: PeerId, flows: &[Flow]) -> BTreeMap<u64, Judged> {
+async fn judge(r: &Request, own_id: PeerId, flows: &[Flow]) -> Result<BTreeMap<u64, Judged>, StoreError> {
     let numbers = BTreeSet::from_iter(flows.iter().map(|flow| flow.number));
     let clients = BTreeSet::from_iter(flows.iter().map(|flow| flow.ends.client));
     let is_listed = |ends: &FlowEnds| clients.contains(&ends.client);
     let mut observed = r.node().wait_observer().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
     observed.retain(|flow| numbers.contains(&flow.number));
+
+    let paths = Paths::read(r.node(), own_id, &observed)?;
     let reports = r.api.flow_reports.fetch(r.node(), &observed).await;
+
     let judged = observed.iter().zip(reports).filter_map(|(flow, report)| {
-        let (own, other) = (Some(if flow.is_open { &flow.recent } else { &flow.total }), report.as_ref().ok());
-        let (source, verdict) = match flow.ends.target == own_id {
-            true => (flow.peer, triage(other, own, !flow.is_open)?),
-            false => (own_id, triage(own, other, !flow.is_open)?),
-        };
-        Some((flow.number, Judged { verdict, source, missing: report.err().map(|why| (flow.peer, why)) }))
+        let verdict = triage(&flow.record, report.ok(), !flow.is_open)?;
+        let source = if flow.ends.target == own_id { flow.peer } else { own_id };
+        let path = paths.facts(flow, verdict.main_sender == flow.record.local);
+        Some((flow.number, Judged { verdict, source, path, missing: report.err().map(|why| (flow.peer, why)) }))
     });
-    judged.collect()
+    Ok(judged.collect())
 }
 
 fn milliseconds(time: Duration) -> f64 {
@@ -127,7 +130,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let targets =
         BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
     let sessions = BTreeMap::from_iter(targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))));
-    let verdicts = judge(&r, from, &found.flows).await;
+    let verdicts = judge(&r, from, &found.flows).await?;
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
     let plain_names = BTreeMap::from_iter(names.iter().map(|(id, name)| (*id, name.replace('`', "'"))));
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
@@ -139,11 +142,19 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
                 target: name_of(flow.ends.target),
                 service: services.get(&flow.ends.service),
                 carrier: flow.ends.carrier,
+                relay: judged.path.relay.map(name_of),
+                path: judged.path,
             };
             (shares(&judged.verdict, &wording), wording.advice(&judged.verdict))
         });
         let (waits, advice) = explained.unzip();
         let waits = waits.unwrap_or_default();
+        let observation = judged.and_then(|judged| judged.verdict.observation);
+        let (in_flight_bytes, silence) = match observation {
+            Some(Observation::InFlight(bytes)) => (Some(bytes), None),
+            Some(Observation::Silence(silence)) => (None, Some(silence)),
+            None => (None, None),
+        };
         let exchange = ExchangeId::new(flow.ends.protocol, [flow.ends.client, flow.ends.destination]);
         let session = sessions.get(&flow.ends.target).filter(|_| is_tunnelled(&flow));
         let treatment = session.and_then(|session| session.treatments.get(&exchange));
@@ -173,6 +184,10 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             waits_for: waits.first().map(|main| main.cause),
             waits,
             server_response_ms: judged.and_then(|judged| judged.verdict.server_response).map(milliseconds),
+            observation: observation.map(|seen| advice::describe(seen, flow.state == FlowState::Open)),
+            in_flight_bytes,
+            last_sender: silence.map(|silence| silence.last_sender.text()),
+            silent_ms: silence.map(|silence| silence.length.as_millis() as u64),
             advice,
             caveat: judged.and_then(|judged| judged.missing).map(|(peer, why)| advice::caveat(why, name_of(peer))),
         }
@@ -184,7 +199,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 fn shares(verdict: &Verdict, wording: &Wording) -> Vec<WaitShareView> {
     let all = verdict.shares.iter().map(|&(cause, share)| WaitShareView {
         cause: cause.text(),
-        text: wording.name(cause),
+        text: wording.name(cause, verdict.observation),
         percent: (share * 100.0).round() as u32,
     });
     all.filter(|share| share.percent > 0).collect()

@@ -8,8 +8,9 @@ use crate::{
     },
     node::{Node, PeerRequest},
 };
-use arctic_core::model::{Mono, PeerId, PeerStatus, WaitTimes, lock};
+use arctic_core::model::{Mono, PeerId, PeerStatus, lock};
 use arctic_host::env::{FlowEnds, ObservedFlow};
+use arctic_waits::{PeerTimes, WaitTimes};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -48,6 +49,9 @@ struct Report {
     /// The recent times if the agent that asks has the flow open, and otherwise the total times.
     times: WaitTimes,
     is_open: bool,
+    /// See [`PeerTimes::knows_overlap`].
+    #[serde(default)]
+    knows_overlap: bool,
 }
 
 /// Why the other peer has not contributed to a verdict.
@@ -89,7 +93,7 @@ impl PeerReports {
         self: &Arc<Self>,
         node: &Node,
         flows: &[ObservedFlow],
-    ) -> Vec<Result<WaitTimes, Missing>> {
+    ) -> Vec<Result<PeerTimes, Missing>> {
         let mut requests = JoinSet::new();
         for (peer, flows) in self.outdated(flows, node.env().clock.mono()) {
             if node.peer_health(peer).status == PeerStatus::Healthy {
@@ -103,7 +107,9 @@ impl PeerReports {
         let all = lock(&self.0);
         let times = |flow: &ObservedFlow| {
             let kept = all.get(&key(flow)).filter(|kept| kept.was_open == flow.is_open);
-            kept.ok_or(Missing::NoResponse)?.report.map(|report| report.times)
+            kept.ok_or(Missing::NoResponse)?
+                .report
+                .map(|Report { times, knows_overlap, .. }| PeerTimes { times, knows_overlap })
         };
         flows.iter().map(times).collect()
     }
@@ -163,8 +169,8 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     let report = |&Asked(client, destination, age_ms, is_open): &Asked| {
         let difference = |flow: &ObservedFlow| flow.age.abs_diff(Duration::from_millis(age_ms));
         let flow = found.get(&(client, destination))?.iter().min_by_key(|flow| difference(flow))?;
-        let times = if is_open { flow.recent } else { flow.total };
-        (difference(flow) <= AGE_DIFFERENCE_MAX).then_some(Report { times, is_open: flow.is_open })
+        let times = if is_open { flow.record.recent.times } else { flow.record.total.times };
+        (difference(flow) <= AGE_DIFFERENCE_MAX).then_some(Report { times, is_open: flow.is_open, knows_overlap: true })
     };
     ApiAnswer::ok(&Message { flows: asked.flows.iter().map(report).collect() })
 }

@@ -5,7 +5,7 @@ mod host;
 mod rows;
 mod uplinks;
 
-use super::{flows::triage::own_waits, services::ViewContext};
+use super::services::ViewContext;
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
@@ -15,7 +15,8 @@ use crate::{
     reconcile::Reconciler,
 };
 use arctic_cluster::license::{IP_TUNNEL, State};
-use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION, WaitTimes, lock};
+use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION, lock};
+use arctic_waits::{WaitTimes, own_waits};
 use hyper::StatusCode;
 use rows::{Row, labels};
 use std::{

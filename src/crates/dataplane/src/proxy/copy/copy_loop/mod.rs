@@ -23,6 +23,7 @@ use arctic_transport::{
     Role,
     budget::{Budget, Pool},
 };
+use arctic_waits::QueueGauge;
 use std::{
     io,
     sync::Arc,
@@ -237,6 +238,7 @@ pub(super) struct CopyLoop<S, E> {
     is_limited: bool,
     /// Whether the latest poll stopped only to yield to other tasks.
     has_yielded: bool,
+    queue: QueueGauge,
     discard: Discard,
     backoff: Backoff,
     stopping: Option<Stopping>,
@@ -273,6 +275,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             is_keepalive_postponed: false,
             is_limited: false,
             has_yielded: false,
+            queue: QueueGauge::default(),
             discard: Discard::new(now),
             backoff: Backoff::new(),
             stopping: None,
@@ -321,6 +324,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             return Poll::Ready(End::WriterBlocked);
         }
         let failed_before = (self.edge_failed, self.carrier_failed);
+        self.observe_queue();
         self.is_limited = false;
         self.has_yielded = self.poll_inward(cx).is_ready() | self.poll_outward(cx).is_ready();
         // Flush the data that the carrier has accepted but not yet sent.

@@ -1,15 +1,25 @@
-//! Tells the flow's [`WaitRecorder`] what the copy loop has moved, and why it has stopped.
+//! Tells the flow's [`arctic_waits::WaitRecorder`] what the copy loop has moved, and why it has stopped.
 
-use super::{CopyLoop, Edge, State, TRANSFER_BYTES};
-use crate::{
-    stats::{Check, Progress, Stall, WaitRecorder},
-    stream::Carrier,
-};
+use super::{CopyLoop, Edge, TRANSFER_BYTES};
+use crate::stream::Carrier;
+use arctic_transport::Role;
+use arctic_waits::{Check, End, Progress, Stall};
 use tokio::time::Instant;
 
 impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     pub(super) fn begin_observing(&self) {
-        self.flow.record_waits(WaitRecorder::new(self.now, self.role, self.progress(), self.read_check()));
+        let local = if self.role == Role::Source { End::Client } else { End::Server };
+        self.flow.record_waits(local, self.progress(), self.read_check());
+    }
+
+    /// Looks at what earlier polls have left in the carrier.
+    pub(super) fn observe_queue(&mut self) {
+        let now = self.flow.age(self.now);
+        if self.progress().stall == Some(Stall::Carrier) {
+            self.queue.note_full(now, self.outward.bytes);
+        } else {
+            self.queue.sample(now, self.outward.bytes, || self.carrier.unsent_bytes());
+        }
     }
 
     /// Records the latest call of [`Self::poll`], which has returned at `ended`.
@@ -42,8 +52,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
         } else {
             self.outward.has_backlog().then_some(Stall::Carrier)
         };
-        let ends = u8::from(self.outward.state != State::Open) + u8::from(self.inward.state != State::Open);
-        Progress { sent: self.outward.bytes, received: self.inward.bytes, ends, stall }
+        Progress { sent: self.outward.bytes, received: self.inward.bytes, stall, was_queued: self.queue.is_queued() }
     }
 
     fn read_check(&self) -> Check {
