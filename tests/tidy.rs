@@ -12,6 +12,7 @@ const SANS_IO: &[&str] = &[
     "core/",
     "cluster/",
     "transport/",
+    "waits/",
     "compat/src/kcp/",
     "compat/src/iptun/",
     "compat/src/traversal/",

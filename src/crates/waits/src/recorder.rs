@@ -21,8 +21,8 @@ const BULK_BYTES: u64 = 32 << 10;
 /// A flow and its session work one after the other. If that takes this share of the time, the rest goes to the runtime's
 /// own work, and they cannot go faster.
 const SATURATED_SHARE: f64 = 0.7;
-/// A single wait for a processor often lasts this many times the mean.
-const RUN_DELAY_SPREAD: u32 = 3;
+/// Checks that are further apart show that the flow, or the whole agent, has not run in between.
+const CHECK_GAP_MAX: Duration = Duration::from_secs(2);
 
 words! {
     pub enum End {
@@ -80,8 +80,8 @@ pub struct Check {
 pub enum Shortage {
     /// It uses all the time that it can have.
     Busy,
-    /// Other programs keep it from running for most of the time. The value is the mean length of one such wait.
-    Starved(Duration),
+    /// Other programs keep it from running for most of the time.
+    Starved,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -209,7 +209,7 @@ impl WaitRecorder {
         mut check: Check,
         shortage: impl FnOnce() -> Option<Shortage>,
     ) -> WaitTimes {
-        if now - self.moved_at < UNDELIVERED_AFTER + 2 * check.round_trip {
+        if now - self.moved_at < UNDELIVERED_AFTER + 2 * check.round_trip || now - self.checked_at > CHECK_GAP_MAX {
             check.undelivered = None;
         }
         if let Some(stall) = self.stall() {
@@ -221,7 +221,7 @@ impl WaitRecorder {
         self.shortage = if self.bytes() - self.bytes_at_check >= BULK_BYTES {
             shortage().or(is_saturated.then_some(Shortage::Busy))
         } else if self.stall().is_some() {
-            shortage().filter(|shortage| *shortage != Shortage::Busy)
+            shortage().filter(|shortage| *shortage == Shortage::Starved)
         } else {
             None
         };
@@ -317,11 +317,7 @@ impl WaitRecorder {
 
     /// Attributes a silence that data from `sender` has ended.
     fn close_silence(&mut self, sender: End, now: Mono) {
-        let wait = match self.shortage {
-            Some(Shortage::Starved(delay)) if now - self.since < RUN_DELAY_SPREAD * delay => Wait::Processor,
-            _ if sender == self.local => self.wait_before_sending(now),
-            _ => self.wait_before_arrival(now),
-        };
+        let wait = if sender == self.local { self.wait_before_sending(now) } else { self.wait_before_arrival(now) };
 
         let length = now - self.since;
         let is_response = self.last_sender == Some(End::Client) && sender == End::Server;

@@ -172,7 +172,8 @@ fn claims(sender: &Side, receiver: &Side) -> [(Cause, f64); 9] {
     let (source, target) = if sender.end == End::Client { (sender, receiver) } else { (receiver, sender) };
     // A busy agent cannot tell whether it causes the gaps in a flow, but the other agent knows if it had nothing to send.
     let sending = sender.share(&[Wait::Processor]) - receiver.share(&[Wait::Pausing, Wait::Limit, Wait::NotReading]);
-    let receiving = receiver.share(&[Wait::Processor]) - sender.share(&[Wait::Pausing, Wait::Limit, Wait::Overlap]);
+    let receiving = receiver.share(&[Wait::Processor])
+        - sender.share(&[Wait::Pausing, Wait::Limit, Wait::Overlap, Wait::RoundTrip]);
 
     [
         (sender.end.processor(), sending),

@@ -34,7 +34,6 @@ mod time;
 mod token_bucket;
 mod uplink;
 mod usage;
-mod waits;
 mod way;
 
 pub use accounts::{Account, AccountPurpose, Accounts};
@@ -87,7 +86,6 @@ pub use time::{Mono, TimeError, UnixTime};
 pub use token_bucket::TokenBucket;
 pub use uplink::{NamedUplink, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole, allowance_text, parse_allowance};
 pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};
-pub use waits::{Wait, WaitTimes};
 pub use way::Way;
 
 /// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).

@@ -52,7 +52,7 @@ impl Load {
         }
 
         let harmless = if carrier == FlowCarrier::Kcp { KCP_RUN_DELAY_MAX } else { TCP_RUN_DELAY_MAX };
-        let starved = self.run_delay.filter(|delay| *delay > harmless).map(Shortage::Starved);
+        let starved = self.run_delay.filter(|delay| *delay > harmless).map(|_| Shortage::Starved);
         starved.or(self.is_overloaded.then_some(Shortage::Busy))
     }
 }

@@ -60,12 +60,20 @@ fn silence_belongs_to_the_side_that_ends_it() {
 
 #[test]
 fn a_starved_agent_waits_for_the_processor_however_little_it_moves() {
-    let mut flow = Flow { shortage: Some(Shortage::Starved(Duration::from_millis(200))), ..Flow::at(End::Server) };
+    let mut flow = Flow { shortage: Some(Shortage::Starved), ..Flow::at(End::Server) };
     for _ in 0..10 {
         flow.poll(0, 5000, 0, Some(Stall::Carrier));
         flow.check(1000, check());
     }
     assert_eq!(flow.total_ms([Wait::Path, Wait::Processor]), [1000, 9000]);
+}
+
+#[test]
+fn data_that_a_paused_agent_has_not_sent_is_no_outage() {
+    let mut flow = Flow::at(End::Server);
+    flow.poll(0, 100, 0, None);
+    flow.check(4000, Check { undelivered: Some(Stall::Carrier), ..check() });
+    assert_eq!(flow.total_ms([Wait::Path]), [0]);
 }
 
 #[test]
