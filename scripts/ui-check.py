@@ -687,11 +687,17 @@ def check_relayed_link(visitor):
 
 def check_doctor(visitor, world):
     world.cli("london", "services", "create", "--name", "unused", "--target-peer", "tokyo")
+    world.cli("london", "down")
     visitor.open("doctor")
-    expect(visitor.page.locator("section li strong", has_text="unused")).to_contain_text("has no route")
+    warnings = visitor.page.locator("section:has(> h2:text-is('Warnings'))")
+    advice = visitor.page.locator("section:has(> h2:text-is('Advice'))")
+    expect(warnings.locator("li strong", has_text="unused")).to_contain_text("has no route")
+    expect(advice).to_contain_text("route.paused")
+    expect(warnings).not_to_contain_text("route.paused")
     visitor.inspect_both_themes("doctor-warning")
+    world.cli("london", "up", "--no-invite")
     world.cli("london", "services", "delete", "unused", "--yes")
-    print("the heading of a warning states what is wrong")
+    print("the heading of a warning states what is wrong, and advice stands apart")
 
 
 def check_speed_test(visitor):
