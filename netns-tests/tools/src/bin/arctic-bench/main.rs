@@ -19,6 +19,7 @@ mod fleet;
 mod flows;
 mod goals;
 mod idle;
+mod jobs;
 mod laboratory;
 mod latency;
 mod links;
@@ -100,6 +101,10 @@ fn run(plan: &Plan) -> Result<()> {
         cost::run(chosen, plan)?
     } else if let Some(count) = plan.waits {
         waits::run(count, plan)?
+    } else if let Some(chosen) = &plan.interventions {
+        jobs::interventions::run(chosen, plan)?
+    } else if plan.jobs {
+        jobs::times::run(plan)?
     } else if let Some(traces) = &plan.uplinks {
         over_uplinks(traces, plan)?
     } else if let Some(counts) = &plan.senders {

@@ -81,7 +81,7 @@ pub struct Plan {
     only: Vec<Measure>,
     /// Measure the main figures once on the `lossy` profile, against the three strongest rivals (about 3 minutes)
     #[arg(long)]
-    quick: bool,
+    pub quick: bool,
     /// How many times to measure each throughput. The tables show the median, minimum and maximum
     #[arg(long, default_value = "3", default_value_if("quick", "true", "1"))]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
@@ -119,6 +119,17 @@ pub struct Plan {
     #[arg(conflicts_with_all = ["profiles", "trace", "with", "transports", "only", "quick", "cost"])]
     #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks"])]
     pub waits: Option<u32>,
+    /// Test the verdicts of `arctic flows` on real programs instead, by relieving each cause; all protocols by default.
+    /// With --quick, each protocol runs at only one RTT for each transport
+    #[arg(long, value_name = "PROTOCOL", value_delimiter = ',', num_args = 0..)]
+    #[arg(conflicts_with_all = ["profiles", "trace", "random", "with", "transports", "only", "cost"])]
+    #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks"])]
+    pub interventions: Option<Vec<crate::jobs::Protocol>>,
+    /// Measure scp, rsync, git, SMB and PostgreSQL instead, and what the programs' own remedies gain
+    #[arg(long, conflicts_with = "interventions")]
+    #[arg(conflicts_with_all = ["profiles", "trace", "random", "with", "transports", "only", "quick", "cost"])]
+    #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks"])]
+    pub jobs: bool,
     /// Measure idle fleets of this many sites instead; 10, 25 and 50 by default
     #[arg(long, value_name = "N", num_args = 0.., value_parser = clap::value_parser!(u8).range(10..=100), exclusive = true)]
     pub fleet: Option<Vec<u8>>,

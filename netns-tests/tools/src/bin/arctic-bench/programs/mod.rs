@@ -1,7 +1,7 @@
 //! `scripts/bench --programs` measures real programs by plain routing, through Arctic, and on the same link without loss.
 
 pub mod downloads;
-mod shell;
+pub mod shell;
 mod video;
 
 use std::thread;
