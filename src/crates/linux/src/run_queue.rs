@@ -24,15 +24,20 @@ impl RunDelays {
         Self(threads.filter_map(|thread| Some((thread.file_name(), read_thread(&thread.path())?))).collect())
     }
 
-    /// Returns what the threads that still exist have added together.
+    /// Returns what the two threads that have waited longest have added together. A flow and its session need no more than
+    /// two, and the short waits of many threads would add up to a long one.
     pub fn since(&self, earlier: &Self) -> RunDelay {
-        let mut sum = RunDelay::default();
-        for (thread, now) in &self.0 {
+        let mut added = Vec::from_iter(self.0.iter().map(|(thread, now)| {
             let before = earlier.0.get(thread).copied().unwrap_or_default();
-            sum.waited += now.waited.saturating_sub(before.waited);
-            sum.runs += now.runs.saturating_sub(before.runs);
+            RunDelay { waited: now.waited.saturating_sub(before.waited), runs: now.runs.saturating_sub(before.runs) }
+        }));
+        added.sort_by_key(|delay| delay.waited);
+
+        let longest = &added[added.len().saturating_sub(2)..];
+        RunDelay {
+            waited: longest.iter().map(|delay| delay.waited).sum(),
+            runs: longest.iter().map(|delay| delay.runs).sum(),
         }
-        sum
     }
 }
 
@@ -56,9 +61,9 @@ mod tests {
     }
 
     #[test]
-    fn all_threads_count_and_one_that_has_ended_takes_nothing_away() {
+    fn the_two_longest_waits_count_and_a_thread_that_has_ended_takes_nothing_away() {
         let before = delays(&[("1", "5 10 1\n"), ("2", "5 100 2\n"), ("3", "5 9000 90\n")]);
-        let after = delays(&[("1", "5 10 1\n"), ("2", "9 400 5\n"), ("4", "1 50 1\n"), ("5", "")]);
+        let after = delays(&[("1", "6 20 2\n"), ("2", "9 400 5\n"), ("4", "1 50 1\n"), ("5", "")]);
         assert_eq!(after.since(&before), RunDelay { waited: Duration::from_nanos(350), runs: 4 });
     }
 }

@@ -6,8 +6,8 @@ use std::{mem::take, time::Duration};
 
 /// The recent times of a flow cover between one and two periods of this length.
 pub(crate) const PERIOD: Duration = Duration::from_secs(5);
-/// The weight among the recent times of a longer wait that has ended. It must not outweigh what the flow does afterwards.
-const LONG_WAIT_WEIGHT: Duration = Duration::from_secs(1);
+/// What a longer wait for the next request counts as, except in the total. It must not outweigh the work that follows.
+const UNUSED_WEIGHT: Duration = Duration::from_secs(1);
 
 /// A stretch of a flow's life at one agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -36,14 +36,16 @@ pub(crate) struct Ledger {
 impl Ledger {
     pub fn spend(&mut self, wait: Wait, time: Duration) {
         self.total.times.spend(wait, time);
-        self.unsettled.spend(wait, time);
 
         if time < PERIOD {
             self.current.times.spend(wait, time);
+            self.unsettled.spend(wait, time);
         } else {
+            let weight = if matches!(wait, Wait::Pausing | Wait::Arriving) { PERIOD } else { UNUSED_WEIGHT };
+            self.unsettled.spend(wait, weight);
             self.current = Period::default();
             self.previous = Period::default();
-            self.previous.times.spend(wait, LONG_WAIT_WEIGHT);
+            self.previous.times.spend(wait, weight);
         }
     }
 

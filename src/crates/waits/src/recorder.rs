@@ -321,7 +321,9 @@ impl WaitRecorder {
 
         let length = now - self.since;
         let is_response = self.last_sender == Some(End::Client) && sender == End::Server;
-        if !is_response && self.last_pause().is_none_or(|pause| pause.silence.length < length) {
+        // A server that has only confirmed a request, or finished a handshake, may still owe the result.
+        let may_be_result = is_response || (sender == End::Server && self.bytes() < BULK_BYTES);
+        if !may_be_result && self.last_pause().is_none_or(|pause| pause.silence.length < length) {
             let silence = self.last_sender.map(|last_sender| Silence { last_sender, length });
             self.last_pause = silence.map(|silence| LastPause { counted_as: wait, silence, bytes: self.bytes() });
         }

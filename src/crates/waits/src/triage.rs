@@ -25,6 +25,8 @@ words! {
 
 /// The states in which an agent waits for its own client or server to send.
 const OWN_TURN: [Wait; 2] = [Wait::Responding, Wait::Pausing];
+/// The states in which an agent has not said what the time went to.
+const UNEXPLAINED: [Wait; 3] = [Wait::Idle, Wait::Silent, Wait::Unknown];
 /// Smaller shares of the time are rounding errors.
 const SHARE_MIN: f64 = 1e-9;
 /// A state with a smaller share is an exception, such as a keepalive that has crossed a response.
@@ -77,6 +79,8 @@ pub struct Verdict {
 struct Side {
     end: End,
     times: WaitTimes,
+    /// The share that may have been this end's turn, although the report does not say so.
+    doubt: f64,
 }
 
 impl Side {
@@ -146,7 +150,8 @@ fn path_share(sender: &Side, receiver: &Side) -> f64 {
     // In strict turns, the receiver waits for the whole of each message. So a burst counts too, and so do the gaps in a
     // message that the sender had handed over in one piece.
     let withheld = sender.share(&OWN_TURN) - receiver.share(&[Wait::Late]).min(sender.share(&[Wait::Responding]));
-    let gaps = receiver.share(&[Wait::Arriving]) - withheld - sender.share(&[Wait::Limit, Wait::Processor]);
+    let gaps =
+        receiver.share(&[Wait::Arriving]) - withheld - sender.doubt - sender.share(&[Wait::Limit, Wait::Processor]);
     gaps.max(queued + sender.share(&[Wait::Burst]))
 }
 
@@ -164,7 +169,7 @@ fn round_trip_share(source: &Side, target: &Side) -> f64 {
 
     // A response is also late if a packet had to be retransmitted.
     let late = source.share(&[Wait::Late]) - target.share(&OWN_TURN) - target.share(&[Wait::Arriving, Wait::Overlap]);
-    source.share(&[Wait::RoundTrip]) + late.max(0.0)
+    source.share(&[Wait::RoundTrip]) + (late - target.doubt).max(0.0)
 }
 
 /// Returns the share that each cause has evidence for, the most direct evidence first. `sender` has sent more than `receiver`.
@@ -218,8 +223,9 @@ fn active_time(times: &WaitTimes) -> Duration {
 }
 
 /// A slow receiver that opens its window in steps can look like strict turns. However, its window was wide open at first.
-fn has_spare_window(record: &Record, period: &Period) -> bool {
-    in_flight(period, record.round_trip) >= WINDOW_MIN_BYTES && record.total.peak >= SPARE_WINDOW_FACTOR * period.peak
+fn has_spare_window(record: &Record) -> bool {
+    in_flight(&record.recent, record.round_trip) >= WINDOW_MIN_BYTES
+        && record.total.peak >= SPARE_WINDOW_FACTOR * record.recent.peak
 }
 
 fn observe(record: &Record, period: &Period, sender: &Side) -> Option<Observation> {
@@ -235,17 +241,22 @@ fn observe(record: &Record, period: &Period, sender: &Side) -> Option<Observatio
 /// which it was not idle, because most connections stay open long after their work is done.
 pub fn triage(record: &Record, peer: Option<PeerTimes>, has_ended: bool) -> Option<Verdict> {
     let period = if has_ended { &record.total } else { &record.recent };
-    let own = Side { end: record.local, times: period.times };
-    let mut other = Side { end: record.local.other(), times: peer.map(|peer| peer.times).unwrap_or_default() };
-    if peer.is_some_and(|peer| !peer.knows_overlap) && !own.takes_turns() {
+    let own = Side { end: record.local, times: period.times, doubt: 0.0 };
+    let mut other =
+        Side { end: record.local.other(), times: peer.map(|peer| peer.times).unwrap_or_default(), doubt: 0.0 };
+    let is_earlier_release = peer.is_some_and(|peer| !peer.knows_overlap);
+    if is_earlier_release || !has_ended {
+        // Release 0.5.0 does not attribute long silences, and a report on an open flow may predate the end of one.
+        other.doubt = (other.share(&UNEXPLAINED) - own.share(&UNEXPLAINED)).max(0.0);
+    }
+    if is_earlier_release && !own.takes_turns() {
         other.withdraw_guesses();
     }
     let side_of = |end| if end == own.end { &own } else { &other };
 
     let main_sender = if period.sent > period.received { own.end } else { other.end };
     let claims = claims(side_of(main_sender), side_of(main_sender.other()));
-    let claims =
-        claims.into_iter().filter(|(cause, _)| *cause != Cause::RoundTrips || !has_spare_window(record, period));
+    let claims = claims.into_iter().filter(|(cause, _)| *cause != Cause::RoundTrips || !has_spare_window(record));
     let idle =
         [own, other].into_iter().filter(Side::is_known).map(|side| side.share(&[Wait::Idle])).reduce(f64::min)?;
     let shares = grant(claims.chain([(Cause::Idle, idle), (Cause::Unsure, 1.0)]), has_ended);

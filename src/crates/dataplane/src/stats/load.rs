@@ -17,7 +17,7 @@ const BUSY_SHARE: f64 = 0.85;
 /// The share of a quota's periods in which it must run out. A sender backs off from a receiver that is paused, so
 /// a quota limits a flow well before it runs out in every period.
 const THROTTLED_SHARE: f64 = 0.5;
-/// The share of the time for which the threads of a starved agent together wait for a processor.
+/// The share of the time for which two threads of a starved agent together wait for a processor.
 const STARVED_SHARE: f64 = 0.6;
 /// The mean wait for a processor from which `kcp` leaves the path unused, because the agent paces each packet.
 const KCP_RUN_DELAY_MAX: Duration = Duration::from_millis(4);

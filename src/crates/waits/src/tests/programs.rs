@@ -90,8 +90,10 @@ fn a_sender_with_a_rate_limit_is_named_although_acknowledgements_arrive() {
 #[test]
 fn a_slow_disk_behind_ssh_blames_nobody_else() {
     for line in RTTS_MS.map(|rtt_ms| Line { rtt_ms, ..LINE }) {
-        let verdict = line.verdict(ticking(90, SMALL_BYTES), replying(SSH_WINDOW, SMALL_BYTES, 41_000, 1));
-        assert_among(&verdict, &[Cause::Client, Cause::Unsure], line);
+        for has_ended in [false, true] {
+            let programs = [ticking(90, SMALL_BYTES), replying(SSH_WINDOW, SMALL_BYTES, 41_000, 1)];
+            assert_among(&line.verdict_at(20_000, has_ended, programs), &[Cause::Client, Cause::Unsure], line);
+        }
     }
 }
 
@@ -130,6 +132,17 @@ fn the_wait_for_a_closing_message_is_not_the_clients_turn() {
     let client: Program = Box::new(|now, _| if now < 30_000 { 500 } else { 524 });
     let verdict = LINE.verdict_at(30_200, true, [client, replying(0, 500, 5_000_000, 1)]);
     assert_among(&verdict, &[Cause::Path], LINE);
+}
+
+#[test]
+fn a_short_result_after_a_confirmation_is_no_closing_message() {
+    let server: Program = Box::new(|now, received| received + if now < 30_000 { 0 } else { 100 });
+    assert_among(&LINE.verdict_at(30_200, true, [Box::new(|_, _| 500), server]), &[Cause::Server], LINE);
+}
+
+#[test]
+fn an_export_that_mostly_computes_waits_for_the_server_even_while_it_sends() {
+    assert_among(&LINE.verdict_at(21_900, false, [ticking(1, 0), ticking(10_000, 5_000_000)]), &[Cause::Server], LINE);
 }
 
 #[test]

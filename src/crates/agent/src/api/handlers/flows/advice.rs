@@ -62,14 +62,14 @@ impl Wording<'_> {
         };
 
         if share < MAIN_SHARE_MIN {
-            return format!("No cause takes most of the time, so removing the largest may gain little. {advice}");
+            return format!("Several causes share the time, and the largest need not be the limit. {advice}");
         }
         advice
     }
 
     fn on_path(&self) -> String {
         let Self { source, target, path, .. } = *self;
-        let mut text = format!("The path between {source} and {target} delivers the data no faster.");
+        let mut text = format!("The path between {source} and {target} is full.");
 
         let rate = rate_text(path.other_bps);
         match path.other_flows {
@@ -137,11 +137,15 @@ impl Wording<'_> {
 
     fn on_observation(&self, observation: Option<Observation>) -> String {
         match observation {
-            Some(Observation::InFlight(_)) => format!(
-                "If that is their window, a larger one or more requests at once would help. Otherwise one of them sets \
-                 the pace, and Arctic cannot see which.{}",
-                self.on_detour()
-            ),
+            Some(Observation::InFlight(_)) => {
+                let is_shared = self.path.other_flows > 0 || self.path.is_giving_way;
+                let condition = if is_shared { ", unless the other traffic on the path takes that room" } else { "" };
+                format!(
+                    "If the programs' window is the limit, a larger one or more requests at once would help{condition}. \
+                     Otherwise one of the programs sets the pace, and Arctic cannot see which.{}",
+                    self.on_detour()
+                )
+            }
             Some(Observation::Silence(Silence { last_sender: End::Client, .. })) => {
                 "Arctic cannot see whether the server is working on a response, or whether none is due.".to_owned()
             }
@@ -162,9 +166,9 @@ impl Wording<'_> {
 fn on_end(end: End, gateway: &str, evidence: Evidence) -> String {
     let seen = match (evidence, end) {
         (Evidence::FullSocket, _) => "reads data more slowly than it arrives",
-        (Evidence::OwnPace, _) => "sends at its own pace, and the path could carry more",
-        (Evidence::Turn, End::Client) => "takes this time between a response and its next request",
-        (Evidence::Turn, End::Server) => "takes this time between a request and its response",
+        (Evidence::OwnPace, _) => "sets its own pace, as it also does with an option that limits the rate",
+        (Evidence::Turn, End::Client) => "pauses before each request, as it also does between keepalives",
+        (Evidence::Turn, End::Server) => "takes time to respond",
     };
     format!(
         "The {end} {seen}. Arctic cannot speed that up. If you expect more, look at the {end}'s program, its disk and \
@@ -246,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_small_share_is_not_stated_as_the_cause() {
-        let is_qualified = |share| advice(Cause::Path, share, None, PathFacts::default()).starts_with("No cause");
+        let is_qualified = |share| advice(Cause::Path, share, None, PathFacts::default()).starts_with("Several causes");
         assert_eq!([0.32, 0.9].map(is_qualified), [true, false]);
     }
 }
