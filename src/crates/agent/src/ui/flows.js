@@ -8,7 +8,7 @@ import { call, now } from "./session.js";
 /** The most flows that are shown on a wide screen. */
 const SHOWN = 200;
 /** The most flows that are shown on a phone. */
-const SHOWN_NARROW = 30;
+const SHOWN_NARROW = 24;
 /** The most flows that a search covers. The API cannot search, so the browser fetches the flows and filters them. */
 const SEARCHED = 2_000;
 /** Matches the screens on which style.css stacks the cells of a table. */
