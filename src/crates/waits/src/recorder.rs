@@ -309,6 +309,8 @@ impl WaitRecorder {
             // The flow works off a burst, such as the data that a retransmission has released.
             Stall::Yield => Wait::Unknown,
             Stall::Carrier if self.check.is_peer_window_full => Wait::PeerWindow,
+            // A stalled flow is checked every second, so this one has not been allowed to run.
+            Stall::Carrier if self.progress.stall.is_some() && now - self.since > CHECK_GAP_MAX => Wait::Unknown,
             Stall::Carrier if self.is_path_full(now) || self.check.undelivered.is_some() => Wait::Path,
             Stall::Carrier if self.pace.is_kept(now) => Wait::Pausing,
             Stall::Carrier => Wait::Burst,

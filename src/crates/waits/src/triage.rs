@@ -150,8 +150,10 @@ fn path_share(sender: &Side, receiver: &Side) -> f64 {
     // In strict turns, the receiver waits for the whole of each message. So a burst counts too, and so do the gaps in a
     // message that the sender had handed over in one piece.
     let withheld = sender.share(&OWN_TURN) - receiver.share(&[Wait::Late]).min(sender.share(&[Wait::Responding]));
-    let gaps =
-        receiver.share(&[Wait::Arriving]) - withheld - sender.doubt - sender.share(&[Wait::Limit, Wait::Processor]);
+    let gaps = receiver.share(&[Wait::Arriving])
+        - withheld
+        - sender.doubt
+        - sender.share(&[Wait::Limit, Wait::Processor, Wait::Unknown]);
     gaps.max(queued + sender.share(&[Wait::Burst]))
 }
 

@@ -77,6 +77,14 @@ fn data_that_a_paused_agent_has_not_sent_is_no_outage() {
 }
 
 #[test]
+fn a_stall_in_which_the_agent_has_not_run_is_not_the_path() {
+    let mut flow = Flow::at(End::Server);
+    flow.poll(0, 300_000, 0, Some(Stall::Carrier));
+    flow.check(25_000, check());
+    assert_eq!(flow.total_ms([Wait::Path, Wait::Unknown]), [0, 25_000]);
+}
+
+#[test]
 fn a_full_window_of_the_peer_is_not_the_path() {
     let mut flow = Flow::at(End::Server);
     flow.poll(0, 10_000, 0, Some(Stall::Carrier));

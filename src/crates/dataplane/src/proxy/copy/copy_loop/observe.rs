@@ -1,6 +1,6 @@
 //! Tells the flow's [`arctic_waits::WaitRecorder`] what the copy loop has moved, and why it has stopped.
 
-use super::{CopyLoop, Edge, TRANSFER_BYTES};
+use super::{CopyLoop, Edge, State, TRANSFER_BYTES};
 use crate::stream::Carrier;
 use arctic_transport::Role;
 use arctic_waits::{Check, End, Progress, Stall};
@@ -56,10 +56,12 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     }
 
     fn read_check(&self) -> Check {
+        // The end of a stream counts as one byte, but no program waits for it.
+        let is_only_closing = self.outward.state != State::Open && self.outward.queued_at_check == 1;
         Check {
             round_trip: self.carrier.round_trip()().unwrap_or_default(),
             is_peer_window_full: self.outward.queued_at_check > 0 && self.carrier.is_peer_window_full(),
-            undelivered: self.undelivered(),
+            undelivered: self.undelivered().filter(|stall| *stall == Stall::Reader || !is_only_closing),
             session_work: self.carrier.session_work(),
         }
     }
