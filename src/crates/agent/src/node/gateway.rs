@@ -1,6 +1,10 @@
 //! Decides whether this gateway can carry its site's traffic, for `arctic health --gateway` (sites.md §1).
 
-use crate::{node::Node, reconcile::samples::Traffic, store::StoreError};
+use crate::{
+    node::Node,
+    reconcile::samples::{Traffic, is_container_bridge},
+    store::StoreError,
+};
 use arctic_cluster::membership::{self, Detour, site_record};
 use arctic_core::{
     model::{PeerId, PeerStatus},
@@ -66,8 +70,12 @@ impl Node {
         let own = self.identity().ok_or(Unfit::NoRoutes)?.peer_id;
         let sites = self.store().read(|v| membership::sites(v))?;
         if sites.get(&own).is_none_or(|site| site.advertise.is_empty()) {
-            let attached = self.env().kernel.read_host().await?.networks();
-            if sites.values().flat_map(|site| &site.advertise).any(|offer| attached.contains(offer)) {
+            // Every host has the same networks for its containers, and a restricted member cannot be the other gateway.
+            let mut host = self.env().kernel.read_host().await?;
+            host.links.retain(|_, link| !is_container_bridge(&link.name));
+            let attached = host.networks();
+            let administrators = sites.iter().filter(|(peer, _)| !peer.is_restricted());
+            if administrators.flat_map(|(_, site)| &site.advertise).any(|offer| attached.contains(offer)) {
                 return Err(Unfit::NoOffer);
             }
         }

@@ -58,7 +58,7 @@ pub struct Desired {
     pub paths: Paths,
     pub cut_off: CutOff,
     /// The targets that have the virtual router address of a site with kept addresses, so that all replies return through them.
-    pub masters: BTreeSet<PeerId>,
+    pub masters: BTreeSet<(ServiceId, PeerId)>,
     /// The policy that limits what this host delivers, if it has one.
     pub policy: Option<Arc<Policy>>,
     /// The peers whose release does not know policies.
@@ -171,7 +171,7 @@ impl Desired {
                 };
                 // The hold-down after an outage does not apply to a master, because no other gateway would get the replies.
                 let masters = Vec::from_iter(trusted.clone().filter(|target| {
-                    self.masters.contains(target) && self.paths.get(target) != Some(&PathState::Down)
+                    self.masters.contains(&(service.id, *target)) && self.paths.get(target) != Some(&PathState::Down)
                 }));
                 let master = masters.first().copied().filter(|_| masters.len() == 1);
                 master

@@ -9,6 +9,7 @@ use arctic_cluster::{
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
     routing::{Onward, Paths, SiteMap, is_default_route, is_single_address},
+    wire::record::SiteRecord,
 };
 use arctic_host::{env::CutOff, kernel::BoxFuture};
 use ipnet::IpNet;
@@ -134,9 +135,9 @@ impl Source for StoreSource {
             for service in own.clone().filter(|service| !service.body.fallback_peer_ids.is_empty()) {
                 let sites =
                     service.body.targets().map(|target| site_record(v, target)).collect::<Result<Vec<_>, _>>()?;
-                if sites.iter().any(|site| site.keep_addresses) {
+                if follows_master(&sites) {
                     let masters = service.body.targets().zip(sites).filter(|(_, site)| site.is_master());
-                    desired.masters.extend(masters.map(|(target, _)| target));
+                    desired.masters.extend(masters.map(|(target, _)| (service.id, target)));
                 }
             }
             for service in own.filter(|service| desired.tcp_as_packets.contains(&service.id)) {
@@ -221,9 +222,37 @@ impl Source for StoreSource {
     }
 }
 
+/// Returns whether a service whose targets have these records must deliver through their master. A master stands only for its
+/// own site, so it must not outrank a target elsewhere.
+fn follows_master(targets: &[SiteRecord]) -> bool {
+    let is_shared =
+        |offer: &IpNet| !is_default_route(*offer) && targets.iter().all(|record| record.site.advertise.contains(offer));
+    targets.iter().any(|record| record.keep_addresses && record.site.advertise.iter().any(is_shared))
+}
+
 /// Waits for the next change of a watch. It never returns if the sender has been dropped.
 pub(super) async fn change_of<T>(receiver: &mut watch::Receiver<T>) {
     if receiver.changed().await.is_err() {
         std::future::pending::<()>().await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn offering(networks: &[&str]) -> SiteRecord {
+        let mut record = SiteRecord { keep_addresses: true, ..SiteRecord::default() };
+        record.site.advertise = networks.iter().map(|network| network.parse().unwrap()).collect();
+        record
+    }
+
+    #[test]
+    fn a_master_outranks_only_the_gateways_of_its_own_site() {
+        let london = offering(&["10.71.1.0/24", "0.0.0.0/0"]);
+        let tokyo = offering(&["10.71.2.0/24", "0.0.0.0/0"]);
+
+        assert!(follows_master(&[london.clone(), london.clone()]));
+        assert!(!follows_master(&[tokyo, london]));
     }
 }
