@@ -186,6 +186,14 @@ fn a_join_whose_handshake_has_failed_gives_way_to_one_for_another_role() {
     way.shell("tokyo").host().sh(&redeem).unwrap();
 
     way.type_in("london", "arctic peers invite --restricted").unwrap();
+
+    // The first invitation is used up, so its join must outlast one that is not accepted.
+    let closed = "table inet closed { chain input { type filter hook input priority 0; tcp dport 8080 reject; }; }";
+    way.shell("london").host().sh(&format!("nft '{closed}'")).unwrap();
+    let refused = way.type_in("tokyo", "arctic up --name tokyo --join INVITATION").unwrap_err().to_string();
+    assert!(refused.contains("cannot reach") && refused.contains("stays"), "{refused}");
+    way.shell("london").host().sh("nft delete table inet closed").unwrap();
+
     let printed = way.type_in("tokyo", "arctic up --name tokyo --join INVITATION").unwrap();
     assert!(printed.contains("An earlier join") && printed.contains("tokyo is a member"), "{printed}");
     way.check_health().unwrap();

@@ -52,7 +52,7 @@ pub use cluster::{
     membership::{
         bootstrap::{BootstrapRequest, Bootstrapped},
         init::ClusterInit,
-        progress::JOIN_ABANDONED,
+        progress::{JOIN_ABANDONED, JOIN_KEPT},
     },
     sites::{OfferStatus, SeenOffer},
     view::{ClusterView, PeerHealth},

@@ -68,6 +68,7 @@ impl Membership {
                 tx.set_pending_confirm(None)
             })
             .await?;
+        self.end_join();
         tracing::warn!(cluster = %id, "this agent now forms a new cluster by itself; all state from other peers was deleted");
         self.gossip.start_member()
     }

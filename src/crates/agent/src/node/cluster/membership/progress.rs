@@ -11,6 +11,8 @@ const FILE_NAME: &str = "joining";
 
 /// The response to an invitation that has ended an unfinished join, which the CLI recognises.
 pub const JOIN_ABANDONED: &str = "the agent has given up its unfinished join, and is starting again";
+/// The end of the response to an invitation that would have ended such a join, but was not accepted.
+pub const JOIN_KEPT: &str = "the earlier, unfinished join stays as it is";
 
 pub(super) enum Join {
     Asking,
@@ -58,6 +60,20 @@ impl Membership {
     pub async fn make_way_for(self: &Arc<Self>, own: PeerId, invitation: &Invitation) -> Result<(), Refused> {
         if !self.was_made_for_another(own, invitation) || !self.is_alone()? {
             return Ok(());
+        }
+
+        // The earlier join has used up its invitation, so it ends only for one that is accepted. After the restart, the
+        // same candidate redeems that one again.
+        let candidate = {
+            let _guard = self.local.membership_lock().await;
+            let mut rng = self.env.rng("identity");
+            identity::candidate(&self.config.data_dir, invitation.is_restricted, self.env.clock.unix(), &mut rng)
+                .map_err(Refused::internal)?
+        };
+        let redeemed = self.redeem_as(&candidate, invitation).await;
+        redeemed.map_err(|refused| Refused { text: format!("{}; {JOIN_KEPT}", refused.text), ..refused })?;
+        if !self.is_alone()? {
+            return Err(Refused::new(Code::Conflict, "this host has finished its earlier join meanwhile"));
         }
 
         self.leave_cluster().await?;

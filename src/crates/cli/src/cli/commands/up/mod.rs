@@ -140,7 +140,7 @@ async fn continue_as_member(
 
     // A member of another cluster is refused before anything changes.
     let membership = membership_of(session.peers().await?, cluster_id, invitation)?;
-    if matches!(membership, Membership::Alone) && unfinished::abandon(&session, invitation).await {
+    if matches!(membership, Membership::Alone) && unfinished::abandon(&session, invitation).await? {
         unfinished::wait_for_restart(&CliSession::for_bootstrap(globals, agent.clone())?).await?;
         return Ok(None);
     }

@@ -1,7 +1,10 @@
 //! Lets `up --join` replace an unfinished join that was for another role or cluster.
 
 use crate::cli::{client::ApiRequest, errors::CliError, session::CliSession};
-use arctic_agent::{api::responses::CheckList, node::JOIN_ABANDONED};
+use arctic_agent::{
+    api::responses::CheckList,
+    node::{JOIN_ABANDONED, JOIN_KEPT},
+};
 use arctic_core::model::Invitation;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -9,13 +12,20 @@ use tokio::time::{sleep, timeout};
 const RESTART_WITHIN: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Presents the invitation to an agent whose join is unfinished, and returns whether the agent has given that join up. Other
-/// failures are left to the handshake, which may need no invitation.
-pub(super) async fn abandon(session: &CliSession, invitation: &Invitation) -> bool {
+/// Presents the invitation to an agent whose join is unfinished, and returns whether the agent has given that join up. If the
+/// invitation continues that join, a failure is left to the handshake, which may need no invitation.
+pub(super) async fn abandon(session: &CliSession, invitation: &Invitation) -> Result<bool, CliError> {
     let examined = session.send::<CheckList>(ApiRequest::get("/v1/doctor")).await;
     let is_unfinished =
         examined.is_ok_and(|list| list.checks.iter().any(|c| c.id == "agent.member" && c.status == "warn"));
-    is_unfinished && super::present(session, invitation).await.is_err_and(|e| e.text.contains(JOIN_ABANDONED))
+    if !is_unfinished {
+        return Ok(false);
+    }
+
+    match super::present(session, invitation).await {
+        Err(e) if e.text.contains(JOIN_KEPT) => Err(e),
+        presented => Ok(presented.is_err_and(|e| e.text.contains(JOIN_ABANDONED))),
+    }
 }
 
 /// Waits until that agent has started again. `session` must not expect its discarded identity.
