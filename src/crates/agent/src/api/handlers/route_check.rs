@@ -166,13 +166,13 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     // Only the applied route shows whether a single address is this host's public one.
     if has_firewall || question.routes.iter().any(|route| is_single_address(route.dest)) {
         wait_until_applied(&r, &question).await;
-    }
-    if has_firewall {
         let own = r.identity()?.peer_id;
         let service = r.node().store().read(|v| v.service(question.service))?;
         if !service.is_some_and(|service| service.body.source_peer_id == peer && service.body.has_end(own)) {
             return Err(Refused::new(Code::Conflict, "it has not received the route yet"));
         }
+    }
+    if has_firewall {
         answer.gaps = probes.check_as_target(peer, &question.routes).await.map_err(failed)?;
         answer.has_unread_rules = probes.has_unread_rules().await.map_err(failed)?;
     }
