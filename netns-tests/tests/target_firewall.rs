@@ -245,6 +245,31 @@ fn the_rules_stay_in_force_while_the_target_reloads() {
 }
 
 #[test]
+fn a_reload_of_the_firewall_admits_no_blocked_client() {
+    require!(PRODUCT);
+    let world = World::new("far-flush", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let (client, tokyo) = (&world.sites.client, &world.sites.tokyo);
+    let rules = format!(
+        "table inet fw {{ counter dropped {{ }}; chain forward {{ type filter hook forward priority 0
+            ct state established,related accept; ip saddr {CLIENT} counter name dropped drop; }}; }}"
+    );
+    let server = world.sites.server.run(|| UdpSocket::bind(at(SERVER, 7999))).unwrap();
+    let socket = client.run(|| UdpSocket::bind("0.0.0.0:0")).unwrap();
+
+    for load in [rules.clone(), format!("flush ruleset; {rules}")] {
+        nft(tokyo, &load);
+        eventually("the firewall drops the client's datagrams", DEADLINE, || {
+            socket.send_to(b"blocked", at(SERVER, 7999)).unwrap();
+            has_counted(tokyo, "dropped")
+        });
+    }
+
+    server.set_nonblocking(true).unwrap();
+    assert_eq!(server.recv(&mut [0; 99]).map_err(|e| e.kind()), Err(ErrorKind::WouldBlock));
+}
+
+#[test]
 fn a_policy_that_allows_the_internet_keeps_the_public_addresses_of_the_host_closed() {
     require!(PRODUCT);
     let world = World::new("far-own", Profile::CLEAN);

@@ -31,6 +31,9 @@ const STALLED_INTERVAL_FIRST: Duration = Duration::from_millis(50);
 const STALLED_INTERVAL_MAX: Duration = Duration::from_secs(2);
 /// How long a connection stalls before it is reset. Linux gives up on a routed one after about the same time.
 const STALL_MAX: Duration = Duration::from_secs(15 * 60);
+/// How often a connection waits in vain for the verdict on its segment, before it stops waiting for that. A single miss may only
+/// mean that a program such as an intrusion prevention system was slow.
+const MISSES_MAX: u8 = 4;
 const STEERING_REPORTED_FOR: Duration = Duration::from_secs(5 * 60);
 
 /// The firewall's permission for a connection.
@@ -43,9 +46,11 @@ pub(crate) struct Permission {
     pub followed: Option<Way>,
     /// The way of the last accepted probe.
     way: Option<Way>,
-    /// Whether the firewall accepts `segment`, once that is known. Its rules may depend on something that the probe's conntrack
-    /// entry lacks, such as a label or a zone.
-    is_recognised: Option<bool>,
+    /// Whether the firewall accepts `segment`. Its rules may depend on something that the probe's conntrack entry lacks, such as
+    /// a label or a zone.
+    is_recognised: bool,
+    /// How often in a row the SYN has passed where `segment` has not.
+    misses: u8,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -64,13 +69,14 @@ impl Permission {
             mss: None,
             followed: None,
             way: None,
-            is_recognised: None,
+            is_recognised: false,
+            misses: 0,
         }
     }
 
     fn new(syn: Probe, Acceptance { dest, mss, way, connection_mark }: Acceptance) -> Self {
         let segment = Probe { is_established: true, named: Some(syn.dest), dest, connection_mark, ..syn };
-        Self { segment, mss, followed: None, way, is_recognised: None }
+        Self { segment, mss, followed: None, way, is_recognised: false, misses: 0 }
     }
 
     fn syn(&self) -> Probe {
@@ -222,23 +228,25 @@ impl Firewall {
         timeout: Duration,
     ) -> io::Result<(Probe, Option<Verdict>)> {
         let (segment, syn) = (permission.segment, permission.syn());
-        let segment_timeout = if permission.is_recognised == Some(false) { Duration::ZERO } else { timeout };
+        let segment_timeout = if permission.misses < MISSES_MAX { timeout } else { Duration::ZERO };
         let verdict = match self.ask(segment, segment_timeout).await {
             Err(e) if e.kind() == io::ErrorKind::Unsupported => None,
             asked => asked?,
         };
         if matches!(verdict, Some(Verdict::Accepted(_))) {
-            permission.is_recognised = Some(true);
+            permission.is_recognised = true;
+            permission.misses = 0;
             return Ok((segment, verdict));
         }
 
         // A successor of version 0.5.0 sends the segment without its NAT and its mark.
-        if permission.is_recognised == Some(true) && !self.lifecycle.phase().is_retired() {
+        if permission.is_recognised && !self.lifecycle.phase().is_retired() {
             return Ok((segment, verdict));
         }
         let Ok(Some(Verdict::Accepted(accepted))) = self.ask(syn, timeout).await else { return Ok((segment, verdict)) };
         permission.segment = Permission::new(syn, accepted).segment;
-        permission.is_recognised = Some(false);
+        permission.is_recognised = false;
+        permission.misses = permission.misses.saturating_add(1);
         Ok((syn, Some(Verdict::Accepted(accepted))))
     }
 

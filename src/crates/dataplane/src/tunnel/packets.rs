@@ -188,8 +188,9 @@ impl Packets {
             self.counters_of(passed.service).tunnel_repaired.fetch_add(1, Relaxed);
         }
         if verdict.is_ok() && header.source != as_sent.source {
-            self.announce(out, peer, as_sent.source, header.source);
-            out.may_be_blocked |= self.is_judged(header.source) && !self.answered.covers_request(packet, &header);
+            let may_be_blocked = self.is_judged(header.source) && !self.answered.covers_request(packet, &header);
+            self.announce(out, peer, as_sent.source, header.source, may_be_blocked);
+            out.may_be_blocked |= may_be_blocked;
         }
         match verdict {
             Ok(passed) if self.must_wait(&passed, !passed.to_target) => self.wait(packet, header, passed),
@@ -204,9 +205,11 @@ impl Packets {
     }
 
     /// Tells Arctic's rules which client has an alias, so that they can show its real address to the host's firewall.
-    fn announce(&mut self, out: &mut Output<'_>, peer: PeerId, client: IpAddr, alias: IpAddr) {
+    /// A client that may be blocked is announced in every batch, because the rules may have been restored since the last one.
+    fn announce(&mut self, out: &mut Output<'_>, peer: PeerId, client: IpAddr, alias: IpAddr, may_be_blocked: bool) {
         let forwarding = self.gate.snapshot();
-        let is_fresh = |at: &Mono| out.now.saturating_since(*at) < ANNOUNCEMENT_INTERVAL;
+        let fresh_for = if may_be_blocked { Duration::ZERO } else { ANNOUNCEMENT_INTERVAL };
+        let is_fresh = |at: &Mono| out.now.saturating_since(*at) <= fresh_for;
         let has_rules = forwarding.asks_firewall && self.protocols.sessions.platform.has_tcp_proxy();
         if !has_rules || self.announced.get(&alias).is_some_and(is_fresh) || number_of(alias).is_none() {
             return;

@@ -57,7 +57,7 @@ impl<S: Source> Reconcile<S> {
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
     }
 
-    async fn end_escaped(&mut self) -> usize {
+    pub(super) async fn end_escaped(&mut self) -> usize {
         self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
             self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
             0

@@ -52,8 +52,11 @@ impl<S: Source> Reconcile<S> {
 
         // The new rules are applied to open flows even if another part of the pass has failed, such as a service interface.
         if has_rules {
-            if let Ok(Some(drift)) = drift {
-                self.close_gap(drift).await;
+            match drift {
+                Ok(Some(drift)) => self.close_gap(drift).await,
+                Ok(None) => {}
+                // The pass may have repaired damage that could not be read.
+                Err(_) => _ = self.end_escaped().await,
             }
             self.follow_plain_flows().await;
         }
