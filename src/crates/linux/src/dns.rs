@@ -14,6 +14,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::unix::fs::MetadataExt,
     path::Path,
+    sync::Once,
     time::Duration,
 };
 use tokio::{net::UdpSocket, task::JoinSet, time::timeout};
@@ -48,7 +49,11 @@ impl ResolverConfig {
         for file in
             files.iter().map(Path::new).filter(|file| !file.starts_with("/tmp") || file.ancestors().all(is_of_root))
         {
-            config.add_file(&String::from_utf8_lossy(&std::fs::read(file).unwrap_or_default()));
+            match std::fs::read(file) {
+                Ok(bytes) => config.add_file(&String::from_utf8_lossy(&bytes)),
+                Err(e) if e.kind() == io::ErrorKind::NotFound => {}
+                Err(e) => warn_of_unreadable(file, &e),
+            }
         }
         config
     }
@@ -82,6 +87,14 @@ impl ResolverConfig {
         names.insert(if host.contains('.') { 0 } else { names.len() }, host.to_owned());
         names
     }
+}
+
+/// Warns only once, because the files are read again and again.
+fn warn_of_unreadable(file: &Path, error: &io::Error) {
+    static WARNED: Once = Once::new();
+    WARNED.call_once(|| {
+        tracing::warn!("cannot read {}, so the agent does not know any name servers in it: {error}", file.display());
+    });
 }
 
 /// Returns the name servers that may answer only queries from the Internet provider's own line. Private addresses in the host's
