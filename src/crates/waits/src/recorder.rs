@@ -16,6 +16,10 @@ use std::{mem::take, time::Duration};
 const UNDELIVERED_AFTER: Duration = Duration::from_millis(500);
 /// The most bytes with which programs close a connection, as with the `close_notify` of TLS.
 const CLOSING_BYTES: u64 = 256;
+/// The `close_notify` of both ends together. A result that is sent over TLS needs more.
+const ALERT_BYTES: u64 = 64;
+/// The most bytes with which a server only confirms a request or finishes a handshake, as with the session tickets of TLS.
+const CONFIRMATION_BYTES: u64 = 1024;
 /// A flow that moves less between two checks needs too little processor time to be limited by it.
 const BULK_BYTES: u64 = 32 << 10;
 /// A flow and its session work one after the other. If that takes this share of the time, the rest goes to the runtime's
@@ -107,9 +111,11 @@ pub struct Record {
 #[derive(Clone, Copy)]
 struct LastPause {
     counted_as: Wait,
+    /// What the silence counts as if the flow ends after it.
+    if_last: Wait,
     silence: Silence,
-    /// The flow's bytes in both directions before the silence.
-    bytes: u64,
+    /// The flow's bytes in both directions, beyond which it has done more than close since the silence.
+    bytes_max: u64,
 }
 
 pub struct WaitRecorder {
@@ -120,6 +126,8 @@ pub struct WaitRecorder {
     progress: Progress,
     last_sender: Option<End>,
     moved_at: Mono,
+    /// The flow's bytes in both directions after the client's latest data.
+    bytes_at_request: u64,
     /// When the local end last sent.
     sent_at: Option<Mono>,
     /// Whether the latest data arrived too soon after that to be a response.
@@ -153,6 +161,7 @@ impl WaitRecorder {
             progress,
             last_sender,
             moved_at: Mono::default(),
+            bytes_at_request: 0,
             sent_at: None,
             has_crossed: false,
             queued_since: None,
@@ -194,6 +203,9 @@ impl WaitRecorder {
         }
         self.ledger.count(began, self.check.round_trip, sent, received);
         self.progress = progress;
+        if self.last_sender == Some(End::Client) {
+            self.bytes_at_request = self.bytes();
+        }
 
         self.work += ended - began;
         if self.shortage.is_some() && self.since == began {
@@ -234,12 +246,10 @@ impl WaitRecorder {
 
     /// Records the end of the flow, and returns the times that no check has returned.
     pub fn finish(&mut self, now: Mono) -> WaitTimes {
-        // A client that has sent last may have given up on a response.
-        let unused = |last_sender| if last_sender == Some(End::Client) { Wait::Silent } else { Wait::Idle };
-        self.close(self.stall().map_or(unused(self.last_sender), |stall| self.wait_in(stall, now)), now);
+        self.close(self.stall().map_or(self.wait_at_end(), |stall| self.wait_in(stall, now)), now);
 
-        if let Some(LastPause { counted_as, silence, .. }) = self.last_pause() {
-            self.ledger.total.times.shift(silence.length, counted_as, unused(Some(silence.last_sender)));
+        if let Some(LastPause { counted_as, if_last, silence, .. }) = self.last_pause() {
+            self.ledger.total.times.shift(silence.length, counted_as, if_last);
             if silence.length > now - self.moved_at {
                 self.last_sender = Some(silence.last_sender);
                 self.moved_at = Mono::from_duration(self.moved_at.since_start().saturating_sub(silence.length));
@@ -281,8 +291,20 @@ impl WaitRecorder {
         self.progress.stall.or(self.check.undelivered)
     }
 
+    /// Returns what the present silence is if the flow ends with it. The client may have given up on a response, unless the
+    /// server has sent one.
+    fn wait_at_end(&self) -> Wait {
+        let may_be_confirmation =
+            self.bytes() < BULK_BYTES && self.bytes() - self.bytes_at_request <= CONFIRMATION_BYTES;
+        match self.last_sender {
+            Some(End::Client) => Wait::Silent,
+            Some(End::Server) if may_be_confirmation => Wait::Silent,
+            _ => Wait::Idle,
+        }
+    }
+
     fn last_pause(&self) -> Option<LastPause> {
-        self.last_pause.filter(|pause| self.bytes() - pause.bytes <= CLOSING_BYTES)
+        self.last_pause.filter(|pause| self.bytes() <= pause.bytes_max)
     }
 
     fn note_data(&mut self, sender: End, now: Mono) {
@@ -324,10 +346,12 @@ impl WaitRecorder {
         let length = now - self.since;
         let is_response = self.last_sender == Some(End::Client) && sender == End::Server;
         // A server that has only confirmed a request, or finished a handshake, may still owe the result.
-        let may_be_result = is_response || (sender == End::Server && self.bytes() < BULK_BYTES);
-        if !may_be_result && self.last_pause().is_none_or(|pause| pause.silence.length < length) {
+        let may_be_result = sender == End::Server && self.bytes() < BULK_BYTES;
+        let bytes_max = self.bytes() + if may_be_result { ALERT_BYTES } else { CLOSING_BYTES };
+        if !is_response && self.last_pause().is_none_or(|pause| pause.silence.length < length) {
             let silence = self.last_sender.map(|last_sender| Silence { last_sender, length });
-            self.last_pause = silence.map(|silence| LastPause { counted_as: wait, silence, bytes: self.bytes() });
+            let if_last = self.wait_at_end();
+            self.last_pause = silence.map(|silence| LastPause { counted_as: wait, if_last, silence, bytes_max });
         }
 
         if is_response && wait == Wait::Responding {

@@ -4,7 +4,7 @@
 //! path does not prove that the path is slow, because every later bottleneck causes one too. So each cause claims its
 //! share of the time in turn, the most direct evidence first, and what nothing claims stays unsure.
 
-use crate::{End, Period, Record, Silence, Wait, WaitTimes};
+use crate::{End, Period, Record, Silence, Wait, WaitTimes, ledger::PERIOD};
 use arctic_core::model::words;
 use std::time::Duration;
 
@@ -68,6 +68,8 @@ pub struct Verdict {
     pub evidence: Evidence,
     /// Only a verdict that is unsure has one.
     pub observation: Option<Observation>,
+    /// How long an open flow has moved no data, if that is so for a whole period.
+    pub stuck_for: Option<Duration>,
     /// The end that has sent more.
     pub main_sender: End,
     /// The mean time between a request and the beginning of its response, at the target peer.
@@ -269,6 +271,7 @@ pub fn triage(record: &Record, peer: Option<PeerTimes>, has_ended: bool) -> Opti
         shares,
         evidence: side_of(if main_cause == Cause::Client { End::Client } else { End::Server }).evidence(),
         observation: observe(record, period, side_of(main_sender)).filter(|_| main_cause == Cause::Unsure),
+        stuck_for: record.silence.map(|silence| silence.length).filter(|length| !has_ended && *length >= PERIOD),
         main_sender,
         server_response: (server.responses > 0).then(|| server.of(Wait::Responding).div_f64(server.responses as f64)),
     })

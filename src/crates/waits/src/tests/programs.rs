@@ -135,6 +135,19 @@ fn the_wait_for_a_closing_message_is_not_the_clients_turn() {
 }
 
 #[test]
+fn a_server_that_closes_an_unused_connection_is_not_blamed() {
+    let server: Program = Box::new(|now, received| 10 * received + if now < 30_000 { 0 } else { 24 });
+    assert_among(&LINE.verdict_at(30_200, true, [Box::new(|_, _| 500), server]), &[Cause::RoundTrips], LINE);
+}
+
+#[test]
+fn a_request_that_got_only_session_tickets_does_not_blame_the_round_trips() {
+    let client: Program = Box::new(|now, _| if now < 30_000 { 500 } else { 524 });
+    let verdict = LINE.verdict_at(30_200, true, [client, replying(0, 500, 550, 1)]);
+    assert_among(&verdict, &[Cause::Unsure], LINE);
+}
+
+#[test]
 fn a_short_result_after_a_confirmation_is_no_closing_message() {
     let server: Program = Box::new(|now, received| received + if now < 30_000 { 0 } else { 100 });
     assert_among(&LINE.verdict_at(30_200, true, [Box::new(|_, _| 500), server]), &[Cause::Server], LINE);

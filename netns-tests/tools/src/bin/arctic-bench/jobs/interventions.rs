@@ -126,7 +126,7 @@ pub fn run(chosen: &[Protocol], plan: &Plan) -> Result<usize> {
 fn measure(setting: &Setting) -> Result<Vec<Rating>> {
     let Setting { protocol, rtt_ms, transport } = *setting;
     let rtt = Duration::from_millis(rtt_ms);
-    let workloads = workloads::of(protocol);
+    let workloads = workloads::of(protocol, rtt_ms);
     let profile = Profile { rtt, rate_mbps: Some(workloads[0].line_mbps), ..Profile::CLEAN };
     let world = World::on(TwoSites::build(Lab::new("verdicts")?, profile, 1)?);
     // A larger send buffer would take long to drain after an upload.

@@ -5,6 +5,9 @@ use super::Protocol;
 /// The rates are modest, so that many laboratories can run at once.
 const LINE_MBPS: u64 = 8;
 const NARROW_LINE_MBPS: u64 = 2;
+/// A line with this rate and RTT holds almost twice the window of SSH.
+const WIDE_LINE_MBPS: u64 = 50;
+const WIDE_LINE_RTT_MS: u64 = 600;
 
 #[derive(Debug, Clone, Copy)]
 pub struct Workload {
@@ -35,7 +38,16 @@ fn upload(name: &'static str, command: &'static str) -> Workload {
     Workload { is_download: false, ..download(name, command) }
 }
 
-pub fn of(protocol: Protocol) -> Vec<Workload> {
+pub fn of(protocol: Protocol, rtt_ms: u64) -> Vec<Workload> {
+    let mut workloads = at_any_rtt(protocol);
+    if protocol == Protocol::Ssh && rtt_ms >= WIDE_LINE_RTT_MS {
+        let copy = download("ssh on a wide line", "$SSH $SERVER cat /dev/zero");
+        workloads.push(Workload { line_mbps: WIDE_LINE_MBPS, ..copy });
+    }
+    workloads
+}
+
+fn at_any_rtt(protocol: Protocol) -> Vec<Workload> {
     match protocol {
         Protocol::Ssh => vec![
             download("scp", "scp -F ssh_config $SERVER:$FILES/endless copy").on_narrow_line(),

@@ -52,7 +52,7 @@ impl Wording<'_> {
         let advice = match cause {
             Cause::Client => on_end(End::Client, self.source, verdict.evidence),
             Cause::Server => on_end(End::Server, self.target, verdict.evidence),
-            Cause::Path => self.on_path(),
+            Cause::Path => verdict.stuck_for.map_or_else(|| self.on_path(), |time| self.on_outage(time)),
             Cause::Limit => self.on_limit(),
             Cause::SourceProcessor => self.on_processor(self.source),
             Cause::TargetProcessor => self.on_processor(self.target),
@@ -98,6 +98,15 @@ impl Wording<'_> {
             text += &format!(" If the path loses packets, kcp may be faster: `{update} --transport kcp`.");
         }
         text
+    }
+
+    fn on_outage(&self, time: Duration) -> String {
+        let Self { source, target, .. } = *self;
+        format!(
+            "Data has been waiting for the path between {source} and {target}, and this flow has not moved for {}. The \
+             path may be down, which `arctic doctor` checks.",
+            time_text(time)
+        )
     }
 
     fn on_limit(&self) -> String {
@@ -214,16 +223,30 @@ pub(super) fn caveat(missing: Missing, peer: &str) -> String {
 mod tests {
     use super::*;
 
-    fn advice(cause: Cause, share: f64, relay: Option<&str>, path: PathFacts) -> String {
-        let verdict = Verdict {
+    fn verdict(cause: Cause, share: f64) -> Verdict {
+        Verdict {
             shares: vec![(cause, share)],
             evidence: Evidence::Turn,
             observation: None,
+            stuck_for: None,
             main_sender: End::Server,
             server_response: None,
-        };
+        }
+    }
+
+    fn wording(relay: Option<&str>, path: PathFacts) -> Wording<'_> {
         Wording { source: "london", target: "tokyo", service: None, carrier: FlowCarrier::Kcp, relay, path }
-            .advice(&verdict)
+    }
+
+    fn advice(cause: Cause, share: f64, relay: Option<&str>, path: PathFacts) -> String {
+        wording(relay, path).advice(&verdict(cause, share))
+    }
+
+    #[test]
+    fn an_outage_is_not_told_to_buy_a_line() {
+        let stuck = Verdict { stuck_for: Some(Duration::from_secs(20)), ..verdict(Cause::Path, 1.0) };
+        let text = wording(None, PathFacts::default()).advice(&stuck);
+        assert!(text.contains("not moved for 20s") && !text.contains("faster line"), "{text}");
     }
 
     #[test]
