@@ -2,7 +2,7 @@
 //! logs. Those extra lines are generated only while it is subscribed, and are written nowhere else.
 
 use super::log::JsonLines;
-use arctic_core::model::lock;
+use arctic_core::model::{OrderBy, lock};
 use std::{
     collections::VecDeque,
     io::{self, Write},
@@ -103,7 +103,7 @@ impl Recent {
             ring.lines.range(first..)
         });
         let mut lines: Vec<_> = rings.filter(|line| line.level <= level).cloned().collect();
-        lines.sort_by_key(|line| line.number);
+        lines.order_by_key(|line| line.number);
         lines
     }
 

@@ -2,7 +2,7 @@
 //! and its addresses are kept while no DNS server responds.
 
 use super::dns;
-use arctic_core::model::{InterfaceId, lock};
+use arctic_core::model::{CollectMap, InterfaceId, lock};
 use arctic_host::{
     env::{EgressWatch, no_uplinks},
     race,
@@ -207,7 +207,7 @@ async fn add_other_answers(
             Some((uplink, timeout(COMPARISON_TIMEOUT, dns::resolve(&host, mark, Some(uplink))).await.ok()??))
         });
     }
-    let answers: BTreeMap<_, _> = queries.join_all().await.into_iter().flatten().collect();
+    let answers = queries.join_all().await.into_iter().flatten().collect_map();
     let others: BTreeSet<_> = answers.values().flatten().filter(|ip| !addresses.contains(ip)).collect();
     addresses.extend(others);
     Some((Instant::now(), answers.into_keys().collect()))

@@ -1,5 +1,6 @@
 //! Reads how long this process's threads have waited for a processor, from the kernel's `schedstat`.
 
+use arctic_core::model::{CollectMap, OrderBy};
 use std::{collections::BTreeMap, ffi::OsString, fs, path::Path, time::Duration};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -21,7 +22,7 @@ impl RunDelays {
 
     fn read_from(threads: &Path) -> Self {
         let threads = fs::read_dir(threads).into_iter().flatten().flatten();
-        Self(threads.filter_map(|thread| Some((thread.file_name(), read_thread(&thread.path())?))).collect())
+        Self(threads.filter_map(|thread| Some((thread.file_name(), read_thread(&thread.path())?))).collect_map())
     }
 
     /// Returns what the two threads that have waited longest have added together. A flow and its session need no more than
@@ -31,7 +32,7 @@ impl RunDelays {
             let before = earlier.0.get(thread).copied().unwrap_or_default();
             RunDelay { waited: now.waited.saturating_sub(before.waited), runs: now.runs.saturating_sub(before.runs) }
         }));
-        added.sort_by_key(|delay| delay.waited);
+        added.order_by_key(|delay| delay.waited);
 
         let longest = &added[added.len().saturating_sub(2)..];
         RunDelay {

@@ -8,8 +8,8 @@ use crate::store::{Pause, PeerRow};
 use arctic_cluster::license::{Features, IP_TUNNEL, KCP};
 use arctic_core::{
     model::{
-        DEFAULT_API_PORT, Destination, OptionsByService, PeerId, Policy, Route, RouteId, RouteKind, Service, ServiceId,
-        Transport, UnixTime,
+        CollectMap, DEFAULT_API_PORT, Destination, OptionsByService, PeerId, Policy, Route, RouteId, RouteKind,
+        Service, ServiceId, Transport, UnixTime,
     },
     routing::{
         ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath,
@@ -199,12 +199,12 @@ pub struct Marks {
 impl Marks {
     /// Restores a saved assignment of fwmarks to services.
     pub(super) fn given(by_mark: BTreeMap<u32, ServiceId>) -> Self {
-        Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect(), avoided: BTreeSet::new() }
+        Self { by_service: by_mark.into_iter().map(|(mark, id)| (id, mark)).collect_map(), avoided: BTreeSet::new() }
     }
 
     /// Returns the assignment of fwmarks to services, keyed by mark, so that the saved form cannot give one mark to two services.
     pub(super) fn by_mark(&self) -> BTreeMap<u32, ServiceId> {
-        self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect()
+        self.by_service.iter().map(|(id, mark)| (*mark, *id)).collect_map()
     }
 
     /// Sets the fwmarks that other programs' rules match, so that `assign` does not give them to services.
@@ -324,7 +324,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
         let without = carried.iter().filter(|s| outgoing.contains(&s.id));
         skipped.extend(without.map(|s| ((s.id, Reconciler::Iptun), tcp_only())));
     }
-    let entries: BTreeMap<_, _> = carried.iter().map(|s| (s.id, forwarded(desired, s, marks))).collect();
+    let entries = carried.iter().map(|s| (s.id, forwarded(desired, s, marks))).collect_map();
     // The engines keep a paused service that does not fail closed, so that its open connections can finish. Only its routes go.
     carried.retain(|service| {
         let Some(paused) = pause_of(desired, service) else { return true };
@@ -368,7 +368,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
             ..Ruleset::default()
         },
         forwarding,
-        versions: involved.iter().map(|s| (s.id, s.version)).collect(),
+        versions: involved.iter().map(|s| (s.id, s.version)).collect_map(),
         outgoing,
         skipped,
     }

@@ -8,13 +8,13 @@ use super::{
     status::{PAUSED, Reconciler, Status},
 };
 use arctic_core::{
-    model::{Destination, Service, ServiceId, interface_name, special_networks},
+    model::{CollectMap, Destination, OrderBy, Service, ServiceId, interface_name, special_networks},
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, is_default_route, network_of, sort_routes},
     wire::ip::{TCP, UDP},
 };
 use arctic_host::kernel::{Family, HostFacts, HostView, OuterPackets, Ruleset};
 use ipnet::IpNet;
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 /// The first packet of the connection that `routes explain` is asked about.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -173,12 +173,12 @@ fn counts(route: &CompiledRoute, service: &Service, flow: &FirstPacket) -> bool 
 /// because the rules were sorted without the inactive routes, and one route can decide whether another yields to an offer.
 fn in_installed_order(mut routes: Vec<CompiledRoute>, ruleset: &Ruleset) -> Vec<CompiledRoute> {
     let keys = ruleset.captures.iter().map(|capture| (capture.service, capture.route, capture.interface.is_some()));
-    let positions: BTreeMap<_, usize> = keys.zip(0..).collect();
+    let positions = keys.zip(0..).collect_map();
     let position =
         |route: &CompiledRoute| positions.get(&(route.service, route.route, route.interface.is_some())).copied();
 
     let mut installed = Vec::from_iter(routes.iter().filter(|route| position(route).is_some()).cloned());
-    installed.sort_by_key(position);
+    installed.order_by_key(position);
     for (place, route) in routes.iter_mut().filter(|route| position(route).is_some()).zip(installed) {
         *place = route;
     }
@@ -197,7 +197,7 @@ fn judge(
     let carried = plane(ruleset, flow);
     let excluded = exclusion(ruleset, host, flow);
     let own = network_of(&ruleset.own_networks, flow.dest);
-    let marks: BTreeMap<_, u32> = ruleset.captures.iter().map(|c| ((c.service, c.route), c.mark)).collect();
+    let marks = ruleset.captures.iter().map(|c| ((c.service, c.route), c.mark)).collect_map();
     let mut first: Option<CompiledRoute> = None;
     let reason = |route: &CompiledRoute, first: &mut Option<CompiledRoute>| {
         if let Some(mismatch) = route.mismatch(flow.source, flow.dest, flow.interface.as_deref()) {

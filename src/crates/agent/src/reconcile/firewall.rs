@@ -2,15 +2,12 @@
 
 use super::neighbours;
 use crate::store::allowed_to_block;
-use arctic_core::routing::overlap;
+use arctic_core::{model::CollectMap, routing::overlap};
 use arctic_host::kernel::{
     Capture, Fingerprint, Kernel, KernelError, Owned, PolicyChange, PolicyRouting, RoutingLock, Ruleset,
 };
 use ipnet::IpNet;
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt,
-};
+use std::{collections::BTreeSet, fmt};
 
 /// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
 /// only the rules that are in both.
@@ -36,7 +33,7 @@ pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
 /// Returns the old firewall ruleset with only those capture rules that the new ruleset also has. A route that blocks its
 /// traffic in either ruleset does so here too, so that a less preferred route never gets that traffic.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
-    let wanted: BTreeMap<_, _> = new.captures.iter().map(|c| (key(c), c)).collect();
+    let wanted = new.captures.iter().map(|c| (key(c), c)).collect_map();
     let kept = |old: &Capture| match *wanted.get(&key(old))? {
         new if new.blocks() => Some(new.clone()),
         new => (old.blocks() || old.mark == new.mark).then(|| old.clone()),

@@ -8,7 +8,7 @@ use super::{
     status::InterfaceFacts,
 };
 use arctic_core::{
-    model::{Finding, Route, Service, ServiceId, interface_name},
+    model::{CollectMap, Finding, Route, Service, ServiceId, interface_name},
     routing::{covers_among_others, network_of},
 };
 use arctic_host::kernel::{
@@ -81,7 +81,7 @@ pub fn interface_specs(desired: &Desired) -> (Vec<InterfaceSpec>, BTreeMap<Servi
     // Interfaces are kept while the license is suspended or missing.
     if desired.data_plane_runs && !desired.features.allows(MACVLAN) {
         let unlicensed = || lacks_feature("the license does not include the feature macvlan".to_owned());
-        return (vec![], here.map(|service| (service.id, unlicensed())).collect());
+        return (vec![], here.map(|service| (service.id, unlicensed())).collect_map());
     }
     let spec = |service: &Service| {
         let addresses = [service.body.desired_ipv4_cidr, service.body.desired_ipv6_cidr];
@@ -269,7 +269,7 @@ impl Network {
         worked.own_networks = own_networks(desired, &host, default_route.and_then(|route| route.gateway));
         worked.skipped.extend(std::mem::take(&mut plan.skipped));
         let requests = requests(&plan, &host, default_route);
-        let probe_results = requests.iter().map(|(id, request)| (*id, probes.result(*id, request))).collect();
+        let probe_results = requests.iter().map(|(id, request)| (*id, probes.result(*id, request))).collect_map();
         hold_back(&mut plan, &host, &probe_results);
         let leasing = |spec: &&InterfaceSpec| spec.leases && spec.up && plan.wanted.contains_key(&spec.service);
         let leasing: BTreeSet<ServiceId> = specs.iter().filter(leasing).map(|spec| spec.service).collect();
@@ -279,7 +279,7 @@ impl Network {
         }
         self.applied.retain(|service, _| plan.wanted.contains_key(service));
         leases.begin(&leasing);
-        probes.ask(requests.into_iter().filter(|(id, _)| !worked.skipped.contains_key(id)).collect());
+        probes.ask(requests.into_iter().filter(|(id, _)| !worked.skipped.contains_key(id)).collect_map());
         let settings = needed_settings(desired, &plan.wanted, &host);
         for (service, interface) in plan.wanted {
             if !worked.skipped.contains_key(&service) {
@@ -294,7 +294,7 @@ impl Network {
             Err(e) => worked.failure = worked.failure.take().or(Some(e.to_string())),
         }
         let host = if plan.steps.is_empty() { host } else { kernel.read_host().await? };
-        worked.facts = self.applied.keys().filter_map(|id| Some((*id, facts(*id, &host)?))).collect();
+        worked.facts = self.applied.keys().filter_map(|id| Some((*id, facts(*id, &host)?))).collect_map();
         for (service, probe_result) in probe_results {
             for (address, _) in probe_result.held.iter().filter(|_| leasing.contains(&service)) {
                 leases.decline(service, *address);
@@ -389,7 +389,7 @@ fn requests(
         Some(ProbeRequest { interface: wanted.name(), parent, addresses, gateway })
     };
     let up = plan.wanted.iter().filter(|(_, wanted)| wanted.up);
-    up.filter_map(|(service, wanted)| Some((*service, request(wanted)?))).collect()
+    up.filter_map(|(service, wanted)| Some((*service, request(wanted)?))).collect_map()
 }
 
 /// Removes from the plan every address of a service interface that a conflict probe has not yet found to be free. An

@@ -6,7 +6,7 @@
 
 use crate::store::allowed_to_block;
 use arctic_core::{
-    model::Destination,
+    model::{CollectMap, Destination},
     routing::{CompiledRoute, Forwarding, overlap},
     wire::ip::TCP,
 };
@@ -200,7 +200,7 @@ async fn reclaim(kernel: &dyn Kernel, coverage: &Coverage, flows: &[TrackedFlow]
         return Ok(());
     }
     let marks: BTreeMap<FlowId, u32> =
-        allowed_to_block(|| flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect());
+        allowed_to_block(|| flows.iter().map(|flow| (id(flow), coverage.mark_for(flow))).collect_map());
     kernel.reclaim_flows(coverage.ruleset.mask, Box::new(move |flow| marks.get(&id(flow)).copied())).await
 }
 

@@ -1,6 +1,6 @@
 //! The status of the reconcilers, for `/readyz`, service conditions and metrics.
 
-use arctic_core::model::{PeerId, ServiceId, UnixTime, json_words};
+use arctic_core::model::{OrderBy, PeerId, ServiceId, UnixTime, json_words};
 use arctic_host::kernel::{IpForwarding, Mac, Ruleset};
 use ipnet::IpNet;
 use serde::Serialize;
@@ -126,7 +126,7 @@ impl Status {
         let conditions = self.conditions.entry(service).or_default();
         let Some(old) = conditions.iter_mut().find(|c| c.reconciler == new.reconciler) else {
             conditions.push(new);
-            conditions.sort_by_key(|c| c.reconciler);
+            conditions.order_by_key(|c| c.reconciler);
             return;
         };
         if (Condition { at: old.at, ..new.clone() }) != *old {

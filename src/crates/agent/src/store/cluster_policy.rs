@@ -9,15 +9,12 @@ use arctic_cluster::{
     },
 };
 use arctic_core::{
-    model::{PeerId, Policy, UnixTime},
+    model::{CollectMap, OrderBy, PeerId, Policy, UnixTime},
     wire::record::{RecordError, RecordKey, kind},
 };
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeSet};
 
 const COPY: &str = "policy_state";
 /// The `meta` key of the mirror, which is the same policy in the format that release 0.3.0 reads and writes.
@@ -114,7 +111,7 @@ impl View<'_> {
         if copy.state.is_unset() && records.is_empty() && mirrors.is_empty() && stored_mirror.is_none() {
             return Ok(Current::of(copy));
         }
-        let members = BTreeMap::from_iter(self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row)));
+        let members = self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row)).collect_map();
         records.retain(|(key, _)| members.contains_key(&key.owner));
         mirrors.retain(|owner, _| members.contains_key(owner));
         let records = Vec::from_iter(records.into_iter().map(|(key, _)| key));
@@ -133,7 +130,7 @@ impl View<'_> {
         copy.state = if adopts { published.clone() } else { copy.state.merged(&published) };
 
         let mut old = Vec::from_iter(stored_mirror.iter().chain(mirrors.values()));
-        old.sort_by_key(|old| Reverse(old.stamp()));
+        old.order_by_key(|old| Reverse(old.stamp()));
         old.iter().for_each(|old| copy.state.absorb(old, members.get(&old.set_by).map(|row| row.created_at)));
         let mut ahead = old.first().filter(|old| copy.state.is_behind(old)).map(|old| (*old).clone());
         if members.values().all(|row| row.body.as_ref().is_some_and(merges_policies)) {
@@ -166,7 +163,7 @@ impl View<'_> {
         for equal in records.chunk_by(|a, b| a.id == b.id) {
             states.extend(self.record(&equal[0])?.and_then(|record| record.body_as().ok()));
         }
-        states.sort_by_key(|state| Reverse(state.stamp()));
+        states.order_by_key(|state| Reverse(state.stamp()));
         Ok(states.into_iter().reduce(|all, state| all.merged(&state)).unwrap_or_default())
     }
 

@@ -5,7 +5,7 @@ use arctic_cluster::membership::{
     Author, LedgerView, read_options, read_service, stored_options, with_options, write_service,
 };
 use arctic_core::{
-    model::{OptionsByService, PeerId, Service, ServiceBody, ServiceId, ServiceRecord, lock},
+    model::{CollectMap, OptionsByService, PeerId, Service, ServiceBody, ServiceId, ServiceRecord, lock},
     wire::record::{RecordHead, RecordKey, kind},
 };
 use std::{collections::BTreeSet, sync::Arc};
@@ -49,7 +49,7 @@ impl View<'_> {
     /// Returns the options of the services that have any.
     pub(crate) fn service_options(&self) -> Result<OptionsByService, StoreError> {
         let records = self.service_records()?;
-        Ok(records.iter().filter(|s| !s.options.is_empty()).map(|s| (s.id, s.options.clone())).collect())
+        Ok(records.iter().filter(|s| !s.options.is_empty()).map(|s| (s.id, s.options.clone())).collect_map())
     }
 
     /// Brings the cache up to date, and returns the services in it.

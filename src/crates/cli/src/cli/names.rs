@@ -7,7 +7,7 @@ use super::{
     output::{amounts::counted, or_empty, visible},
 };
 use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
-use arctic_core::model::{NameError, same_name};
+use arctic_core::model::{NameError, OrderBy, same_name};
 use std::{fmt::Display, str::FromStr};
 
 /// An object that a command-line argument can refer to by id or name.
@@ -95,7 +95,7 @@ pub fn check_name(name: &str, check: fn(&str) -> Result<(), NameError>) -> Resul
 
 /// Sorts objects by name and then by id, which is the stable order of all lists (cli.md §2).
 pub fn sort_by_name(objects: &mut [impl Named]) {
-    objects.sort_by(|a, b| {
+    objects.order_by(|a, b| {
         let ((a_id, a_name), (b_id, b_name)) = (a.id_and_name(), b.id_and_name());
         (a_name, a_id).cmp(&(b_name, b_id))
     });

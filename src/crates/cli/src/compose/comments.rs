@@ -1,6 +1,7 @@
 //! Attaches each YAML comment to the entry below it, the entry on its line, or the end of a collection.
 
 use super::yaml::{Collection, Entry, Node};
+use arctic_core::model::OrderBy;
 
 /// A YAML comment and its position in the file.
 pub struct Comment {
@@ -16,7 +17,7 @@ pub struct Comment {
 /// Attaches a file's comments to the nodes of its YAML tree. Returns the header comments, which are at the top of the
 /// file and followed by a blank line.
 pub fn attach(text: &str, root: &mut Node, mut comments: Vec<Comment>) -> Vec<String> {
-    comments.sort_by_key(|c| c.start);
+    comments.order_by_key(|c| c.start);
     let lines: Vec<&str> = text.lines().collect();
     let first_line = root
         .collection()

@@ -11,7 +11,9 @@ use super::{
     steps::new_route_body,
     yaml::parse,
 };
-use arctic_core::model::{ApiAccess, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key};
+use arctic_core::model::{
+    ApiAccess, CollectMap, Endpoint, NAME_MAX_CHARS, PeerId, Transport, check_peer_name, name_key,
+};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, fmt::Write};
 
@@ -34,7 +36,7 @@ pub fn peer_ids(text: &str) -> BTreeMap<String, PeerId> {
         let name = rest.strip_prefix("is ").map(str::to_owned).or_else(|| serde_json::from_str(rest).ok())?;
         Some((name, id.parse().ok()?))
     };
-    text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect()
+    text.lines().take_while(|line| line.starts_with('#')).filter_map(read).collect_map()
 }
 
 /// Exports the cluster's current state as a compose file. With `whole`, as for backups, it also includes what an

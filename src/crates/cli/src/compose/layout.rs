@@ -8,6 +8,7 @@ use super::{
     fields::{Kind, Table},
     yaml::{Collection, Content, Document, Entry, Node, Scalar},
 };
+use arctic_core::model::OrderBy;
 use std::{fmt::Write, mem::take};
 
 const WIDTH_MAX_CHARS: usize = 100;
@@ -48,7 +49,7 @@ fn arrange(node: &mut Node, role: NodeShape, indent: usize, keep_order: bool) {
     let Some(collection) = node.collection_mut() else { return };
     if let (NodeShape::Map(table), false) = (role, keep_order) {
         let place = |e: &Entry| table.fields().iter().position(|f| f.name == e.key_text()).unwrap_or(usize::MAX);
-        collection.entries.sort_by_key(place);
+        collection.entries.order_by_key(place);
     }
     for entry in &mut collection.entries {
         let inner = if is_list { role.of_item() } else { role.of_value(entry.key_text()) };

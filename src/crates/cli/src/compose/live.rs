@@ -7,7 +7,7 @@ use super::{
     rule_key,
 };
 use arctic_core::model::{
-    ApiAccess, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, TrafficClass, Transport, hex,
+    ApiAccess, CollectMap, Endpoint, PeerId, Ports, RouteId, ServiceId, ServiceSettings, TrafficClass, Transport, hex,
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -128,14 +128,14 @@ impl Live {
         let sites = self.peers.iter().filter(|p| !p.options.is_empty());
         let sites = sites.map(|p| (format!("site of {}", p.id), digest(&p.options)));
         let policy = self.policy.iter().map(|rules| ("policy of the cluster".to_owned(), digest(rules)));
-        peers.chain(services).chain([cluster]).chain(sites).chain(policy).collect()
+        peers.chain(services).chain([cluster]).chain(sites).chain(policy).collect_map()
     }
 
     /// Rewrites each of `rules` that the cluster already has, either with the ids or with the names of its peers.
     pub(super) fn respelled(&self, rules: &Option<Vec<String>>, with_ids: bool) -> Option<Vec<String>> {
         let pairs = self.policy.iter().flatten().zip(&self.rules_with_ids);
         let pairs = pairs.map(|(names, ids)| if with_ids { (rule_key(names), ids) } else { (rule_key(ids), names) });
-        let known = BTreeMap::from_iter(pairs);
+        let known = pairs.collect_map();
         Some(rules.as_ref()?.iter().map(|rule| known.get(&rule_key(rule)).copied().unwrap_or(rule).clone()).collect())
     }
 }

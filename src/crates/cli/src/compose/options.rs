@@ -8,7 +8,7 @@ use super::{
     read::Reader,
     types::Row,
 };
-use arctic_core::model::{RouteKind, ServiceOptions, TrafficClass};
+use arctic_core::model::{CollectMap, RouteKind, ServiceOptions, TrafficClass};
 use serde_json::{Value, json};
 
 /// The key in a compose file and in the API.
@@ -48,8 +48,11 @@ impl Service {
     pub(super) fn all_options(&self) -> ServiceOptions {
         let routes = || (0..).zip(&self.routes);
         ServiceOptions {
-            routes: routes().filter_map(|(index, route)| Some((index, route.class?))).collect(),
-            kinds: routes().filter(|(_, route)| route.direct).map(|(index, _)| (index, RouteKind::Direct)).collect(),
+            routes: routes().filter_map(|(index, route)| Some((index, route.class?))).collect_map(),
+            kinds: routes()
+                .filter(|(_, route)| route.direct)
+                .map(|(index, _)| (index, RouteKind::Direct))
+                .collect_map(),
             ..serde_json::from_value(json!(self.options)).unwrap_or_default()
         }
     }

@@ -12,7 +12,9 @@ use super::{
     steps::{Need, Scope, Step, Work, step, steps_on_peers},
 };
 use arctic_core::{
-    model::{NAME_MAX_CHARS, OFFERS_MAX, RouteId, ServiceId, SiteSettings, relations::short_digest},
+    model::{
+        CollectMap, NAME_MAX_CHARS, OFFERS_MAX, OrderBy, RouteId, ServiceId, SiteSettings, relations::short_digest,
+    },
     routing::overlap,
 };
 use ipnet::IpNet;
@@ -69,7 +71,7 @@ pub(crate) fn is_retired_as(live: &LiveService, name: &str) -> bool {
 /// the license allows.
 pub fn steps(file: &ClusterFile, live: &Live, plan: &Plan, spare_services: Option<u64>) -> Vec<Step> {
     let changes = Vec::from_iter(plan.changes.iter().filter(|c| c.kind == "service" && !c.steps.is_empty()));
-    let existing = BTreeMap::from_iter(live.services.iter().map(|service| (service.id, service)));
+    let existing = live.services.iter().map(|service| (service.id, service)).collect_map();
     let removed = changes.iter().flat_map(|change| &change.steps).filter_map(|step| match step.work {
         Work::Delete { id, route, .. } => Some((id, route)),
         _ => None,
@@ -82,7 +84,7 @@ pub fn steps(file: &ClusterFile, live: &Live, plan: &Plan, spare_services: Optio
         steps.extend(early);
         order.place(Stage::Relax, changes.len(), &Scope::Cluster, late);
     }
-    order.placed.sort_by_key(|step| step.position);
+    order.placed.order_by_key(|step| step.position);
     steps.extend(order.placed);
     steps
 }

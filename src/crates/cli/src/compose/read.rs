@@ -9,7 +9,7 @@ use super::{
     yaml::{Content, Document, Node},
 };
 use arctic_core::model::{
-    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, PortsError,
+    ApiAccess, BANDWIDTH_MAX_MBPS, Contradiction, ENDPOINTS_MAX, Endpoint, NameError, OrderBy, PortsError,
     ROUTES_PER_SERVICE_MAX, RouteError, ServiceSettings, Transport, check_ends, check_peer_name, check_route,
     check_service_name, default_priority, name_key, nearest, never_captured, parse_host_cidr, parse_route_cidr,
     same_name,
@@ -49,7 +49,7 @@ pub fn read(
     let mut reader = Reader { found: Vec::new(), variable, nodes_left, rules };
     let file = reader.file(&document.root);
     let mut found = reader.found;
-    found.sort_by_key(|d| d.place);
+    found.order_by_key(|d| d.place);
     match file {
         Some(file) if !found.iter().any(Diagnostic::is_error) => Ok((file, found)),
         _ => Err(found),

@@ -6,6 +6,7 @@ use super::{
     live::{Contact, Live},
     model::ClusterFile,
 };
+use arctic_core::model::CollectMap;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
@@ -64,7 +65,7 @@ impl SavedPlan {
 }
 
 fn by_name(file: &ClusterFile, contacts: &[Contact]) -> BTreeMap<String, Contact> {
-    file.peers.iter().zip(contacts).map(|(peer, contact)| (peer.name.clone(), *contact)).collect()
+    file.peers.iter().zip(contacts).map(|(peer, contact)| (peer.name.clone(), *contact)).collect_map()
 }
 
 fn differing<T: PartialEq>(then: &BTreeMap<String, T>, now: &BTreeMap<String, T>) -> Vec<String> {

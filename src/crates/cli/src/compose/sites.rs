@@ -9,8 +9,8 @@ use super::{
     types::{At, Row},
 };
 use arctic_core::model::{
-    BANDWIDTH_MAX_MBPS, OFFERS_MAX, POLICY_RULES_MAX, Policy, PolicyError, SiteOptions, SiteSettings, name_key,
-    parse_offer,
+    BANDWIDTH_MAX_MBPS, OFFERS_MAX, OrderBy, POLICY_RULES_MAX, Policy, PolicyError, SiteOptions, SiteSettings,
+    name_key, parse_offer,
 };
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ pub(super) fn normal_rule(line: &str) -> Result<Option<String>, PolicyError> {
 pub(crate) fn rule_key(line: &str) -> String {
     let mut policy = parse_offline([name_key(line).as_str()]).unwrap_or_default();
     let Some(mut rule) = policy.rules.pop() else { return line.to_owned() };
-    rule.from.sort_by_key(|id| &policy.peers[id].name);
+    rule.from.order_by_key(|id| &policy.peers[id].name);
     rule.to.sort();
     rule.to.dedup();
     policy.text_of(&rule)

@@ -5,7 +5,7 @@ use super::{
     roster::{ANNOUNCE_PAUSE, Roster, RosterNote, Sighting},
 };
 use arctic_core::{
-    model::{Mono, PeerId},
+    model::{CollectMap, Mono, OrderBy, PeerId},
     routing::is_clearly_shorter,
     wire::gossip::Digests,
 };
@@ -110,7 +110,7 @@ impl Gossip {
         let Some(mut roster) = fetched else { return };
         if roster.is_partial {
             let Some(earlier) = anchor.roster.take() else { return };
-            roster.peers = earlier.peers.into_iter().chain(roster.peers).collect();
+            roster.peers = earlier.peers.into_iter().chain(roster.peers).collect_map();
         }
         (anchor.roster, anchor.confirmed_at) = (Some(roster).filter(|roster| roster.peers.len() <= LISTED_MAX), now);
         self.read_rosters();
@@ -155,7 +155,7 @@ impl Gossip {
             self.anchors.can_dial.get(peer).copied().or(is_dialable(*peer)) == Some(true)
                 && !self.contacts.older.contains(peer)
         }));
-        best.sort_by_key(|peer| (peer.is_restricted(), is_dialable(*peer) == Some(false), *peer));
+        best.order_by_key(|peer| (peer.is_restricted(), is_dialable(*peer) == Some(false), *peer));
         let is_public_administrator = |peer: &PeerId| !peer.is_restricted() && is_dialable(*peer) != Some(false);
         let near = self.nearer_anchor(&Vec::from_iter(best.iter().copied().filter(is_public_administrator)));
         // While the first anchor is late, the second in the common order is needed too, because it would become the first.

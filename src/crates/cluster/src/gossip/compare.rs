@@ -7,7 +7,7 @@
 
 use super::{Gossip, Reject, Transmit, index::Entry, link::PendingRequest};
 use arctic_core::{
-    model::{Mono, PeerId},
+    model::{CollectMap, Mono, OrderBy, PeerId},
     wire::{
         gossip::{
             ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Digests, Malformed, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT,
@@ -204,7 +204,7 @@ impl Gossip {
         let is_partial = self.is_meeting_peers() && differing.len() > 1 && self.now >= self.roster.compares_until;
         differing.retain(|registry| !is_partial || *registry != Registry::Services);
         // Compare the services last in a fleet, because they far outnumber the other records and would delay them.
-        differing.sort_by_key(|registry| *registry == Registry::Services && self.fleet_size().is_some());
+        differing.order_by_key(|registry| *registry == Registry::Services && self.fleet_size().is_some());
         let Some(link) = self.links.get_mut(&peer) else { return };
         let work = link.work_mut();
         if differing.is_empty() {
@@ -291,7 +291,7 @@ impl Gossip {
         {
             parts.push(Part::Wants(prefix, ids));
         }
-        parts.sort_by_key(|part| *part.prefix());
+        parts.order_by_key(|part| *part.prefix());
         let mut batch = RecordBatch::default();
         while !batch.is_full()
             && let Some(key) = comparison.owed.pop_front()
@@ -398,7 +398,7 @@ impl Gossip {
         theirs: &[ShortHead],
         mut give: impl FnMut(&Entry) -> bool,
     ) -> Vec<Short> {
-        let mut unmatched: BTreeMap<Short, &ShortHead> = theirs.iter().map(|head| (head.id, head)).collect();
+        let mut unmatched = theirs.iter().map(|head| (head.id, head)).collect_map();
         let mut newer_there = Vec::new();
         for entry in self.index.trie(registry).under(prefix) {
             let pair = (!unmatched.is_empty()).then(|| salt.head(&entry.path, &entry.head));

@@ -2,7 +2,7 @@
 
 use super::{Gossip, HEARTBEAT_INTERVAL, SILENCE_LIMIT};
 use arctic_core::{
-    model::{Mono, PeerId},
+    model::{CollectMap, Mono, OrderBy, PeerId},
     wire::{
         gossip::{Digest, Registry},
         record::{Record, kind},
@@ -104,7 +104,7 @@ impl Gossip {
         self.expire_reports();
         self.choose_anchors();
         let sought = self.sought();
-        let all = BTreeMap::from_iter(self.links.keys().map(|peer| (peer, self.contact(peer, &sought))));
+        let all = self.links.keys().map(|peer| (peer, self.contact(peer, &sought))).collect_map();
         let was_kept = |peer| self.contacts.all.get(peer).is_some_and(|contact: &Contact| contact.is_kept());
         let is_due = |(peer, contact): &(_, &Contact)| contact.is_kept() && !was_kept(*peer) && !self.hears(**peer);
         let new = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
@@ -204,7 +204,7 @@ impl Gossip {
         let can_dial = |peer: &PeerId| self.anchors.can_dial.get(peer).copied();
         let silent = self.links.values().filter(|link| !link.is_healthy()).map(|link| link.peer());
         let mut sought = Vec::from_iter(silent.filter(|peer| can_dial(peer).unwrap_or(!peer.is_restricted())));
-        sought.sort_by_key(|peer| (peer.is_restricted(), can_dial(peer).is_none(), *peer));
+        sought.order_by_key(|peer| (peer.is_restricted(), can_dial(peer).is_none(), *peer));
         sought.truncate(SOUGHT_MAX);
         sought
     }
@@ -225,7 +225,7 @@ impl Gossip {
             _ => false,
         };
         let mut due = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
-        due.sort_by_key(|peer| (contacted_at.get(peer).copied(), peer.is_restricted()));
+        due.order_by_key(|peer| (contacted_at.get(peer).copied(), peer.is_restricted()));
         let (pause, count) = match self.anchors.chosen.is_empty() {
             true => (
                 HEARTBEAT_INTERVAL / due.len().max(1) as u32,

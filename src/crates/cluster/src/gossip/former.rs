@@ -3,7 +3,7 @@
 
 use super::{Event, Gossip, REJOIN_GRACE, RevocationStatus};
 use arctic_core::{
-    model::{Mono, PeerId},
+    model::{CollectMap, Mono, PeerId},
     wire::{
         gossip::Registry,
         record::{RecordKey, kind},
@@ -28,7 +28,7 @@ impl Gossip {
         let former = self.index.owners().filter(|(owner, owned)| owned.records > 0 && self.is_former(*owner));
         let awaited = former.filter(|(owner, _)| was_revoked(*owner) || was_revoked(self.local.peer_id));
         let deadline = |owner| self.rejoins_until.get(&owner).copied().unwrap_or(now + REJOIN_GRACE);
-        self.rejoins_until = awaited.map(|(owner, _)| (owner, deadline(owner))).collect();
+        self.rejoins_until = awaited.map(|(owner, _)| (owner, deadline(owner))).collect_map();
     }
 
     /// Drops the records of a peer that this agent has just stopped trusting, except the revocations that it issued, which other

@@ -3,7 +3,7 @@
 
 use super::compare::{Comparison, Step};
 use arctic_core::{
-    model::{Mono, PeerId, PublicKey},
+    model::{Mono, OrderBy, PeerId, PublicKey},
     wire::{
         gossip::{Digests, Facts, Heartbeat, Op, liveness::Tail},
         record::RecordKey,
@@ -312,7 +312,7 @@ fn rank(peer: PeerId) -> Rank {
 impl Links {
     pub fn from_links(links: impl IntoIterator<Item = Link>) -> Self {
         let mut list: Vec<Link> = links.into_iter().collect();
-        list.sort_by_key(|link| rank(link.peer));
+        list.order_by_key(|link| rank(link.peer));
         list.shrink_to_fit();
         let mut links = Self { list, starts: Vec::new() };
         links.divide();

@@ -45,7 +45,7 @@ pub use roster::{Roster, RosterNote};
 pub use arctic_core::wire::gossip::Facts;
 
 use arctic_core::{
-    model::{Endpoint, Mono, PeerId, PeerStatus, PublicKey, Rng, UnixTime},
+    model::{CollectMap, Endpoint, Mono, PeerId, PeerStatus, PublicKey, Rng, UnixTime},
     wire::{
         gossip::{Digests, Heartbeat, Malformed, Op, Registry, Reply, Request, liveness::LivenessUpdates},
         record::{Record, RecordHead, RecordKey, RevocationBody, Voucher, kind},
@@ -516,7 +516,7 @@ impl Gossip {
 
     /// Returns the record count and digest of each local registry.
     pub fn registries(&self) -> BTreeMap<Registry, RegistryState> {
-        Registry::ALL.into_iter().map(|r| (r, self.index.registry_state(r))).collect()
+        Registry::ALL.into_iter().map(|r| (r, self.index.registry_state(r))).collect_map()
     }
 
     pub fn digests(&self) -> Digests {

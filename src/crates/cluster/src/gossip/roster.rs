@@ -2,7 +2,7 @@
 
 use super::{Gossip, anchors::LATE_AFTER};
 use arctic_core::{
-    model::{Mono, PeerId, UnixTime},
+    model::{CollectMap, Mono, PeerId, UnixTime},
     wire::gossip::{Digests, Facts},
 };
 use serde::{Deserialize, Serialize};
@@ -115,7 +115,7 @@ impl Gossip {
         let OwnRoster { first_version, version, ref peers, ref lagging, .. } = self.roster;
         let is_partial = (first_version..=version).contains(&known);
         let changed = peers.iter().filter(|(_, (changed_in, _))| !is_partial || *changed_in > known);
-        let peers = changed.map(|(peer, (_, sighting))| (*peer, sighting.clone())).collect();
+        let peers = changed.map(|(peer, (_, sighting))| (*peer, sighting.clone())).collect_map();
         Roster { version, is_partial, peers, digests: self.index.digests(), lagging: lagging.clone() }
     }
 

@@ -4,13 +4,12 @@
 
 use super::{Event, index::Index};
 use arctic_core::{
-    model::PeerId,
+    model::CollectMap,
     wire::{
         gossip::Registry,
         record::{FloorBody, Record, RecordKey, kind},
     },
 };
-use std::collections::BTreeMap;
 
 /// Returns the version up to which a `floor` record says that its owner has discarded tombstones, or `None` if the
 /// record is invalid. Its id must be its owner's peer id, and the named version must be below the record's own version.
@@ -48,7 +47,7 @@ impl Index {
     /// Drops the discarded tombstones, and returns the event that deletes them from the store.
     pub(super) fn collect_tombstones(&mut self) -> Option<Event> {
         let cluster = self.of_registry(Registry::of(kind::FLOOR)).map(|entry| &entry.record);
-        let floors: BTreeMap<PeerId, u64> = cluster.filter_map(|r| Some((r.key.owner, floor_of(r)?))).collect();
+        let floors = cluster.filter_map(|r| Some((r.key.owner, floor_of(r)?))).collect_map();
         let goes = |r: &&Record| floors.get(&r.key.owner).is_some_and(|floor| is_dropped_by_floor(*floor, r));
         let gone: Vec<_> = self.records().filter(goes).map(|r| (r.key.clone(), r.version)).collect();
         gone.iter().for_each(|(key, _)| drop(self.remove(key)));

@@ -1,4 +1,4 @@
-use arctic_core::model::{PublicKey, hex};
+use arctic_core::model::{CollectMap, PublicKey, hex};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ pub struct TrustRoots(BTreeMap<String, PublicKey>);
 
 impl TrustRoots {
     pub fn from_keys(keys: impl IntoIterator<Item = PublicKey>) -> Self {
-        Self(keys.into_iter().map(|k| (key_id(&k), k)).collect())
+        Self(keys.into_iter().map(|k| (key_id(&k), k)).collect_map())
     }
     /// Returns the ids of the vendor keys that may sign licenses, sorted.
     pub fn key_ids(&self) -> Vec<String> {

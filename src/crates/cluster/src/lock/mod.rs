@@ -11,7 +11,7 @@
 mod tests;
 
 use arctic_core::{
-    model::{Mono, PeerId},
+    model::{CollectMap, Mono, PeerId},
     wire::{
         gossip::Digest,
         lock::{CLEARING_ID, LEASE_ID, Lease, LockBody, LockReply, LockRequest},
@@ -67,9 +67,8 @@ impl Lock {
     /// version of a lease record restarts the lease's TTL.
     pub fn handle_records(&mut self, records: &[Record], now: Mono) {
         let clearings = records.iter().filter_map(cleared_by);
-        self.cleared = clearings.map(|token| (token, self.cleared.get(&token).copied().unwrap_or(now))).collect();
-        let leases: BTreeMap<PeerId, &Record> =
-            records.iter().filter(|r| r.key.id == LEASE_ID).map(|r| (r.key.owner, r)).collect();
+        self.cleared = clearings.map(|token| (token, self.cleared.get(&token).copied().unwrap_or(now))).collect_map();
+        let leases = records.iter().filter(|r| r.key.id == LEASE_ID).map(|r| (r.key.owner, r)).collect_map();
         self.versions.retain(|owner, _| leases.contains_key(owner));
         for (owner, record) in leases {
             let newest = self.versions.entry(owner).or_default();

@@ -6,7 +6,7 @@ use super::{
     sites::{offers_of, routed_by_administrators, routed_offers, sites},
 };
 use arctic_core::{
-    model::{PeerId, Service},
+    model::{CollectMap, PeerId, Service},
     routing::{
         KernelRoute, NextHop, Offer, OfferFacts, Offerers, Owner, SiteMap, conflicting_route, is_default_route,
         is_granted_within, is_part_of, is_single_address, overlap,
@@ -119,7 +119,7 @@ pub fn barred_offers(
         };
         conflicting_route(routes, network, towards).map(|route| Barred::RoutedElsewhere(route.network))
     };
-    offers.iter().filter(|offer| offer.peer != host).filter_map(|offer| Some((*offer, judge(offer)?))).collect()
+    offers.iter().filter(|offer| offer.peer != host).filter_map(|offer| Some((*offer, judge(offer)?))).collect_map()
 }
 
 /// Returns whether a service sends some of the traffic for an offered network to other peers than the one that offers it.

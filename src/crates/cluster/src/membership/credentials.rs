@@ -2,7 +2,7 @@
 
 use super::{Author, Ledger, LedgerView};
 use arctic_core::{
-    model::{ClientId, LicenseId, PeerId, ScopeSet, Secret, UnixTime},
+    model::{ClientId, LicenseId, OrderBy, PeerId, ScopeSet, Secret, UnixTime},
     wire::record::{ClusterBody, CredentialBody, RecordKey, RevocationBody, RevocationReason, SecretDigest, kind},
 };
 use std::{collections::BTreeSet, time::Duration};
@@ -109,7 +109,7 @@ pub fn shared_credential<L: LedgerView>(ledger: &L) -> Result<Option<Credential>
         .filter(|r| !r.deleted && trusted.contains(&r.key.owner))
         .filter_map(|r| Some((r.body_as::<ClusterBody>().ok()?, r.key.owner)))
         .collect();
-    births.sort_by_key(|(body, owner)| (body.cluster_id, *owner));
+    births.order_by_key(|(body, owner)| (body.cluster_id, *owner));
     for (birth, issuer) in births.into_iter().filter(|(body, _)| !revoked.contains(&body.client_id)) {
         let key = RecordKey { kind: kind::CREDENTIAL.into(), id: birth.client_id.to_string(), owner: issuer };
         let record = ledger.record(&key)?.filter(|r| !r.deleted);

@@ -19,7 +19,7 @@ use crate::{
     license::median_time,
 };
 use arctic_core::{
-    model::{Code, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION, clip},
+    model::{Code, CollectMap, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION, clip},
     wire::record::{AdmissionMode, Record, RevocationBody, kind},
 };
 use serde_json::json;
@@ -211,7 +211,7 @@ impl Member {
     ) -> Result<Self, L::Error> {
         let local = Local { peer_id: author.peer_id, public_key: author.key.public() };
         let peers = ledger.peers()?;
-        let trusted = peers.iter().filter(|row| row.trusted).map(|row| (row.peer_id, row.public_key)).collect();
+        let trusted = peers.iter().filter(|row| row.trusted).map(|row| (row.peer_id, row.public_key)).collect_map();
         let gossip = Gossip::new(local, facts, ledger.all_records()?, &trusted, rng, now);
         let mut attempts = Attempts::default();
         attempts.resume(&peers);
@@ -276,7 +276,7 @@ impl Member {
     fn sync_trust<L: LedgerView>(&mut self, ledger: &L, brought: Vec<Record>, now: Mono) -> Result<(), L::Error> {
         let mut records = ledger.records_since(self.id, self.gossip.told_version())?;
         records.extend(brought.into_iter().filter(|record| record.key.owner != self.id));
-        let trusted = ledger.trusted_peers()?.into_iter().map(|row| (row.peer_id, row.public_key)).collect();
+        let trusted = ledger.trusted_peers()?.into_iter().map(|row| (row.peer_id, row.public_key)).collect_map();
         self.gossip.handle_local_change(&records, now);
         self.gossip.handle_trust(&trusted, now);
         Ok(())

@@ -2,7 +2,7 @@
 
 use super::{Author, Ledger, LedgerView};
 use arctic_core::{
-    model::{PeerId, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord},
+    model::{CollectMap, PeerId, Service, ServiceBody, ServiceId, ServiceOptions, ServiceRecord},
     wire::record::{Record, RecordKey, kind},
 };
 use serde::Serialize;
@@ -35,8 +35,8 @@ pub fn with_options<L: LedgerView>(ledger: &L, service: Service) -> Result<Servi
 /// Writes a service of `author`, without the options of routes that it no longer has.
 pub fn write_service<L: Ledger>(ledger: &L, author: &Author, record: ServiceRecord) -> Result<ServiceRecord, L::Error> {
     let ServiceRecord { service: Service { id, body, .. }, options } = record;
-    let routes = body.routes.iter().filter_map(|route| Some((route.id, options.of_route(route.id)?))).collect();
-    let kinds = body.routes.iter().filter_map(|route| Some((route.id, *options.kinds.get(&route.id)?))).collect();
+    let routes = body.routes.iter().filter_map(|route| Some((route.id, options.of_route(route.id)?))).collect_map();
+    let kinds = body.routes.iter().filter_map(|route| Some((route.id, *options.kinds.get(&route.id)?))).collect_map();
     let lacks_proxy = options.lacks_proxy && !options.tcp_as_packets;
     let options = ServiceOptions { routes, kinds, lacks_proxy, ..options };
 

@@ -2,7 +2,7 @@
 
 use super::Member;
 use arctic_core::{
-    model::{Endpoint, Mono, PeerId},
+    model::{Endpoint, Mono, OrderBy, PeerId},
     wire::gossip::liveness::Tail,
 };
 use std::time::Duration;
@@ -38,7 +38,7 @@ impl Member {
         let draw = |peer| Tail::of(*id).0 ^ Tail::of(peer).0;
         let yields = |peer| (*id > peer) == draw(peer).count_ones().is_multiple_of(2);
         let mut waiting = attempts.waiting(now);
-        waiting.sort_by_key(|(peer, _)| (yields(*peer), draw(*peer)));
+        waiting.order_by_key(|(peer, _)| (yields(*peer), draw(*peer)));
         let mut unreported = attempts.running().filter(|peer| !gossip.is_reported(*peer)).count();
         let mut due = vec![];
         for (peer, waited) in waiting {

@@ -3,7 +3,7 @@
 use super::{Author, Ledger, LedgerView, Origin, PeerRow, Put, read_service, stored_options, write_service};
 use crate::gossip::RevocationStatus;
 use arctic_core::{
-    model::{PeerId, PublicKey, ServiceId, ServiceRecord, UnixTime},
+    model::{OrderBy, PeerId, PublicKey, ServiceId, ServiceRecord, UnixTime},
     wire::{
         gossip::{ENVELOPE_MAX_BYTES, RECORDS_MAX_BYTES, RECORDS_MAX_COUNT, Registry},
         record::{Deactivation, DepartureBody, Record, RecordKey, RevocationBody, RevocationReason, kind},
@@ -50,7 +50,7 @@ pub fn leave<L: Ledger>(ledger: &L, author: &Author, now: UnixTime) -> Result<Op
 
 fn last_words(mut services: Vec<Record>, revocation: &Record) -> Vec<Record> {
     services.retain(|record| record.key.owner == revocation.key.owner);
-    services.sort_by_key(|record| (record.deleted, std::cmp::Reverse(record.version)));
+    services.order_by_key(|record| (record.deleted, std::cmp::Reverse(record.version)));
     let mut bytes = 0;
     let fits = |record: &Record| {
         bytes += record.body.to_string().len() + ENVELOPE_MAX_BYTES;

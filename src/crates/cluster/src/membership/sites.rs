@@ -3,8 +3,8 @@
 use super::LedgerView;
 use arctic_core::{
     model::{
-        OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId, SiteOptions,
-        TARGETS_PER_SERVICE_MAX, UnixTime, default_priority,
+        CollectMap, OFFERS_MAX, PeerId, Policy, Ports, ROUTES_PER_SERVICE_MAX, Route, Service, ServiceBody, ServiceId,
+        SiteOptions, TARGETS_PER_SERVICE_MAX, UnixTime, default_priority,
     },
     routing::{Declined, Offer, OfferFacts},
     wire::record::{RecordKey, SiteBody, SiteRecord, kind},
@@ -26,7 +26,7 @@ pub fn sites<L: LedgerView>(ledger: &L) -> Result<BTreeMap<PeerId, SiteBody>, L:
     let trusted: BTreeSet<PeerId> = ledger.trusted_peers()?.iter().map(|peer| peer.peer_id).collect();
     let own = records.iter().filter(|r| trusted.contains(&r.key.owner) && r.key.id == r.key.owner.to_string());
     let read = own.filter_map(|record| Some((record.key.owner, record.body_as::<SiteBody>().ok()?)));
-    Ok(read.filter(|(_, site)| site.advertise.len() <= OFFERS_MAX).collect())
+    Ok(read.filter(|(_, site)| site.advertise.len() <= OFFERS_MAX).collect_map())
 }
 
 pub fn site_record<L: LedgerView>(ledger: &L, peer: PeerId) -> Result<SiteRecord, L::Error> {
@@ -57,7 +57,7 @@ pub fn surplus_services(host: PeerId, services: &[Service], allowed: usize, now:
     if services.len() <= allowed {
         return vec![];
     }
-    let by_id = BTreeMap::from_iter(services.iter().map(|service| (service.id, &service.body)));
+    let by_id = services.iter().map(|service| (service.id, &service.body)).collect_map();
     let is_new = |body: &ServiceBody| body.created_at <= now && now.saturating_since(body.created_at) < CREATION_RACE;
     let surplus = by_id.into_iter().skip(allowed);
     surplus

@@ -8,7 +8,7 @@
 use super::{Change, EditId, PolicyState};
 use crate::membership::LedgerView;
 use arctic_core::{
-    model::{PeerId, Policy, UnixTime, relations::short_digest},
+    model::{CollectMap, PeerId, Policy, UnixTime, relations::short_digest},
     wire::record::{PeerBody, kind},
 };
 use serde::{Deserialize, Serialize};
@@ -138,7 +138,7 @@ impl PolicyState {
 /// Returns the `cluster_policy` records by their owners.
 pub fn published_cluster_policies<L: LedgerView>(ledger: &L) -> Result<BTreeMap<PeerId, ClusterPolicy>, L::Error> {
     let records = ledger.records_of(kind::CLUSTER_POLICY)?;
-    Ok(records.iter().filter_map(|record| Some((record.key.owner, record.body_as().ok()?))).collect())
+    Ok(records.iter().filter_map(|record| Some((record.key.owner, record.body_as().ok()?))).collect_map())
 }
 
 fn runs_at_least(peer: &PeerBody, release: [u64; 2]) -> bool {

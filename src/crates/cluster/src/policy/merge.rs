@@ -2,10 +2,9 @@
 
 use super::{Change, EditId, Entry, Intent, LOG_MAX, PolicyState};
 use arctic_core::model::{
-    POLICY_RULES_MAX, PeerId, Policy, PolicyRule, UnixTime,
+    CollectMap, POLICY_RULES_MAX, PeerId, Policy, PolicyRule, UnixTime,
     relations::{covers, intersection, overlap, rule_digest},
 };
-use std::collections::BTreeMap;
 
 const LEFT_OUT_MAX: usize = 16;
 
@@ -32,14 +31,13 @@ impl PolicyState {
 
     fn with_rules_of(&self, other: &Self) -> Self {
         let mut new = self.clone();
-        new.peers = other.peers.clone().into_iter().chain(new.peers).collect();
+        new.peers = other.peers.clone().into_iter().chain(new.peers).collect_map();
         if self.rules.is_none() || other.rules.is_none() {
             // If only one side has cleared the policy, keep the other side's rules, or what it has just denied would be allowed.
             return Self { rules: self.rules.clone().or(other.rules.clone()), ..new };
         }
         let [(mut rules, dropped_here), (more, dropped_there)] = [self.survivors(other), other.survivors(self)];
-        let places =
-            BTreeMap::from_iter(rules.iter().enumerate().map(|(place, entry)| (rule_digest(&entry.rule), place)));
+        let places = rules.iter().enumerate().map(|(place, entry)| (rule_digest(&entry.rule), place)).collect_map();
         for entry in more {
             let unknown = entry.tags.iter().filter(|(edit, _)| !self.has_seen(*edit));
             match places.get(&rule_digest(&entry.rule)) {
@@ -58,8 +56,7 @@ impl PolicyState {
     /// Returns the rules that `other` has not deleted, as `(kept, dropped)`. An `allow` rule is dropped if it conflicts with an
     /// edit that only `other` has seen.
     fn survivors(&self, other: &Self) -> (Vec<Entry>, Vec<Entry>) {
-        let theirs =
-            BTreeMap::from_iter(other.entries().flat_map(|entry| entry.tags.iter().map(|tag| (*tag, &entry.rule))));
+        let theirs = other.entries().flat_map(|entry| entry.tags.iter().map(|tag| (*tag, &entry.rule))).collect_map();
         let remaining = self.entries().cloned().filter_map(|mut entry| {
             let is_relied_on = !entry.rule.allows && self.has_deleted_denial_of(&entry.rule, other);
             entry.tags.retain(|tag| is_relied_on || theirs.contains_key(tag) || !other.has_seen(tag.0));

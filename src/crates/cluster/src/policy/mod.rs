@@ -11,7 +11,7 @@ mod tests;
 pub use merge::combine;
 
 use arctic_core::model::{
-    PeerId, Policy, PolicyPeer, PolicyRule, Ports, UnixTime,
+    CollectMap, PeerId, Policy, PolicyPeer, PolicyRule, Ports, UnixTime,
     relations::{rule_digest, short_digest, version_of},
 };
 use ipnet::IpNet;
@@ -209,7 +209,7 @@ impl PolicyState {
         // Without a policy everything is allowed, so creating one is recorded as the deletion of a rule that matches everything.
         new.deletions.extend(self.rules.is_none().then_some((id, None)));
         let old = new.deletions.drain(..new.deletions.len().saturating_sub(DELETIONS_MAX)).map(|(id, _)| id);
-        let latest = BTreeMap::from_iter(BTreeSet::from_iter(old).into_iter().map(|id| (id.0, (id, None))));
+        let latest = BTreeSet::from_iter(old).into_iter().map(|id| (id.0, (id, None))).collect_map();
         new.deletions.splice(..0, latest.into_values());
         new
     }
@@ -228,7 +228,7 @@ impl PolicyState {
         let mut new = Self { rules: None, peers: BTreeMap::new(), combined: BTreeSet::new(), ..self.clone() };
         if let Some(policy) = policy {
             new.left_out.retain(|text| policy.rules.iter().all(|rule| policy.text_of(rule) != *text));
-            let known = BTreeMap::from_iter(self.entries().map(|entry| (rule_digest(&entry.rule), &entry.tags)));
+            let known = self.entries().map(|entry| (rule_digest(&entry.rule), &entry.tags)).collect_map();
             let entry = |(place, rule)| {
                 let kept = Some(rule_digest(&rule))
                     .filter(|digest| !is_renewed(*digest))

@@ -1,6 +1,7 @@
 //! Counts of bytes by client, destination, peer and uplink, in bounded space.
 
 use super::PeerId;
+use crate::model::{CollectMap, OrderBy};
 use serde::{Deserialize, Serialize};
 use std::{cmp::Reverse, collections::BTreeMap, net::IpAddr};
 
@@ -81,7 +82,7 @@ impl Accounts {
                 return;
             }
             let mut alike = Vec::from_iter(self.0.extract_if(.., |account, _| account.details() == details));
-            alike.sort_by_key(|(_, [sent, received])| Reverse(sent + received));
+            alike.order_by_key(|(_, [sent, received])| Reverse(sent + received));
             for (rank, (account, bytes)) in alike.into_iter().enumerate() {
                 self.insert(if rank < kept { account } else { account.with_less_detail() }, bytes);
             }
@@ -95,7 +96,7 @@ impl Accounts {
 
 impl From<Vec<(Account, [u64; 2])>> for Accounts {
     fn from(list: Vec<(Account, [u64; 2])>) -> Self {
-        Self(list.into_iter().collect())
+        Self(list.into_iter().collect_map())
     }
 }
 

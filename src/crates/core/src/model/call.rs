@@ -1,5 +1,6 @@
 //! A call's packets, and its score by the E-model (ITU-T G.107) for G.711 with loss concealment.
 
+use crate::model::OrderBy;
 use std::time::Duration;
 
 const CODEC_MS: f64 = 25.0;
@@ -71,7 +72,7 @@ impl CallQuality {
 
 fn arrived(delays: &[f64]) -> Vec<f64> {
     let mut sorted: Vec<f64> = delays.iter().copied().filter(|ms| ms.is_finite()).collect();
-    sorted.sort_by(f64::total_cmp);
+    sorted.order_by(f64::total_cmp);
     sorted
 }
 

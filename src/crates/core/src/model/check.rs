@@ -1,6 +1,7 @@
 //! The checks that `arctic doctor` runs. A finding is a check that did not pass (operations.md §4).
 
 use super::Finding;
+use crate::model::OrderBy;
 use serde::Serialize;
 
 /// The outcome of a `doctor` check, ordered from worst to best.
@@ -166,7 +167,7 @@ pub fn examined(mut found: Vec<Check>) -> Vec<Check> {
     let holds = |id: &str| !found.iter().any(|check| check.id == id);
     let passed: Vec<Check> = OF_AGENT.iter().filter(|(id, ..)| holds(id)).map(|(id, ..)| Check::passed(id)).collect();
     found.extend(passed);
-    found.sort_by_key(|check| (check.status, OF_AGENT.iter().position(|(id, ..)| *id == check.id)));
+    found.order_by_key(|check| (check.status, OF_AGENT.iter().position(|(id, ..)| *id == check.id)));
     found
 }
 

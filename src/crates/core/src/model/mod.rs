@@ -29,6 +29,7 @@ mod random;
 mod service;
 mod service_settings;
 mod site;
+mod sorting;
 mod text;
 mod time;
 mod token_bucket;
@@ -80,6 +81,7 @@ pub use service::{
 #[doc(hidden)]
 pub use service_settings::{RouteSettings, ServiceOptions, ServiceSettings};
 pub use site::SiteOptions;
+pub use sorting::{CollectMap, OrderBy};
 pub use text::{as_text, json_as_text, json_words, words};
 pub use text::{clip, hex, nearest, parse_whole, shell_word, whole_number, without_quotes};
 pub use time::{Mono, TimeError, UnixTime};

@@ -7,7 +7,7 @@ use super::{
     sort_routes,
 };
 use crate::{
-    model::{Destination, OptionsByService, RouteKind, Service, ServiceId, ServiceOptions, TrafficClass},
+    model::{CollectMap, Destination, OptionsByService, RouteKind, Service, ServiceId, ServiceOptions, TrafficClass},
     wire::stream::StreamHeader,
 };
 use std::{collections::BTreeMap, net::IpAddr};
@@ -31,7 +31,7 @@ impl ClassTable {
             sort_routes(&mut routes);
             Some((service.id, Entry { classes, index: RouteIndex::new(&routes), routes }))
         });
-        Self(entries.collect())
+        Self(entries.collect_map())
     }
 
     pub(super) fn is_default(&self, route: &CompiledRoute) -> bool {

@@ -6,7 +6,7 @@
 //! could form a loop. Such loops are detected from the cluster's state.
 
 use super::{CompiledRoute, Precedence};
-use crate::model::{PeerId, Route, Service, ServiceBody};
+use crate::model::{CollectMap, PeerId, Route, Service, ServiceBody};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -32,7 +32,7 @@ impl Onward {
         let destinations = own.iter().flat_map(|Service { body, .. }| {
             open_destinations(body).filter(move |net| !(body.automatic && is_hidden(*net)))
         });
-        let mut hops: BTreeMap<IpNet, Vec<&ServiceBody>> = destinations.map(|net| (net, vec![])).collect();
+        let mut hops = destinations.map(|net| (net, vec![])).collect_map();
         // An administrator ignores the services of restricted members here, because one could fake a loop to stop the
         // chaining. If the loop is real, the restricted member detects it and breaks it.
         let counts = |body: &&ServiceBody| peer.is_restricted() || !body.source_peer_id.is_restricted();
@@ -43,7 +43,7 @@ impl Onward {
         }
         Self {
             prefix_lengths: hops.keys().map(IpNet::prefix_len).collect(),
-            destinations: hops.into_iter().map(|(net, hops)| (net, leads_back(peer, &hops))).collect(),
+            destinations: hops.into_iter().map(|(net, hops)| (net, leads_back(peer, &hops))).collect_map(),
         }
     }
 

@@ -1,14 +1,10 @@
 //! Works out from a host's addresses and kernel routes which networks are at its own site (sites.md §1).
 
 use super::{KernelRoute, NextHop, is_default_route, is_part_of, is_single_address, overlap, private_ranges, without};
-use crate::model::{PeerId, Service};
+use crate::model::{CollectMap, PeerId, Service};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    iter::successors,
-    net::IpAddr,
-};
+use std::{collections::BTreeSet, iter::successors, net::IpAddr};
 
 /// The limit on the networks that a host remembers as having been in use. Beyond it, all of its offers count as in use.
 const USED_MAX: usize = 1024;
@@ -45,7 +41,7 @@ impl OwnSite {
     ) {
         let is_own = |service: &Service| service.body.automatic && service.body.source_peer_id == host;
         let is_down = |service: &Service| service.body.targets().all(|peer| down.contains(&peer));
-        let mut stand_ins = BTreeMap::from_iter(self.left_out.iter().map(|local| (*local, None)));
+        let mut stand_ins = self.left_out.iter().map(|local| (*local, None)).collect_map();
         for Service { body, .. } in services.iter().filter(|service| is_own(service) && !is_down(service)) {
             stand_ins.extend(
                 body.routes.iter().filter_map(|route| Some((route.dest_cidr?, Some(Vec::from_iter(body.targets()))))),

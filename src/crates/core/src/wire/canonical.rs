@@ -1,6 +1,7 @@
 //! Canonical JSON (RFC 8785), the form that is hashed and signed. Numbers must be integers within ±(2^53 − 1), so that
 //! no two parsers can disagree about a signed value.
 
+use crate::model::OrderBy;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
@@ -58,7 +59,7 @@ fn write(value: &Value, depth: usize, out: &mut Vec<u8>) -> Result<(), Canonical
         }
         Value::Object(map) => {
             let mut entries: Vec<_> = map.iter().collect();
-            entries.sort_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
+            entries.order_by(|a, b| a.0.encode_utf16().cmp(b.0.encode_utf16()));
             out.push(b'{');
             for (i, (key, item)) in entries.into_iter().enumerate() {
                 if i > 0 {

@@ -9,7 +9,7 @@ use crate::{
     session::{Driver, KcpStream, Sessions},
     stats::Refusal,
 };
-use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
+use arctic_core::model::{CollectMap, HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu, Upkeep};
 use arctic_transport::{
     datagrams::{DatagramCounts, DatagramError},
@@ -98,7 +98,7 @@ impl Protocols {
 
     pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
         let reports = self.sessions.reports();
-        if_released!(self, |released| return released.reports().into_iter().chain(reports).collect());
+        if_released!(self, |released| return released.reports().into_iter().chain(reports).collect_map());
         reports
     }
 

@@ -11,11 +11,10 @@ use super::{
     until,
 };
 use crate::tcp::Connections;
-use arctic_core::model::{LocalPort, Path, PeerId, lock};
+use arctic_core::model::{CollectMap, LocalPort, Path, PeerId, lock};
 use arctic_host::env::BoxStream;
 use arctic_transport::{Instance, session::Transmit};
 use std::{
-    collections::BTreeMap,
     convert::Infallible,
     io,
     net::IpAddr,
@@ -250,7 +249,7 @@ impl Sessions {
     /// dropped. Only a session can show that such a connection has lost its path.
     pub fn hold_for(&self, connections: &Connections) -> impl Future<Output = ()> {
         let hold = |peer| Some((peer, self.existing(peer)?.hold()?));
-        let mut held: BTreeMap<_, _> = connections.peers().into_keys().filter_map(hold).collect();
+        let mut held = connections.peers().into_keys().filter_map(hold).collect_map();
         async move {
             loop {
                 sleep(HOLD_INTERVAL).await;

@@ -45,7 +45,7 @@ use crate::{
     stats::Counters,
     tcp::Pools,
 };
-use arctic_core::model::{Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
+use arctic_core::model::{CollectMap, Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
 use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter};
 use arctic_transport::{
     Instance,
@@ -202,7 +202,7 @@ impl Sessions {
     }
 
     pub fn reports(&self) -> BTreeMap<PeerId, SessionReport> {
-        self.drivers().iter().filter_map(|driver| Some((driver.id, driver.report()?))).collect()
+        self.drivers().iter().filter_map(|driver| Some((driver.id, driver.report()?))).collect_map()
     }
 
     /// Makes the session with a peer test its paths for the next second.

@@ -3,7 +3,7 @@
 use super::{Driver, Sessions};
 use crate::{addresses, lifecycle::Phase, snapshots};
 use arctic_core::{
-    model::{HostUplinks, Mono, PeerId, Rng, lock},
+    model::{CollectMap, HostUplinks, Mono, PeerId, Rng, lock},
     routing::{Forwarding, PeerPath},
 };
 use arctic_host::env::Upkeep;
@@ -70,7 +70,7 @@ impl Sessions {
 
     pub fn set_uplinks(self: &Arc<Self>, uplinks: HostUplinks) {
         lock(&self.meters).slots =
-            uplinks.uplinks.iter().map(|(interface, uplink)| (*interface, uplink.slot)).collect();
+            uplinks.uplinks.iter().map(|(interface, uplink)| (*interface, uplink.slot)).collect_map();
         let before =
             std::mem::replace(&mut self.peers.write().unwrap_or_else(PoisonError::into_inner).uplinks, uplinks.clone());
         // A TCP connection stays on its interface, even if that is no uplink any more or has used up its allowance.

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::platform::Platform;
 use arctic_core::{
-    model::{POLICY_RULES_MAX, PeerId, ServiceId, lock},
+    model::{CollectMap, POLICY_RULES_MAX, PeerId, ServiceId, lock},
     routing::{Forwarding, Withheld},
 };
 use arctic_host::env::{FlowEnds, Handshakes, ObservedFlow, Traffic, WaitObserver};
@@ -38,7 +38,7 @@ impl Counters {
     }
 
     pub fn services(&self) -> Traffic {
-        self.lock().iter().map(|(id, counters)| (*id, counters.traffic())).collect()
+        self.lock().iter().map(|(id, counters)| (*id, counters.traffic())).collect_map()
     }
 
     /// Returns the number of flows that policies have refused, by the text of the rule.
@@ -121,6 +121,6 @@ impl WaitObserver for Counters {
     }
 
     fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes> {
-        self.lock().iter().map(|(id, counters)| (*id, *lock(&counters.waits))).collect()
+        self.lock().iter().map(|(id, counters)| (*id, *lock(&counters.waits))).collect_map()
     }
 }

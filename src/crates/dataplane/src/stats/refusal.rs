@@ -1,6 +1,9 @@
 //! The reasons for which an engine refuses a flow, connection, stream or packet, and their counts.
 
-use arctic_core::{model::lock, wire::stream::StreamRefusal};
+use arctic_core::{
+    model::{CollectMap, lock},
+    wire::stream::StreamRefusal,
+};
 use arctic_transport::iptun::TunnelRefusal;
 use std::{collections::BTreeMap, fmt, sync::Mutex, time::Duration};
 use tokio::time::Instant;
@@ -97,7 +100,7 @@ impl Refusals {
     pub fn counts(&self, of_tunnel: bool) -> BTreeMap<&'static str, u64> {
         let refusals = lock(&self.0);
         let wanted = refusals.iter().filter(|(refusal, _)| matches!(refusal, Refusal::Tunnel(_)) == of_tunnel);
-        wanted.map(|(refusal, (count, _))| (refusal.label(), *count)).collect()
+        wanted.map(|(refusal, (count, _))| (refusal.label(), *count)).collect_map()
     }
 }
 

@@ -5,7 +5,7 @@
 //! get that evidence from their session, because a reset would not arrive.
 
 use super::TlsStream;
-use arctic_core::model::{InterfaceId, Path, PathHealth, PathReport, PeerId, SessionReport, lock};
+use arctic_core::model::{CollectMap, InterfaceId, Path, PathHealth, PathReport, PeerId, SessionReport, lock};
 use arctic_host::env::UsageMeter;
 use arctic_linux::{egress, sockets};
 use std::{
@@ -123,7 +123,7 @@ impl Connections {
             sleep(CHECK_INTERVAL).await;
             let mut watched = lock(&self.watched);
             let (now, added) = (Instant::now(), std::mem::take(&mut *lock(&self.added)));
-            let reached: BTreeMap<_, _> = added.iter().map(|new| (new.pool(), new.arrival())).collect();
+            let reached = added.iter().map(|new| (new.pool(), new.arrival())).collect_map();
             watched.extend(added);
             watched.retain(|connection: &Watched| connection.tcp.strong_count() > 0);
             self.check_local_addresses(now, &mut watched);

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::session::Sessions;
 use arctic_core::{
-    model::{Finding, Findings, PeerId, lock},
+    model::{CollectMap, Finding, Findings, PeerId, lock},
     wire::ip::TCP,
 };
 use arctic_host::{
@@ -64,7 +64,7 @@ impl Tracking {
             tables.handle_conntrack(&entries.iter().filter_map(alias_of).collect(), now);
         }
         let unowned = entries.iter().filter(|entry| tables.owner(entry.original.source.ip()).is_none());
-        packets.occupied = unowned.filter_map(|entry| Some((exclusive_use(entry)?, *entry))).collect();
+        packets.occupied = unowned.filter_map(|entry| Some((exclusive_use(entry)?, *entry))).collect_map();
     }
 
     /// Lets aliases expire and reports problems. It never returns.

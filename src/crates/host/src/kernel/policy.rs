@@ -1,7 +1,7 @@
 //! Policy routing, which decides where marked packets go.
 
 use super::{Capture, Family, ForeignRule, MarkMask, Ruleset, alias_network};
-use arctic_core::routing::is_default_route;
+use arctic_core::{model::OrderBy, routing::is_default_route};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
@@ -120,7 +120,7 @@ fn last_resorts(ruleset: &Ruleset, family: Family) -> impl Iterator<Item = Polic
     let networks = ruleset.captures.iter().filter(needs_rule).filter_map(|c| c.dest);
     let networks = networks.filter(|net| Family::of(net.addr()) == family && !is_default_route(*net));
     let mut networks = IpNet::aggregate(&networks.collect());
-    networks.sort_by_key(IpNet::prefix_len);
+    networks.order_by_key(IpNet::prefix_len);
     networks.into_iter().take(LAST_RESORTS_MAX).map(move |net| PolicyItem::Rule {
         family,
         priority: POLICY_LAST_RESORT,

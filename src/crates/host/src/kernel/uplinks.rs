@@ -1,7 +1,7 @@
 //! What the kernel knows about the interfaces that an operator may name as uplinks.
 
 use super::Link;
-use arctic_core::model::Family;
+use arctic_core::model::{Family, OrderBy};
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -30,7 +30,7 @@ impl UplinkFacts {
             IpAddr::V6(ip) => self.default_routes.contains(&Family::V6) && !ip.is_unicast_link_local(),
         };
         let mut sources: Vec<IpAddr> = self.link.addresses.iter().map(IpNet::addr).filter(is_routed).collect();
-        sources.sort_by_key(|ip| match ip {
+        sources.order_by_key(|ip| match ip {
             IpAddr::V4(ip) => ip.is_link_local(),
             IpAddr::V6(ip) => ip.is_unique_local(),
         });

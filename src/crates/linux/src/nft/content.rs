@@ -5,6 +5,7 @@ use super::{
     GETTABLE, NEWCHAIN, NEWRULE, NEWSET, NEWSETELEM, NEWTABLE, NFGENMSG_BYTES, SUBSYSTEM, add_table,
 };
 use crate::netlink::{Message, NLM_F_ACK, NLM_F_DUMP, Netlink, Writer, attribute, attributes, messages, text};
+use arctic_core::model::OrderBy;
 use arctic_host::kernel::{Family, Fingerprint, KernelError, TABLE_TCP, TABLE_TUNNEL, Table, sets};
 use sha2::{Digest as _, Sha256};
 use std::hash::{Hash, Hasher};
@@ -103,7 +104,7 @@ pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
             _ => {}
         }
     }
-    listed_values.sort_by(|(a, sorted_a, _), (b, sorted_b, _)| (a, sorted_a).cmp(&(b, sorted_b)));
+    listed_values.order_by(|(a, sorted_a, _), (b, sorted_b, _)| (a, sorted_a).cmp(&(b, sorted_b)));
     let mut digest = Digest(Sha256::new());
     listed_values.hash(&mut digest);
     Fingerprint(digest.0.finalize().into())

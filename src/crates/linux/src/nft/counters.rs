@@ -9,7 +9,7 @@ use crate::{
     failed,
     netlink::{NLM_F_ACK, NLM_F_CREATE, Netlink, attribute, text},
 };
-use arctic_core::model::lock;
+use arctic_core::model::{CollectMap, lock};
 use arctic_host::kernel::{Counts, KernelError, Table};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{collections::BTreeSet, sync::Mutex};
@@ -40,7 +40,7 @@ pub fn read_counters(netlink: &Netlink, table: &str) -> Result<Counts, KernelErr
         let packets = attribute(field(message, 4)?, COUNTER_PACKETS)?;
         Some((text(field(message, 2)?), u64::from_be_bytes(packets.try_into().ok()?)))
     };
-    Ok(listed.iter().filter_map(counter).collect())
+    Ok(listed.iter().filter_map(counter).collect_map())
 }
 
 /// A table that exists until this value is dropped.

@@ -8,7 +8,7 @@ use crate::{
     rtnl::{Rtnl, attribute, opaque},
     sysctl,
 };
-use arctic_core::{routing::is_default_route, wire::ip};
+use arctic_core::{model::OrderBy, routing::is_default_route, wire::ip};
 use arctic_host::kernel::{
     DEAD_END, Family, HostFacts, KernelError, LOCK_TABLES, Link, LockAction, LockRule, POLICY_PROTOCOL, RoutingLock,
     TABLE_EMPTY, TABLE_INTO_TUNNEL,
@@ -204,7 +204,7 @@ impl Writer<'_> {
             if self.rules.is_empty() {
                 break;
             }
-            self.rules.sort_by_key(|found| !found.rule.as_ref().is_some_and(LockRule::locks));
+            self.rules.order_by_key(|found| !found.rule.as_ref().is_some_and(LockRule::locks));
             self.rules.iter().try_for_each(|found| unless_gone(found.delete(self.rtnl)))?;
             self.rules = rule::read_lock(self.rtnl)?;
             self.add_rules(wanted)?;
@@ -260,7 +260,7 @@ impl Writer<'_> {
             |net: &IpNet| std::iter::successors(Some(*net), IpNet::supernet).any(|wider| locked.contains(&wider));
         let mut remote: Vec<IpNet> =
             routed.iter().copied().filter(|net| !self.lock.own_networks.contains(net)).collect();
-        remote.sort_by_key(IpNet::prefix_len);
+        remote.order_by_key(IpNet::prefix_len);
         remote.into_iter().filter(is_locked).take(limit).collect()
     }
 

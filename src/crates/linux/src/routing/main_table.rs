@@ -7,6 +7,7 @@ use crate::{
     since_boot,
 };
 use arctic_core::{
+    model::CollectMap,
     routing::{is_default_route, overlap, private_ranges},
     wire::ip,
 };
@@ -179,12 +180,12 @@ fn nexthop_objects() -> Result<BTreeMap<u32, Vec<u32>>, KernelError> {
     let listed = socket.list(RTM_GETNEXTHOP, NLM_F_DUMP, attempted, |w| w.raw(&[0; NEXTHOP_BYTES]))?;
     let number = |object: &[u8], kind| number_of(netlink::attribute(object, kind)?);
     let objects = listed.iter().filter_map(|message| message.payload.get(NEXTHOP_BYTES..));
-    let objects: BTreeMap<_, _> = objects.filter_map(|object| Some((number(object, NHA_ID)?, object))).collect();
+    let objects = objects.filter_map(|object| Some((number(object, NHA_ID)?, object))).collect_map();
     let interfaces = |id, object| {
         let members = netlink::attribute(object, NHA_GROUP).unwrap_or_default().chunks(NEXTHOP_BYTES);
         members.filter_map(number_of).chain([id]).filter_map(|id| number(objects.get(&id)?, NHA_OIF)).collect()
     };
-    Ok(objects.iter().map(|(id, object)| (*id, interfaces(*id, object))).collect())
+    Ok(objects.iter().map(|(id, object)| (*id, interfaces(*id, object))).collect_map())
 }
 
 fn number_of(bytes: &[u8]) -> Option<u32> {

@@ -1,7 +1,7 @@
 //! Reads the byte and packet counters of the host's interfaces.
 
 use crate::{link, rtnl::Rtnl, tun::NAME_START};
-use arctic_core::model::InterfaceId;
+use arctic_core::model::{CollectMap, InterfaceId};
 use std::{collections::BTreeMap, fs, io};
 
 /// The columns of `/proc/net/dev` that hold the sent and the received bytes. The packets follow each.
@@ -27,13 +27,13 @@ impl Interfaces {
             |net: &ipnet::IpNet| !matches!(net, ipnet::IpNet::V6(net) if net.addr().is_unicast_link_local());
         let listed = (links.into_iter())
             .filter(|(_, link)| link.addresses.iter().any(is_routable) && !link.name.starts_with(NAME_START));
-        Ok(Self(listed.map(|(index, link)| (link.name, index)).collect()))
+        Ok(Self(listed.map(|(index, link)| (link.name, index)).collect_map()))
     }
 
     /// This reads `/proc`, which unlike netlink never waits for the kernel's routing lock.
     pub fn read_counters(&self) -> io::Result<BTreeMap<InterfaceId, InterfaceCounters>> {
         let table = fs::read("/proc/thread-self/net/dev")?;
-        Ok(String::from_utf8_lossy(&table).lines().filter_map(|line| self.parse(line)).collect())
+        Ok(String::from_utf8_lossy(&table).lines().filter_map(|line| self.parse(line)).collect_map())
     }
 
     fn parse(&self, line: &str) -> Option<(InterfaceId, InterfaceCounters)> {

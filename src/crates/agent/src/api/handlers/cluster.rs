@@ -11,7 +11,7 @@ use crate::api::{
         PeerSummaryView, RegistryView, SyncedView, sorted,
     },
 };
-use arctic_core::model::{Finding, VERSION, build, lock};
+use arctic_core::model::{CollectMap, Finding, VERSION, build, lock};
 
 /// Returns this agent's identity. Ids that do not exist yet are empty strings.
 pub(in crate::api) async fn identity(r: Request) -> ApiResult {
@@ -61,7 +61,7 @@ pub(in crate::api) async fn status(r: Request) -> ApiResult {
         aliases: cluster.aliases,
         local_peer_id: own_id,
         converged: view.converged,
-        registries: registries.collect(),
+        registries: registries.collect_map(),
         peers: lines,
         license_state: entitlement.state,
         admission_mode,

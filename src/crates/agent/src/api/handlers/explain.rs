@@ -14,7 +14,7 @@ use crate::{
     reconcile::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, Status, explain},
 };
 use arctic_core::{
-    model::{PeerId, Refused, Service, ServiceBody, ServiceId},
+    model::{CollectMap, PeerId, Refused, Service, ServiceBody, ServiceId},
     routing::CompiledRoute,
     wire::ip::TCP,
 };
@@ -79,7 +79,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     let as_packets = explain_as_packets(r, &services, &status, &host, flow);
     let how = if as_packets.is_some() { " and carries it as packets, without the proxy" } else { "" };
     let mut explanation = as_packets.unwrap_or_else(|| explain(&services, &status, &host, flow));
-    let names: BTreeMap<ServiceId, &Service> = services.iter().map(|s| (s.id, s)).collect();
+    let names = services.iter().map(|s| (s.id, s)).collect_map();
     let lan = host
         .links
         .values()

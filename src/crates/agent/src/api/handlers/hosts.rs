@@ -8,6 +8,7 @@ use crate::{
     },
     node::Host,
 };
+use arctic_core::model::OrderBy;
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
@@ -39,7 +40,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         }
     };
     let mut hosts: Vec<_> = r.node().reports().hosts()?.into_iter().map(view).collect();
-    hosts.sort_by(|a, b| a.name.cmp(&b.name));
+    hosts.order_by(|a, b| a.name.cmp(&b.name));
     ApiAnswer::ok(&HostListView { hosts })
 }
 

@@ -13,7 +13,7 @@ use arctic_cluster::{
     membership::{self, FollowUp},
 };
 use arctic_core::{
-    model::{Code, Endpoint, Invitation, Refused, UnixTime},
+    model::{Code, Endpoint, Invitation, OrderBy, Refused, UnixTime},
     wire::{handshake::decode, invitation::Redeem, record::AdmissionMode},
 };
 use arctic_host::{
@@ -212,7 +212,7 @@ fn addresses(host: &HostFacts, default_route: Option<DefaultRoute>) -> Vec<IpAdd
     let has_default_route = |index: u32| default_route.is_some_and(|route| route.link == index);
     let is_outward = |link: &Link| link.up && link.name != "lo" && !link.is_ours() && !link.name.starts_with("arctic");
     let mut links: Vec<(&u32, &Link)> = host.links.iter().filter(|(_, link)| is_outward(link)).collect();
-    links.sort_by_key(|(index, _)| !has_default_route(**index));
+    links.order_by_key(|(index, _)| !has_default_route(**index));
     links
         .iter()
         .flat_map(|(_, link)| link.set_addresses().map(|net| net.addr()))

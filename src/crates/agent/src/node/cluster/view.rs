@@ -14,7 +14,7 @@ use arctic_cluster::{
     membership::Detour,
 };
 use arctic_core::{
-    model::{Code, Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
+    model::{Code, CollectMap, Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
     wire::{
         gossip::{Op, Registry},
         handshake::{ErrorBody, decode},
@@ -132,7 +132,7 @@ impl HealthView {
             rtt_ms: round_trip.map(|rtt| (rtt.as_secs_f64() * 10_000.0).round() / 10.0),
             endpoint,
             detour,
-            registries: registries.iter().copied().filter_map(digest).collect(),
+            registries: registries.iter().copied().filter_map(digest).collect_map(),
             has_two_copies: view.has_two_copies,
             version: view.heard.as_ref().map(|h| h.version.clone()),
             license_state: is_suspended.then(|| State::Suspended.to_string()).or(view.heard.map(|h| h.license_state)),
@@ -216,7 +216,7 @@ impl HealthView {
             registries: registries
                 .into_iter()
                 .map(|(r, state)| (r.text().to_owned(), (state.count, state.digest.to_string())))
-                .collect(),
+                .collect_map(),
         }
     }
 

@@ -15,7 +15,10 @@ use crate::{
 };
 use arctic_cluster::{gossip::SILENCE_LIMIT, license::State, policy::PolicyState};
 use arctic_core::{
-    model::{ClientId, ClusterId, Mono, PeerId, PeerStatus, Service, ServiceId, ServiceRecord, Transport, UnixTime},
+    model::{
+        ClientId, ClusterId, CollectMap, Mono, PeerId, PeerStatus, Service, ServiceId, ServiceRecord, Transport,
+        UnixTime,
+    },
     wire::gossip::Digest,
 };
 use arctic_host::{
@@ -465,7 +468,7 @@ impl Observer {
             let trusted = v.trusted_peers()?.into_iter().map(|p| (p.peer_id, p.display_name()));
             let (own, others): (Vec<_>, Vec<_>) = trusted.partition(|(id, _)| Some(*id) == own);
             Ok(StoreSnapshot {
-                services: v.service_records()?.iter().map(|s| (s.id, s.clone())).collect(),
+                services: v.service_records()?.iter().map(|s| (s.id, s.clone())).collect_map(),
                 credentials: v
                     .credentials()?
                     .into_iter()
@@ -473,9 +476,9 @@ impl Observer {
                         let (rotated_at, description) = (body.rotated_at, body.description);
                         (body.client_id, CredentialSnapshot { issuer, rotated_at, description })
                     })
-                    .collect(),
+                    .collect_map(),
                 policy: v.policy_state()?,
-                peers: others.into_iter().collect(),
+                peers: others.into_iter().collect_map(),
                 own: own.into_iter().next(),
                 cluster: cluster.as_ref().map(|c| c.cluster_id),
                 aliases: cluster.map(|c| c.aliases).into_iter().flatten().collect(),
@@ -495,7 +498,7 @@ impl Observer {
         let choices = left_open.filter_map(|(id, target)| Some((*id, self.engines.choice_for(*target)?)));
         let drift_repairs = status.reconcilers().map(|(reconciler, status)| (reconciler, status.drift_repairs));
         Ok(Snapshot {
-            choices: choices.collect(),
+            choices: choices.collect_map(),
             held,
             lock,
             license: self.local.entitlement().map(|e| (e.state, e.state_since)),
@@ -517,7 +520,7 @@ impl Observer {
                 let PeerHealth { status, reason, last_seen, .. } = self.health.brief_health(p.peer_id);
                 (p.peer_id, Health { name, status, reason, was_seen: last_seen.is_some() })
             })
-            .collect()
+            .collect_map()
     }
 }
 

@@ -17,7 +17,7 @@ use super::{
     state::{Ids, LocalPeer, Shared, SharedMember, peers},
 };
 use crate::store::{Store, StoreError, Webhooks};
-use arctic_core::model::{Code, Finding, Findings, Mono, PeerId, Refused, clip, hex, lock};
+use arctic_core::model::{Code, CollectMap, Finding, Findings, Mono, PeerId, Refused, clip, hex, lock};
 use arctic_host::env::Env;
 use post::Url;
 use serde::{Deserialize, Serialize};
@@ -90,7 +90,7 @@ pub struct Notifier {
 }
 
 fn urls(webhooks: &Webhooks) -> BTreeMap<String, Url> {
-    webhooks.iter().filter_map(|(id, url)| Some((id.clone(), Url::parse(url.as_ref()?).ok()?))).collect()
+    webhooks.iter().filter_map(|(id, url)| Some((id.clone(), Url::parse(url.as_ref()?).ok()?))).collect_map()
 }
 
 impl Notifier {
@@ -298,7 +298,7 @@ impl Notifier {
         let lasting = |(id, last): (&String, &Failures)| {
             (last.count >= ATTEMPTS_BEFORE_HANDOVER).then(|| (id.clone(), last.reason.clone()))
         };
-        let failing: BTreeMap<_, _> = lock(&self.failures).iter().filter_map(lasting).collect();
+        let failing = lock(&self.failures).iter().filter_map(lasting).collect_map();
         if lock(&self.failing).insert(own, failing.clone()).unwrap_or_default() != failing {
             self.tell_others();
         }

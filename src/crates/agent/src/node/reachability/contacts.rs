@@ -6,7 +6,7 @@ use arctic_cluster::{
     gossip::{Contact, HEARTBEAT_INTERVAL},
     membership::Detour,
 };
-use arctic_core::model::{Path, PeerId, lock};
+use arctic_core::model::{OrderBy, Path, PeerId, lock};
 use arctic_host::env::Upkeep;
 use std::{collections::BTreeMap, time::Duration};
 
@@ -91,7 +91,7 @@ impl Reachability {
         }));
         found.sort();
         found.truncate(COMPARED_RELAYS_MAX);
-        found.sort_by_key(|(_, id)| *id);
+        found.order_by_key(|(_, id)| *id);
         found.into_iter().map(|(_, id)| id).collect()
     }
 

@@ -17,7 +17,7 @@ use arctic_cluster::{
     link::{ChannelId, ChannelPath, SessionState},
 };
 use arctic_core::{
-    model::{Endpoint, PeerId, PublicKey, Transport, lock},
+    model::{CollectMap, Endpoint, OrderBy, PeerId, PublicKey, Transport, lock},
     routing::is_site_private,
     wire::channel::{Frame, Hello},
 };
@@ -130,7 +130,7 @@ impl Links {
         lock(&self.by_peer)
             .iter()
             .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.can_dial())?)))
-            .collect()
+            .collect_map()
     }
 
     /// Returns the RTT to each peer that this host can connect to.
@@ -138,7 +138,7 @@ impl Links {
         lock(&self.by_peer)
             .iter()
             .filter_map(|(peer, (link, _))| Some((*peer, link.read(|state| state.machine.distance())?)))
-            .collect()
+            .collect_map()
     }
 
     pub fn end(&self, peer: PeerId) {
@@ -243,7 +243,7 @@ impl Reachability {
             // Sort the session's current relays ahead of new ones, so that varying RTTs do not change the choice.
             let place = |id: &PeerId| state.session_relays.iter().position(|given| given == id).unwrap_or(usize::MAX);
             let is_in_use = |id: &PeerId| state.machine.indirect_path() == Some(&ChannelPath::Relay(*id));
-            for_session.sort_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
+            for_session.order_by_key(|id| (id.is_restricted(), !is_in_use(id), place(id)));
             for_session.truncate(SESSION_RELAYS_MAX);
             if for_session.len() == SESSION_RELAYS_MAX {
                 for_session.extend(Vec::from_iter(further.into_iter().filter(|id| !for_session.contains(id))));
@@ -287,7 +287,7 @@ impl Reachability {
         }
         let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
         let stored = Arc::new(Stored {
-            trusted: rows.iter().map(|row| (row.peer_id, has_session(row))).collect(),
+            trusted: rows.iter().map(|row| (row.peer_id, has_session(row))).collect_map(),
             is_contested: peers::is_contested(&self.store),
             has_uplinks: self.store.read(|v| v.uplinks()).is_ok_and(|uplinks| !uplinks.is_empty()),
         });

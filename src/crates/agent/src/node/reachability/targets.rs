@@ -8,7 +8,7 @@ use crate::node::{
 };
 use arctic_cluster::link::PROBE_INTERVAL;
 use arctic_core::{
-    model::{PeerId, ServiceId, Transport},
+    model::{CollectMap, PeerId, ServiceId, Transport},
     routing::{Forwarding, PathState, Paths},
 };
 use arctic_host::env::{CutOff, TunnelState};
@@ -138,7 +138,7 @@ impl PathWatcher {
                 link.update(|state, now| state.machine.handle_open_flows(now));
             }
         }
-        let current: BTreeMap<_, _> = traffic.iter().map(|(id, t)| (*id, (t.activity(), t.attempted))).collect();
+        let current = traffic.iter().map(|(id, t)| (*id, (t.activity(), t.attempted))).collect_map();
         // Each active target, and whether a new flow may need a TCP connection to it. The session does not test those.
         let mut active = BTreeMap::<PeerId, bool>::new();
         for (id, (activity, attempts)) in &current {

@@ -2,7 +2,7 @@
 //! would be a hundred problems.
 
 use super::{Host, Severity, report::Problem};
-use arctic_core::model::{PeerId, shell_word};
+use arctic_core::model::{OrderBy, PeerId, shell_word};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A fault is summarized once it affects as many paths of one host as half the number of hosts, clamped to these two bounds.
@@ -30,7 +30,7 @@ pub(super) fn summarize(hosts: &mut [Host]) {
             let Some(cause) = summaries.remove(id) else { continue };
             let fix = format!("arctic doctor --peer {}", shell_word(name));
             report.problems.push(Problem { id: check.to_owned(), severity, cause, fix, peer: Some(*id) });
-            report.problems.sort_by_key(|problem| problem.severity);
+            report.problems.order_by_key(|problem| problem.severity);
         }
     }
 }

@@ -3,7 +3,7 @@
 use super::Reports;
 use crate::store::PeerRow;
 use arctic_core::{
-    model::{Endpoint, PeerId},
+    model::{CollectMap, Endpoint, PeerId},
     wire::gossip::Registry,
 };
 use std::collections::BTreeMap;
@@ -36,6 +36,9 @@ impl Reports {
         }
         let known = self.known.lock();
         let lacks = |peer, at: &Endpoint| known.endpoints.get(&peer).is_none_or(|stored| !stored.contains(at));
-        behind.into_iter().map(|peer| (peer, current.iter().filter(|at| lacks(peer, at)).cloned().collect())).collect()
+        behind
+            .into_iter()
+            .map(|peer| (peer, current.iter().filter(|at| lacks(peer, at)).cloned().collect()))
+            .collect_map()
     }
 }

@@ -2,7 +2,7 @@
 //! I/O, and time is an argument.
 
 use super::report::Problem;
-use arctic_core::model::{Mono, PeerId, UnixTime, hex};
+use arctic_core::model::{Mono, OrderBy, PeerId, UnixTime, hex};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::{
@@ -119,7 +119,7 @@ impl Sightings {
                 }
             }
         }
-        due.sort_by_key(|notice| (notice.problem.severity, notice.host));
+        due.order_by_key(|notice| (notice.problem.severity, notice.host));
         for (key, last) in told.iter().filter(|(key, last)| last.is_open && !self.present.contains_key(*key)) {
             let hold = END_AFTER.saturating_mul(4u32.saturating_pow(last.flaps)).min(END_AFTER_MAX);
             let ends = [Some(last.host), last.problem.peer];

@@ -28,7 +28,7 @@ use super::{
 use crate::store::{PeerRow, Revision, Store};
 use arctic_cluster::gossip::SILENCE_LIMIT;
 use arctic_core::model::{
-    Check, Code, Endpoint, Finding, Mono, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,
+    Check, Code, Endpoint, Finding, Mono, OrderBy, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,
 };
 use arctic_host::env::Clock;
 use courier::Courier;
@@ -190,7 +190,7 @@ impl Reports {
             hosts.iter().filter(|host| !host.is_reachable || host.report.on_reserve).map(|host| (host.id, now)),
         );
         let mut listed = std::collections::BTreeSet::new();
-        hosts.sort_by_key(|host| host.id.is_restricted());
+        hosts.order_by_key(|host| host.id.is_restricted());
         for Host { id, report, is_reachable, .. } in &mut hosts {
             report.problems.retain(|problem| match problem.peer {
                 Some(peer) => !unsettled.contains_key(&peer) && !unsettled.contains_key(id),
@@ -226,7 +226,7 @@ impl Reports {
         let silence = (!is_reachable && (has_listened || is_suspended) && !is_rejected)
             .then(|| Check { cause: Some(cause.to_owned()), ..self.doctor.silence_of(peer).into() });
         report.problems.splice(..0, silence.into_iter().chain(clock).filter_map(|check| Problem::of(check, None)));
-        report.problems.sort_by_key(|problem| problem.severity);
+        report.problems.order_by_key(|problem| problem.severity);
         Host {
             id,
             name,

@@ -1,7 +1,7 @@
 //! What a host reports about itself.
 
 use crate::node::UplinkStatus;
-use arctic_core::model::{Check, PeerId, UPLINKS_MAX, UnixTime, Verdict, json_words};
+use arctic_core::model::{Check, OrderBy, PeerId, UPLINKS_MAX, UnixTime, Verdict, json_words};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -127,7 +127,7 @@ pub struct Report {
 impl Report {
     /// Keeps only the worst problems, and makes every text short and printable. It is applied to received reports too.
     pub fn bounded(mut self) -> Self {
-        self.problems.sort_by_key(|problem| problem.severity);
+        self.problems.order_by_key(|problem| problem.severity);
         let (mut counts, mut keys) = (BTreeMap::new(), BTreeSet::new());
         self.problems.retain_mut(|problem| {
             clean(&mut problem.id, WORD_MAX_BYTES);

@@ -2,7 +2,7 @@
 //! if that is dead, and the sessions cannot test the uplinks while their peer is down, so this module probes them.
 
 use super::Uplinks;
-use arctic_core::model::{InterfaceId, lock};
+use arctic_core::model::{InterfaceId, OrderBy, lock};
 use arctic_host::race;
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -20,7 +20,7 @@ impl Uplinks {
                 exceptions.borrow().failed.iter().any(|id| self.engines.forwarding.borrow().avoids_metered(*id));
             let mut uplinks = lock(&self.state).uplinks.clone();
             uplinks.retain(|uplink| uplink.state.is_usable() && !(avoids_metered && uplink.named.is_metered()));
-            uplinks.sort_by_key(|uplink| (uplink.cost(), Some(uplink.index()) != current.or(usual)));
+            uplinks.order_by_key(|uplink| (uplink.cost(), Some(uplink.index()) != current.or(usual)));
             let lines = Vec::from_iter(uplinks.iter().map(|uplink| uplink.index()));
             let found = race::first(lines, HEAD_START, |line| self.clone().try_line(line)).await.and_then(Result::ok);
             // Changing the uplink ends the connections that use it, so the current one stays until another is known to work.

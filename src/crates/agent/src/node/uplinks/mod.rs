@@ -20,7 +20,9 @@ use super::{
 };
 use crate::store::{Store, StoreError, allowed_to_block};
 use arctic_core::{
-    model::{Degradation, Findings, HostUplinks, InterfaceId, Mono, PeerId, Tally, lock, period_start},
+    model::{
+        CollectMap, Degradation, Findings, HostUplinks, InterfaceId, Mono, OrderBy, PeerId, Tally, lock, period_start,
+    },
     routing::{Egress, EgressLink},
 };
 use arctic_host::{
@@ -305,7 +307,7 @@ impl Uplinks {
                 json!({"name": name, "state": uplink.state, "degradation": uplink.degradation, "reason": reason});
             news.push(NewEvent::new("uplink.state", fields));
         }
-        state.reported = state.uplinks.iter().map(|uplink| (uplink.named.name.clone(), shown(uplink))).collect();
+        state.reported = state.uplinks.iter().map(|uplink| (uplink.named.name.clone(), shown(uplink))).collect_map();
         let preferred = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.name.clone());
         if preferred != state.preferred {
             tracing::info!(from = state.preferred, to = preferred, "the preferred uplink has changed");
@@ -337,7 +339,7 @@ impl Uplinks {
     }
 
     fn tallies(&self) -> BTreeMap<String, Tally> {
-        lock(&self.state).uplinks.iter().map(|uplink| (uplink.named.name.clone(), uplink.tally)).collect()
+        lock(&self.state).uplinks.iter().map(|uplink| (uplink.named.name.clone(), uplink.tally)).collect_map()
     }
 
     async fn save(&self, tallies: BTreeMap<String, Tally>) {
@@ -353,7 +355,7 @@ fn egress_of(uplinks: &[UplinkStatus], elsewhere: &[IpNet]) -> Egress {
         return Egress::default();
     }
     let mut usable: Vec<_> = uplinks.iter().filter(|uplink| uplink.state.is_usable()).collect();
-    usable.sort_by_key(|uplink| (!uplink.is_preferred, uplink.state == UplinkState::Silent, uplink.cost()));
+    usable.order_by_key(|uplink| (!uplink.is_preferred, uplink.state == UplinkState::Silent, uplink.cost()));
     let link = |uplink: &UplinkStatus| {
         let facts = uplink.facts.as_ref()?;
         let mut addresses = facts.sources();

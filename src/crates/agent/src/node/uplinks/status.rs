@@ -2,7 +2,7 @@
 
 use super::Interfaces;
 use arctic_core::model::{
-    Degradation, Finding, InterfaceId, Mono, NamedUplink, PathHealth, SessionReport, Tally, UnixTime, Uplink,
+    Degradation, Finding, InterfaceId, Mono, NamedUplink, OrderBy, PathHealth, SessionReport, Tally, UnixTime, Uplink,
     UplinkPaths, UplinkRole, allowance_text, json_words, shell_word,
 };
 use arctic_host::kernel::UplinkFacts;
@@ -174,7 +174,7 @@ impl UplinkStatus {
     pub fn announced(&self) -> Uplink {
         let mut addresses =
             self.facts.as_ref().filter(|_| self.state.is_usable()).map(UplinkFacts::sources).unwrap_or_default();
-        addresses.sort_by_key(|ip| !self.chosen_sources.contains(ip));
+        addresses.order_by_key(|ip| !self.chosen_sources.contains(ip));
         Uplink {
             slot: self.named.slot,
             role: self.named.role,

@@ -5,7 +5,7 @@ use super::{
     READ_INTERVAL, Uplinks,
     preference::{Trial, Trials},
 };
-use arctic_core::model::{Endpoint, PeerId, lock};
+use arctic_core::model::{Endpoint, OrderBy, PeerId, lock};
 use arctic_host::race;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{sleep, timeout};
@@ -71,7 +71,7 @@ impl Uplinks {
         uplinks.retain(|uplink| uplink.state.is_usable());
         let current = uplinks.iter().find(|uplink| uplink.is_preferred).filter(|_| uplinks.len() > 1)?.cost();
         uplinks.retain(|uplink| trial == Trial::All || uplink.cost() < current);
-        uplinks.sort_by_key(|uplink| (uplink.cost(), !uplink.is_preferred));
+        uplinks.order_by_key(|uplink| (uplink.cost(), !uplink.is_preferred));
         let uplinks: Vec<_> = uplinks.iter().map(|uplink| (uplink.named.slot, uplink.index())).collect();
         let round_trip = probe_targets.iter().find_map(|(peer, _)| self.reachability.view(*peer).round_trip);
         let attempt = |(slot, index)| {

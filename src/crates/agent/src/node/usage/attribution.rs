@@ -2,7 +2,7 @@
 
 use super::Period;
 use crate::node::UplinkStatus;
-use arctic_core::model::{Account, Accounts, InterfaceId, Path, PeerId, SessionReport, UsageByPeer};
+use arctic_core::model::{Account, Accounts, CollectMap, InterfaceId, Path, PeerId, SessionReport, UsageByPeer};
 use std::collections::BTreeMap;
 
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Attribution {
                     bytes - before.unwrap_or(&0);
             }
         }
-        self.counted = sessions.iter().map(|(peer, session)| (*peer, session.uplink_bytes.clone())).collect();
+        self.counted = sessions.iter().map(|(peer, session)| (*peer, session.uplink_bytes.clone())).collect_map();
         // What the session has not carried went by TCP, which takes the preferred uplink unless the peer is on another interface.
         let mut totals = BTreeMap::<PeerId, u64>::new();
         used.iter().for_each(|(peer, usage)| {

@@ -1,7 +1,7 @@
 //! Stores each hour as a file of compressed JSON that fits in one disk block. A draining process adds to the same files.
 
 use super::{KEPT_HOURS, Period};
-use arctic_core::model::Tally;
+use arctic_core::model::{OrderBy, Tally};
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -63,7 +63,7 @@ impl Files {
         let latest = hours.iter().rev().take(24).next_back().map_or(hour, |latest| hour.min(*latest));
         let has_expired = |old: u64| (KEPT_HOURS + 1..2 * KEPT_HOURS).contains(&latest.saturating_sub(old));
         let mut hours = Vec::from_iter(hours);
-        hours.sort_by_key(|other| other.abs_diff(hour));
+        hours.order_by_key(|other| other.abs_diff(hour));
         // The number of files is limited too, and those farthest from the current hour are deleted first.
         let is_dropped = |(nearer, other): &(usize, u64)| *nearer as u64 > KEPT_HOURS + 24 || has_expired(*other);
         hours.into_iter().enumerate().filter(is_dropped).try_for_each(|(_, old)| fs::remove_file(self.path(old)))?;

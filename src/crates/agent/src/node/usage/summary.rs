@@ -1,7 +1,7 @@
 //! Filters and groups the recorded hours.
 
 use super::{Period, attribution::scaled};
-use arctic_core::model::{Account, AccountPurpose, UnixTime, json_words};
+use arctic_core::model::{Account, AccountPurpose, OrderBy, UnixTime, json_words};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -154,7 +154,7 @@ impl<'a> Summary<'a> {
                 account,
                 bytes,
             }));
-        all.sort_by_key(|group| Reverse(group.bytes[0] + group.bytes[1]));
+        all.order_by_key(|group| Reverse(group.bytes[0] + group.bytes[1]));
         all
     }
 
@@ -177,7 +177,7 @@ impl<'a> Summary<'a> {
     pub fn finish(mut self) -> UsageAnswer {
         self.keep_largest(self.query.limit);
         let mut all = self.take_by_size();
-        all.sort_by_key(|group| (group.time, group.kind));
+        all.order_by_key(|group| (group.time, group.kind));
         UsageAnswer { groups: all, is_lower_bound: self.is_lower_bound, counts_bypass: self.counts_bypass }
     }
 }

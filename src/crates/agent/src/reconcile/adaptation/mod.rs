@@ -11,7 +11,7 @@ use super::{
     samples::Gateway,
 };
 use arctic_core::{
-    model::{Finding, shell_word},
+    model::{CollectMap, Finding, shell_word},
     routing::is_default_route,
 };
 use arctic_host::kernel::{
@@ -84,8 +84,9 @@ impl Surroundings {
         if rules.iter().any(|rule| rule.mark.0 != 0) {
             let devices = devices_of(kernel, &query.uplinks).await?;
             let named = kernel.read_host().await?.links.into_values().filter(|link| devices.contains(&link.name));
-            found.uplinks =
-                named.map(|link| (link.name.clone(), link.set_addresses().map(|net| net.addr()).collect())).collect();
+            found.uplinks = named
+                .map(|link| (link.name.clone(), link.set_addresses().map(|net| net.addr()).collect()))
+                .collect_map();
         }
         if !query.public_addresses.is_empty() {
             let (host, way_out) = (kernel.read_host().await?, kernel.default_route().await?);
@@ -94,7 +95,7 @@ impl Surroundings {
             let behind = |public: &IpAddr| {
                 link?.set_addresses().map(|net| net.addr()).find(|own| own.is_ipv4() == public.is_ipv4())
             };
-            found.public_addresses = translated.filter_map(|public| Some((*public, behind(public)?))).collect();
+            found.public_addresses = translated.filter_map(|public| Some((*public, behind(public)?))).collect_map();
         }
         Ok(found)
     }

@@ -13,7 +13,7 @@ use crate::{
     },
     store::allowed_to_block,
 };
-use arctic_core::routing::Forwarding;
+use arctic_core::{model::CollectMap, routing::Forwarding};
 use arctic_host::{
     env::TunnelState,
     kernel::{KernelError, Ruleset},
@@ -272,7 +272,7 @@ impl<S: Source> Reconcile<S> {
         let report = &mut self.reports.network;
         worked.lines.iter().for_each(|line| report.info(line));
         worked.repaired.iter().for_each(|what| report.repaired(what));
-        report.skipped(worked.skipped.iter().map(|(id, s)| (format!("service {id}"), s.message.clone())).collect());
+        report.skipped(worked.skipped.iter().map(|(id, s)| (format!("service {id}"), s.message.clone())).collect_map());
         let at = self.clock.unix();
         self.publish(|status| {
             set_interface_conditions(status, desired, &worked, at);

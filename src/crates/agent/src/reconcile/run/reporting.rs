@@ -11,7 +11,7 @@ use crate::reconcile::{
     tcp_entry,
     tproxy::Published,
 };
-use arctic_core::model::Mono;
+use arctic_core::model::{CollectMap, Mono};
 use std::{collections::BTreeMap, sync::Arc};
 
 impl<S: Source> Reconcile<S> {
@@ -98,9 +98,9 @@ impl<S: Source> Reconcile<S> {
             let Some(compiled) = compiled else { return };
             set_conditions(status, compiled, firewall, intact, at);
             status.fwmarks =
-                compiled.outgoing.iter().filter_map(|id| Some((*id, mask.service(marks.of(*id)?)))).collect();
+                compiled.outgoing.iter().filter_map(|id| Some((*id, mask.service(marks.of(*id)?)))).collect_map();
             let carried = compiled.forwarding.services.iter().filter(|(id, _)| compiled.outgoing.contains(id));
-            status.targets = carried.map(|(id, service)| (*id, service.target)).collect();
+            status.targets = carried.map(|(id, service)| (*id, service.target)).collect_map();
             if firewall.is_ok() && network.is_ok() {
                 status.applied_revision = compiled.forwarding.revision;
             }
@@ -114,5 +114,5 @@ fn skipped_by(compiled: &Compiled, reconciler: Reconciler) -> BTreeMap<String, S
 
 fn messages(compiled: &Compiled, is_wanted: impl Fn(Reconciler, &Skipped) -> bool) -> BTreeMap<String, String> {
     let of = compiled.skipped.iter().filter(|((_, by), skipped)| is_wanted(*by, skipped));
-    of.map(|((id, _), skipped)| (format!("service {id}"), skipped.message.clone())).collect()
+    of.map(|((id, _), skipped)| (format!("service {id}"), skipped.message.clone())).collect_map()
 }

@@ -4,7 +4,8 @@ use crate::store::{Author, StoreError, Tx};
 use arctic_cluster::membership::{self, KeptService};
 use arctic_core::{
     model::{
-        NamedUplink, Route, RouteId, ServiceBody, ServiceId, ServiceOptions, ServiceSettings, UPLINKS_MAX, UnixTime,
+        CollectMap, NamedUplink, OrderBy, Route, RouteId, ServiceBody, ServiceId, ServiceOptions, ServiceSettings,
+        UPLINKS_MAX, UnixTime,
     },
     wire::record::{SiteRecord, kind},
 };
@@ -64,7 +65,7 @@ fn settings(object: Value, except: &[&str]) -> Parts {
         .into_iter()
         .flatten()
         .filter(|(key, value)| !value.is_null() && !except.contains(&key.as_str()));
-    fields.map(|(key, value)| (Part::Named(key.clone()), value.clone())).collect()
+    fields.map(|(key, value)| (Part::Named(key.clone()), value.clone())).collect_map()
 }
 
 fn named(parts: &Parts) -> Value {
@@ -103,11 +104,11 @@ fn to_service(parts: &Parts, now: UnixTime) -> Option<(ServiceBody, ServiceOptio
 
 pub(super) fn of_site(record: &SiteRecord) -> Parts {
     let offers = record.site.advertise.iter().map(|network| (Part::Offer(*network), json!(network)));
-    settings(json!(record), &["advertise", "inside", "addresses"]).into_iter().chain(offers).collect()
+    settings(json!(record), &["advertise", "inside", "addresses"]).into_iter().chain(offers).collect_map()
 }
 
 pub(super) fn of_uplinks(uplinks: &[NamedUplink]) -> Parts {
-    uplinks.iter().map(|uplink| (Part::Named(uplink.name.clone()), json!(uplink))).collect()
+    uplinks.iter().map(|uplink| (Part::Named(uplink.name.clone()), json!(uplink))).collect_map()
 }
 
 impl Tx<'_> {
@@ -166,7 +167,7 @@ impl Tx<'_> {
     fn restore_uplinks(&self, parts: &Parts) -> Result<Option<String>, StoreError> {
         let mut wanted: Vec<NamedUplink> = parts.values().filter_map(|value| from_value(value.clone()).ok()).collect();
         let (current, mut uplinks) = (self.uplinks()?, Vec::<NamedUplink>::new());
-        wanted.sort_by_key(|uplink| {
+        wanted.order_by_key(|uplink| {
             (current.iter().position(|other| other.name == uplink.name).unwrap_or(UPLINKS_MAX), uplink.slot)
         });
         for uplink in wanted {

@@ -17,7 +17,7 @@ use crate::cli::{
     session::{CliSession, given, secret_in},
 };
 use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
-use arctic_core::model::{PeerId, Secret};
+use arctic_core::model::{CollectMap, OrderBy, PeerId, Secret};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::PathBuf, slice};
 
@@ -120,7 +120,7 @@ pub async fn keep_login(
         peers => peers?,
     };
     // List the connected agent first, because it is known to be reachable from this machine.
-    peers.sort_by_key(|p| !p.is_local);
+    peers.order_by_key(|p| !p.is_local);
     if issuer.is_some() {
         let name = peers.first().map(|own| own.name.clone()).unwrap_or_default();
         peers = vec![Peer { id: peer_id.clone(), name, is_local: true, ..Peer::default() }];
@@ -164,7 +164,11 @@ pub async fn keep_login(
 fn pins(session: &CliSession, peers: &[Peer]) -> BTreeMap<String, String> {
     let Some(proved) = session.client.agent_key() else { return BTreeMap::new() };
     let key_of = |peer: &Peer| if peer.is_local { proved.to_string() } else { peer.public_key.clone() };
-    peers.iter().filter(|peer| peer.is_local || is_member(peer)).map(|peer| (peer.id.clone(), key_of(peer))).collect()
+    peers
+        .iter()
+        .filter(|peer| peer.is_local || is_member(peer))
+        .map(|peer| (peer.id.clone(), key_of(peer)))
+        .collect_map()
 }
 
 /// Pins the keys of the members of a cluster whose credential is already in the config file. What a restricted
@@ -301,7 +305,7 @@ impl IssuerCredentials {
             let mut listed = session.entry().into_iter().flat_map(ClusterEntry::peers_in_order);
             (!p.is_local, !healthy(p), listed.position(|entry| p.id == entry.peer_id).unwrap_or(usize::MAX))
         };
-        staying.sort_by_key(place);
+        staying.order_by_key(place);
         let mut outcome = match staying.is_empty() {
             true => Ok(()),
             false => Err(CliError::conflict("only restricted members would remain")),

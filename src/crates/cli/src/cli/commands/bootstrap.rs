@@ -11,7 +11,7 @@ use crate::cli::{
     session::{CliSession, agent_address, given, print, secret_in},
 };
 use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
-use arctic_core::model::{Endpoint, check_peer_name, shell_word};
+use arctic_core::model::{CollectMap, Endpoint, check_peer_name, shell_word};
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
 use std::path::Path;
@@ -200,7 +200,7 @@ pub fn entry_of(
         client_id: text(&response.client_id),
         client_secret: text(&response.client_secret),
         peers: vec![peer_entry(&text(&response.peer_id), name, std::slice::from_ref(agent))],
-        pinned_keys: client.agent_key().map(|key| (text(&response.peer_id), key.to_string())).into_iter().collect(),
+        pinned_keys: client.agent_key().map(|key| (text(&response.peer_id), key.to_string())).into_iter().collect_map(),
         ..ClusterEntry::default()
     };
     entry.set_restricted_issuer(restricted_id(&text(&response.peer_id)));

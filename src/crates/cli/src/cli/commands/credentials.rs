@@ -14,7 +14,7 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
-use arctic_core::model::ClientId;
+use arctic_core::model::{ClientId, OrderBy};
 use serde_json::{Value, json};
 
 /// The JSON key under which the CLI adds the name of the peer that issued a credential, for the table of `credentials
@@ -48,7 +48,7 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
 
 async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
     let CredentialList { credentials: mut list, .. } = session.send(ApiRequest::get("/v1/credentials")).await?;
-    list.sort_by(|a, b| a.client_id.cmp(&b.client_id));
+    list.order_by(|a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
 

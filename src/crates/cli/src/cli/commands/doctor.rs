@@ -15,7 +15,7 @@ use crate::cli::{
 use arctic_agent::api::responses::{Check, CheckList, CheckView, FromJson, Host, HostView, Identity, Problem, key};
 use arctic_agent::node::is_advisory;
 use arctic_cluster::license::RENEWAL_COMMAND;
-use arctic_core::model::{self, Finding};
+use arctic_core::model::{self, Finding, OrderBy};
 use serde_json::{Value, json};
 
 const CHECK: Noun<Check> = Noun {
@@ -86,7 +86,7 @@ pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
 
 /// Replaces the connected agent's report by its fresh checks, except for those that are listed under another host.
 fn add_own_checks(hosts: &mut [Host], mut checks: Vec<Check>) {
-    checks.sort_by_key(|check| check.status != "fail" && is_advisory(&check.id));
+    checks.order_by_key(|check| check.status != "fail" && is_advisory(&check.id));
     let others = || hosts.iter().filter(|host| !host.is_local).flat_map(|host| &host.problems);
     let is_listed = |check: &Check| {
         matches!(&*check.id, "path.api" | "clock.skew")
@@ -159,7 +159,7 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
             );
             let mut checks = one("agent.answers", &e.text, &advice);
             checks.extend(check::host_checks(&globals.trust_roots).await.into_iter().map(Check::from));
-            checks.sort_by_key(|check| check.status != "fail");
+            checks.order_by_key(|check| check.status != "fail");
             return Ok((checks, false));
         }
         Err(e) => return Err(e),

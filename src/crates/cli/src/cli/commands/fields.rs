@@ -10,6 +10,7 @@ use crate::{
     compose::Table,
 };
 use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView, responses::PeerDelayView};
+use arctic_core::model::OrderBy;
 use serde_json::{Value, json};
 
 const FIELD: Noun = Noun {
@@ -58,7 +59,7 @@ type Known = (&'static str, String, &'static str);
 fn all() -> Vec<Known> {
     // The view has `routes` last, as its JSON does. Here the options that a service shares with its routes come last.
     let mut service = ServiceView::ABOUT.to_vec();
-    service.sort_by_key(|(name, _)| matches!(*name, "class" | "fail_open" | "direct"));
+    service.order_by_key(|(name, _)| matches!(*name, "class" | "fail_open" | "direct"));
     let api = [
         ("peer", PeerView::ABOUT),
         ("peer", PeerDelayView::ABOUT),

@@ -14,13 +14,9 @@ use crate::cli::{
     session::{CliSession, print},
 };
 use arctic_agent::api::responses::{Flow, FlowList, FlowView, Service, key};
+use arctic_core::model::CollectMap;
 use serde_json::Value;
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    time::Duration,
-};
+use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The most flows that `arctic flows --follow` fetches in each poll of the agent. If more flows start or end between
@@ -136,7 +132,7 @@ fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
 /// Applies `--filter` and `--sort-by`, which may name any column.
 fn selected(flows: &[Flow], view: &View) -> Result<Vec<Flow>, CliError> {
     let ids = output::render_list(&FLOW, flows.to_vec(), &View { format: Format::Name, ..view.clone() })?;
-    let by_id = BTreeMap::from_iter(flows.iter().map(|flow| (flow.id.as_str(), flow)));
+    let by_id = flows.iter().map(|flow| (flow.id.as_str(), flow)).collect_map();
     Ok(ids.lines().filter_map(|id| by_id.get(id).copied().cloned()).collect())
 }
 

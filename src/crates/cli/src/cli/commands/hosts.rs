@@ -7,6 +7,7 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{Host, HostList, HostUplink, Problem};
+use arctic_core::model::OrderBy;
 
 pub async fn list(session: &CliSession) -> Result<Vec<Host>, CliError> {
     session.client.json(ApiRequest::get("/v1/cluster/hosts")).await.map(|HostList { hosts, .. }| hosts)
@@ -36,7 +37,7 @@ pub fn alerts(hosts: &[Host]) -> Vec<(&Host, &Problem)> {
     let mut all: Vec<_> = others
         .flat_map(|host| host.problems.iter().enumerate().map(move |(place, problem)| (place, host, problem)))
         .collect();
-    all.sort_by_key(|(place, _, problem)| (*place, problem.severity != "fail"));
+    all.order_by_key(|(place, _, problem)| (*place, problem.severity != "fail"));
     all.into_iter()
         .map(|(_, host, problem)| (host, problem))
         .filter(|(_, problem)| problem.severity != "advice")

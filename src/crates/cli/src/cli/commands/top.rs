@@ -14,6 +14,7 @@ use crate::cli::{
     session::CliSession,
 };
 use arctic_agent::api::responses::{Flow, FlowList, ServiceTraffic, TrafficList};
+use arctic_core::model::OrderBy;
 use std::{cmp::Reverse, io, time::Duration};
 use tokio::time::{Instant, sleep_until};
 
@@ -170,8 +171,8 @@ fn lines(seen: &Snapshot, order: Order, is_paused: bool, color: bool, width: usi
         state.to_owned(),
     ];
     let (mut services, mut flows) = (Vec::from_iter(&seen.services), Vec::from_iter(&seen.flows));
-    services.sort_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
-    flows.sort_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
+    services.order_by_key(|&s| (order.rank(service_rate(s), service_bytes(s)), &s.name, &s.id));
+    flows.order_by_key(|&f| (order.rank(flow_rate(f), flow_bytes(f)), &f.client, &f.id));
     // Each list gets half of the screen, plus any rows that the other list does not need.
     let space = height.saturating_sub(6);
     let for_services = services.len().min(space - flows.len().min(space / 2));

@@ -10,7 +10,7 @@ pub mod screen;
 
 use super::{args::Format, errors::CliError};
 use arctic_agent::api::responses::Response;
-use arctic_core::model::same_name;
+use arctic_core::model::{OrderBy, same_name};
 use comfy_table::{Table, presets};
 use fit::fits;
 use serde::Serialize;
@@ -93,7 +93,7 @@ pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) 
     }
     if let Some(key) = &view.sort_by {
         let column = find_column(noun, key)?;
-        items.sort_by(|a, b| compare(&a.json()[column.key], &b.json()[column.key]));
+        items.order_by(|a, b| compare(&a.json()[column.key], &b.json()[column.key]));
     }
     let objects = |items: Vec<T>| Value::Array(items.into_iter().map(|mut item| item.json_mut().take()).collect());
     match view.format {
@@ -247,7 +247,7 @@ fn record(keys: &[&str], item: &Value, width: Option<usize>) -> String {
                 columns.push(name);
             }
         }
-        columns.sort_by_key(|c| NESTED_FIRST.iter().position(|first| first == c).unwrap_or(usize::MAX));
+        columns.order_by_key(|c| NESTED_FIRST.iter().position(|first| first == c).unwrap_or(usize::MAX));
         let mut table = nested_table(&columns, list);
         if !fits(&table, width) {
             columns.retain(|column| !NESTED_OPTIONAL.contains(column));

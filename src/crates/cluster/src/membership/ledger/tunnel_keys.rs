@@ -5,12 +5,11 @@
 
 use super::{Author, Ledger, LedgerView, PeerRow};
 use arctic_core::{
-    model::{PeerId, Signature, UnixTime, X25519Public},
+    model::{CollectMap, PeerId, Signature, UnixTime, X25519Public},
     wire::record::{PeerBody, kind},
 };
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use std::collections::BTreeMap;
 
 /// The kind of record in which an administrator notes the first X25519 key that it saw a restricted member publish without a
 /// proof of possession. The record's id is the member's peer id.
@@ -112,7 +111,7 @@ pub fn witness<L: Ledger>(ledger: &L, author: &Author, now: UnixTime) -> Result<
         return Ok(());
     }
     let own = ledger.records_of(WITNESS)?.into_iter().filter(|r| r.key.owner == author.peer_id && !r.deleted);
-    let mut written: BTreeMap<PeerId, _> = own.filter_map(|r| Some((r.key.id.parse().ok()?, r.key.id))).collect();
+    let mut written = own.filter_map(|r| Some((r.key.id.parse::<PeerId>().ok()?, r.key.id))).collect_map();
     for row in ledger.trusted_peers()? {
         let (peer, is_written) = (row.peer_id, written.remove(&row.peer_id).is_some());
         let Some(x25519_key) = row.body.as_ref().map(|body| body.x25519_key) else { continue };

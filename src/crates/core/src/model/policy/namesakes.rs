@@ -1,7 +1,7 @@
 //! Extends a `deny` rule to a host that takes the name of a denied peer, as a replacement does (sites.md §2).
 
 use super::{PeerId, Policy, PolicyPeer};
-use crate::model::name_key;
+use crate::model::{CollectMap, name_key};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Policy {
@@ -52,7 +52,7 @@ impl Policy {
 
     pub(super) fn name_keys(&self) -> BTreeMap<PeerId, String> {
         let peers = self.peers.iter().filter(|(_, entry)| entry.network().is_none());
-        peers.map(|(id, peer)| (*id, name_key(&peer.name))).collect()
+        peers.map(|(id, peer)| (*id, name_key(&peer.name))).collect_map()
     }
 }
 

@@ -22,7 +22,7 @@ use crate::{
 };
 use advice::Wording;
 use arctic_core::{
-    model::{Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId},
+    model::{CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId},
     wire::stream::StreamRefusal,
 };
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, ServiceTraffic};
@@ -95,7 +95,7 @@ async fn judge(r: &Request, own_id: PeerId, flows: &[Flow]) -> Result<BTreeMap<u
         let path = paths.facts(flow, verdict.main_sender == flow.record.local);
         Some((flow.number, Judged { verdict, source, path, missing: report.err().map(|why| (flow.peer, why)) }))
     });
-    Ok(judged.collect())
+    Ok(judged.collect_map())
 }
 
 fn milliseconds(time: Duration) -> f64 {
@@ -114,8 +114,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         busiest: r.query.flag("busiest")?.unwrap_or(false),
         limit: r.query.limit(SHOWN_DEFAULT)?,
     };
-    let names: BTreeMap<PeerId, String> =
-        r.node().store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
+    let names =
+        r.node().store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
     let found = r.node().flows(&filter);
     // Load only the services that these flows use, because there may be a thousand others.
     let used: BTreeSet<ServiceId> = found.flows.iter().map(|flow| flow.ends.service).collect();
@@ -129,10 +129,10 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
     let targets =
         BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
-    let sessions = BTreeMap::from_iter(targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))));
+    let sessions = targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))).collect_map();
     let verdicts = judge(&r, from, &found.flows).await?;
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
-    let plain_names = BTreeMap::from_iter(names.iter().map(|(id, name)| (*id, name.replace('`', "'"))));
+    let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
     let show = |flow: Flow| {
         let judged = verdicts.get(&flow.number);

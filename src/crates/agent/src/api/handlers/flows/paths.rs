@@ -2,7 +2,7 @@
 
 use crate::{node::Node, store::StoreError};
 use arctic_cluster::membership::Detour;
-use arctic_core::model::{FlowCarrier, GivingWay, Path, PeerId};
+use arctic_core::model::{CollectMap, FlowCarrier, GivingWay, Path, PeerId};
 use arctic_host::env::{FlowFilter, ObservedFlow};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -54,7 +54,7 @@ pub(super) struct Paths(BTreeMap<PeerId, PeerPath>);
 impl Paths {
     pub fn read(node: &Node, own_id: PeerId, flows: &[ObservedFlow]) -> Result<Self, StoreError> {
         let peers = BTreeSet::from_iter(flows.iter().map(|flow| flow.peer));
-        let mut paths = BTreeMap::from_iter(peers.into_iter().map(|peer| (peer, PeerPath::read(node, peer))));
+        let mut paths = peers.into_iter().map(|peer| (peer, PeerPath::read(node, peer))).collect_map();
 
         let busiest = node.flows(&FlowFilter { service: None, state: None, busiest: true, limit: BUSIEST_MAX }).flows;
         let mut sources = BTreeMap::new();

@@ -8,7 +8,7 @@ use crate::{
     },
     node::{Node, PeerRequest},
 };
-use arctic_core::model::{Mono, PeerId, PeerStatus, lock};
+use arctic_core::model::{CollectMap, Mono, PeerId, PeerStatus, lock};
 use arctic_host::env::{FlowEnds, ObservedFlow};
 use arctic_waits::{PeerTimes, WaitTimes};
 use serde::{Deserialize, Serialize};
@@ -160,7 +160,7 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     let peer = r.peer()?;
     let asked: Message<Asked> =
         serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
-    let mut found = BTreeMap::from_iter(asked.flows.iter().map(|flow| ((flow.0, flow.1), vec![])));
+    let mut found = asked.flows.iter().map(|flow| ((flow.0, flow.1), vec![])).collect_map();
     let is_asked = |ends: &FlowEnds| found.contains_key(&(ends.client, ends.destination));
     let observed = r.node().wait_observer().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
     for flow in observed.into_iter().filter(|flow| flow.peer == peer) {

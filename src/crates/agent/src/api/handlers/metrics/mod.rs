@@ -15,7 +15,7 @@ use crate::{
     reconcile::Reconciler,
 };
 use arctic_cluster::license::{IP_TUNNEL, State};
-use arctic_core::model::{PeerId, PeerStatus, Refused, Service, VERSION, lock};
+use arctic_core::model::{CollectMap, PeerId, PeerStatus, Refused, Service, VERSION, lock};
 use arctic_waits::{WaitTimes, own_waits};
 use hyper::StatusCode;
 use rows::{Row, labels};
@@ -181,7 +181,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
 /// Adds what the flows of each service wait for, once the service has had a TCP flow.
 fn waits(page: &mut Page, node: &Node, own: PeerId, services: &[Service], rows: &[Row]) {
     let observed = node.wait_observer().map(|observer| observer.waits_by_service()).unwrap_or_default();
-    let mut sums = BTreeMap::from_iter(rows.iter().map(|((id, _), ..)| (id.clone(), WaitTimes::default())));
+    let mut sums = rows.iter().map(|((id, _), ..)| (id.clone(), WaitTimes::default())).collect_map();
     for (service, times) in services.iter().filter_map(|service| Some((service, observed.get(&service.id)?))) {
         // A service without a row of its own counts in the row of its source peer.
         let id = Some(service.id.to_string()).filter(|id| sums.contains_key(id));

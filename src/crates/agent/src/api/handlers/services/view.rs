@@ -12,7 +12,7 @@ use crate::{
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
-        PeerId, Refused, Route, RouteId, RouteKind, Service, ServiceRecord, ServiceState, TrafficClass, Transport,
+        CollectMap, PeerId, Refused, Route, RouteKind, Service, ServiceRecord, ServiceState, TrafficClass, Transport,
         interface_name,
     },
     routing::{CompiledRoute, is_default_route, sort_routes},
@@ -24,7 +24,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 pub(in crate::api) fn in_order(service: &ServiceRecord) -> Vec<RouteView> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
-    let by_id: BTreeMap<RouteId, &Route> = service.body.routes.iter().map(|r| (r.id, r)).collect();
+    let by_id = service.body.routes.iter().map(|r| (r.id, r)).collect_map();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
     routes.map(|route| RouteView::of(route, service)).collect()
 }
@@ -50,7 +50,7 @@ impl ViewContext<'_> {
     ) -> Result<T, Refused> {
         let node = r.node();
         let peers = node.store().read(|v| v.trusted_peers())?;
-        let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect();
+        let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
         let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.traffic());
         let pause = node.store().read(|v| v.pause())?;
         node.find_in_reconcile_status(|status| {

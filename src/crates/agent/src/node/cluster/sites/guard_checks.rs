@@ -1,7 +1,7 @@
 //! Reports settings that were undone, lost or merged automatically, and setups that would make a recovery hard.
 
 use crate::store::{PeerRow, StoreError, View, names_of};
-use arctic_core::model::{Finding, PeerId, UnixTime, name_key, relations::refuses_everything};
+use arctic_core::model::{Finding, OrderBy, PeerId, UnixTime, name_key, relations::refuses_everything};
 use std::{collections::BTreeMap, time::Duration};
 
 /// How long a past event is reported if nobody reacts to it.
@@ -80,7 +80,7 @@ fn namesakes(members: &[PeerRow]) -> impl Iterator<Item = Finding> {
     let mut by_name = BTreeMap::<String, Vec<&PeerRow>>::new();
     members.iter().for_each(|peer| by_name.entry(name_key(&peer.display_name())).or_default().push(peer));
     by_name.into_values().filter(|peers| peers.len() > 1).map(|mut peers| {
-        peers.sort_by_key(|peer| peer.created_at);
+        peers.order_by_key(|peer| peer.created_at);
         let (name, ids) = (peers[0].display_name(), listed(peers.iter().map(|peer| peer.peer_id.to_string())));
         let cause = format!("{ids} have the same name, {name}, so commands and rules must use their ids");
         Finding::new(

@@ -3,7 +3,7 @@
 use super::{Sites, publish_policy};
 use crate::store::{StoreError, View, names_of};
 use arctic_cluster::membership::{offerers, published_policy};
-use arctic_core::model::{Check, Finding, PeerId, PeerStatus, Policy, PolicyPeer, clip};
+use arctic_core::model::{Check, CollectMap, Finding, PeerId, PeerStatus, Policy, PolicyPeer, clip};
 use arctic_core::routing::Offerers;
 use arctic_core::wire::gossip::Digests;
 use ipnet::Ipv4Net;
@@ -19,7 +19,7 @@ impl View<'_> {
             let name = clip(&peer.display_name().replace(char::is_control, ""));
             (peer.peer_id, PolicyPeer { name, public_key: peer.public_key })
         });
-        Ok(members.collect())
+        Ok(members.collect_map())
     }
 
     /// Returns this host's policy, with its `deny` rules extended to every member that has taken a denied peer's name.

@@ -4,7 +4,7 @@ use super::{Planned, Sites, guard_checks, notes, plan, policy::why_open};
 use crate::store::{PeerRow, StoreError};
 use arctic_cluster::membership::{self, Barred, OfferState};
 use arctic_core::{
-    model::{Check, Finding, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
+    model::{Check, Finding, OrderBy, PeerId, Refused, TARGETS_PER_SERVICE_MAX, shell_word, words},
     routing::{Declined, Offer, is_default_route},
 };
 
@@ -168,7 +168,7 @@ fn describe_all(plan: &Planned, peers: &[PeerRow]) -> Vec<SeenOffer> {
     let judged = plan.services.offers.iter().map(|(offer, state)| describe(*offer, *state, peers));
     let barred = plan.barred.iter().map(|(offer, barred)| describe_barred(*offer, barred, peers));
     let mut all: Vec<SeenOffer> = judged.chain(barred).collect();
-    all.sort_by_key(|seen| seen.offer);
+    all.order_by_key(|seen| seen.offer);
     all
 }
 

@@ -7,7 +7,7 @@ use super::{
     reconciler_checks, silent_peer_advice, udp_advice,
 };
 use crate::{node::diagnostics::figures::Figures, store::PeerRow};
-use arctic_core::model::{Check, Finding, Mono, PeerId, Refused, Verdict};
+use arctic_core::model::{Check, CollectMap, Finding, Mono, PeerId, Refused, Verdict};
 use arctic_host::env::TunnelLoss;
 use std::{collections::BTreeMap, time::Duration};
 use tokio::task::JoinSet;
@@ -140,7 +140,7 @@ impl Doctor {
         };
         match offsets[..] {
             [(peer, seconds), _, ..] if 2 * offsets.len() > known + 1 => [(own, check(-seconds, peer))].into(),
-            _ => offsets.into_iter().map(|(peer, seconds)| (peer.peer_id, check(seconds, peer))).collect(),
+            _ => offsets.into_iter().map(|(peer, seconds)| (peer.peer_id, check(seconds, peer))).collect_map(),
         }
     }
 }

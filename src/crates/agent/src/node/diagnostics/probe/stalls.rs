@@ -6,7 +6,10 @@
 
 use super::{DIAL_STEPS, DROPPED_AFTER, Fate, ProbeRunner};
 use crate::node::diagnostics::doctor::{Occasion, REPORTED_FOR, RuleChange};
-use arctic_core::{model::Destination, wire::ip::TCP};
+use arctic_core::{
+    model::{Destination, OrderBy},
+    wire::ip::TCP,
+};
 use arctic_host::{
     env::{Handshake, HandshakeLog},
     kernel::{Counts, KernelError, Milestone, ProbePacket, Trace},
@@ -60,7 +63,7 @@ impl History {
         let is_current = |at| now - at < REPORTED_FOR && self.rules.is_none_or(|change| at >= change.earliest);
         let mut suspects = Vec::from_iter(log.incomplete());
         suspects.retain(|(handshake, at)| is_current(*at) && !self.cleared.contains_key(handshake));
-        suspects.sort_by_key(|(_, at)| Reverse(*at));
+        suspects.order_by_key(|(_, at)| Reverse(*at));
         suspects
     }
 }

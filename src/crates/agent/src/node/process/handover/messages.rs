@@ -2,7 +2,7 @@
 //! reads them too, so their serialized form must not change.
 
 use arctic_core::{
-    model::{DataPorts, PeerId, PublicKey, ServiceId},
+    model::{CollectMap, DataPorts, PeerId, PublicKey, ServiceId},
     routing::Forwarding,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
@@ -95,8 +95,8 @@ pub struct Trusted {
 
 impl Trusted {
     pub fn of(forwarding: &Forwarding) -> Self {
-        let peers = forwarding.peers.iter().map(|(id, path)| (*id, path.public_key)).collect();
-        let limits = forwarding.services.iter().map(|(id, service)| (*id, service.limit_mbps)).collect();
+        let peers = forwarding.peers.iter().map(|(id, path)| (*id, path.public_key)).collect_map();
+        let limits = forwarding.services.iter().map(|(id, service)| (*id, service.limit_mbps)).collect_map();
         let targets = forwarding.services.values().map(|service| service.target);
         let responding = targets.filter(|peer| !forwarding.unreachable.contains(peer)).collect();
         Self { peers, services: forwarding.services.keys().copied().collect(), limits, responding }

@@ -13,6 +13,7 @@ use crate::node::{
     },
     state::{EngineHandle, LocalPeer, Shared},
 };
+use arctic_core::model::CollectMap;
 use std::{io, sync::Arc, time::Duration};
 use tokio::{
     io::BufStream,
@@ -144,7 +145,7 @@ impl OldProcess {
         State {
             serves: phase == Phase::Serving || phase.is_retiring(),
             ending: self.engines.questions().map_or(0, |engines| engines.ending()),
-            of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect(),
+            of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect_map(),
             retired_before: Some(self.predecessors.still_running()),
             knows_routing_lock: true,
             running: Some(Running {

@@ -8,6 +8,7 @@ use crate::cli::{
     config::{ClusterEntry, Config, PeerEntry, restricted_id},
     output::log::Log,
 };
+use arctic_core::model::OrderBy;
 use std::time::Duration;
 
 impl Trust {
@@ -24,7 +25,7 @@ impl Trust {
         let record = |entry: &mut ClusterEntry| match is_issuer {
             _ if entry.client_id != client_id => {}
             true => entry.set_restricted_issuer(issuer),
-            false => entry.peers.sort_by_key(PeerEntry::is_restricted),
+            false => entry.peers.order_by_key(PeerEntry::is_restricted),
         };
         self.config.clusters.entry(cluster_key.to_owned()).and_modify(record);
         let path = self.config_path.as_ref().filter(|path| path.is_file());

@@ -17,7 +17,7 @@ use crate::{
 };
 use arctic_agent::{node::backup::HostBackup, store::HostFiles};
 use arctic_cluster::license::LicenseDocument;
-use arctic_core::model::{Endpoint, Rng, SigningKey, UnixTime};
+use arctic_core::model::{CollectMap, Endpoint, OrderBy, Rng, SigningKey, UnixTime};
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr},
@@ -101,7 +101,11 @@ impl Login {
                 client_id: client_id.to_string(),
                 client_secret: secret.reveal().to_owned(),
                 peers: peers_of(backup),
-                pinned_keys: backup.members.iter().map(|p| (p.peer_id.to_string(), p.public_key.to_string())).collect(),
+                pinned_keys: backup
+                    .members
+                    .iter()
+                    .map(|p| (p.peer_id.to_string(), p.public_key.to_string()))
+                    .collect_map(),
                 ..ClusterEntry::default()
             };
             entry.set_restricted_issuer(Some(backup.summary.peer_id).filter(|own| own.is_restricted()));
@@ -115,7 +119,7 @@ impl Login {
 fn peers_of(backup: &HostBackup) -> Vec<PeerEntry> {
     let own = backup.summary.peer_id;
     let mut members: Vec<_> = backup.members.iter().collect();
-    members.sort_by_key(|peer| peer.peer_id != own);
+    members.order_by_key(|peer| peer.peer_id != own);
     let entries = members.into_iter().map(|peer| {
         let local = (peer.peer_id == own).then(local_agent).flatten();
         let others = peer.all_endpoints().into_iter().filter(|endpoint| Some(endpoint) != local.as_ref());

@@ -11,6 +11,7 @@ use crate::{
     },
     compose::{self, ClusterFile, Live, PolicyEdit, Rules, SCHEMA_LINE},
 };
+use arctic_core::model::OrderBy;
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::{
@@ -162,7 +163,7 @@ fn backups(dir: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten().map(|e| e.path());
     let mut found: Vec<PathBuf> = entries.filter(|p| p.extension().is_some_and(|e| e == "yaml")).collect();
     // Timestamps have a variable number of decimals. Removing the `Z` makes `…01Z` sort before `…01.5Z`.
-    found.sort_by_key(|path| path.file_stem().map(|stem| stem.to_string_lossy().trim_end_matches('Z').to_owned()));
+    found.order_by_key(|path| path.file_stem().map(|stem| stem.to_string_lossy().trim_end_matches('Z').to_owned()));
     found.reverse();
     found
 }

@@ -24,7 +24,7 @@ use crate::{
     },
 };
 use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
-use arctic_core::model::{ApiAccess, Endpoint, PeerId, TrafficClass, same_name};
+use arctic_core::model::{ApiAccess, Endpoint, OrderBy, PeerId, TrafficClass, same_name};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, path::Path};
 
@@ -444,7 +444,7 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     for row in rows.iter().filter(|row| is_member(row)) {
         live.peers.push(peer_of(session, row)?);
     }
-    live.peers.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    live.peers.order_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     if let Some(own) = own {
         add_view(&mut live, id_of(&own.id)?, &rows)?;
     }
@@ -454,7 +454,7 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     for service in session.services_with_routes().await?.into_iter().filter(|service| service.automatic.is_none()) {
         live.services.push(service_of(service)?);
     }
-    live.services.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+    live.services.order_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
     applied::mark(&mut live);
     Ok(live)
 }

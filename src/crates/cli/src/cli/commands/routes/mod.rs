@@ -19,12 +19,11 @@ use arctic_agent::api::responses::{
     AddedRoutes, Candidate, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
 };
 use arctic_core::{
-    model::{Family, Ports, RouteSettings, parse_route_cidr, shell_word},
+    model::{CollectMap, Family, OrderBy, Ports, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
 };
 use choice::RouteChoice;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
 use via::ViaService;
 
 /// The JSON key under which the CLI adds the service's id to each route when it lists the routes of all services.
@@ -138,9 +137,9 @@ fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
 fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<Route> {
     let mut order: Vec<CompiledRoute> = routes.iter().filter_map(|(rank, _)| rank.clone()).collect();
     sort_routes(&mut order);
-    let places: BTreeMap<_, usize> = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect();
+    let places = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect_map();
     let place = |rank: &Option<CompiledRoute>| rank.as_ref().map_or(usize::MAX, |r| places[&(r.service, r.route)]);
-    routes.sort_by_key(|(rank, _)| place(rank));
+    routes.order_by_key(|(rank, _)| place(rank));
     routes.into_iter().map(|(_, route)| route).collect()
 }
 

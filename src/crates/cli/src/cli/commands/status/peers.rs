@@ -5,6 +5,7 @@ use crate::cli::output::{
     amounts::{ms, rate_text},
 };
 use arctic_agent::api::responses::Peer;
+use arctic_core::model::OrderBy;
 use std::cmp::Reverse;
 
 const NAME_MAX_CHARS: usize = 20;
@@ -17,9 +18,9 @@ pub(super) fn table(peers: &[Peer], lines: usize) -> String {
         return String::new();
     };
     let hidden = if others.len() > space { others.len() - space + 1 } else { 0 };
-    others.sort_by_key(|peer| (peer.status == "healthy", Reverse(peer.bps_sent.max(peer.bps_received)), &peer.name));
+    others.order_by_key(|peer| (peer.status == "healthy", Reverse(peer.bps_sent.max(peer.bps_received)), &peer.name));
     others.truncate(others.len() - hidden);
-    others.sort_by_key(|peer| &peer.name);
+    others.order_by_key(|peer| &peer.name);
     let rows = Vec::from_iter(others.into_iter().map(row));
     let more = if hidden > 0 { format!("and {hidden} more; see `arctic peers list`\n") } else { String::new() };
     format!("\n{}{more}", output::lines(&["PEER", "PATH", "RTT", "SENDING", "RECEIVING"], &rows))

@@ -9,7 +9,9 @@ use arctic_cluster::{
     membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
-    model::{OFFERS_MAX, PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime},
+    model::{
+        CollectMap, OFFERS_MAX, PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime,
+    },
     routing::{
         HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_private, is_single_address, overlap,
     },
@@ -142,7 +144,7 @@ impl Stored<'_> {
         record.addresses = self.addresses_in_shared_offers(own, &networks);
         let mut site = networks.survey(&old.site.used);
 
-        let mut sites = BTreeMap::from_iter(self.records.iter().map(|(peer, record)| (*peer, record.site.clone())));
+        let mut sites = self.records.iter().map(|(peer, record)| (*peer, record.site.clone())).collect_map();
         let (mut protected, mut barred) = Default::default();
         if accepts && fail_closed {
             protected = membership::protected_offers(own, &old.held.clone().unwrap_or_default(), services);
@@ -233,7 +235,7 @@ impl Stored<'_> {
             let stays = known.filter(|known| seen.is_none_or(|seen| seen.is_ipv4() != known.is_ipv4()));
             Some((*member, stays.or(seen).filter(|ip| is_inside(*ip))?))
         };
-        self.records.keys().filter_map(address).collect()
+        self.records.keys().filter_map(address).collect_map()
     }
 
     /// Returns the offers made at this host's own site: those of its gateways and, on a gateway, the addresses of its machines.

@@ -10,7 +10,7 @@ use crate::{
     compose::{Live, Step, Work, names_in},
 };
 use arctic_agent::api::responses::Policy;
-use arctic_core::model::{PeerId, same_name};
+use arctic_core::model::{OrderBy, PeerId, same_name};
 use std::collections::BTreeMap;
 
 pub(super) struct PolicyGuard {
@@ -40,7 +40,7 @@ impl PolicyGuard {
 
     /// Splits the steps on peers into those that come first, and those that a revert can undo.
     pub fn arrange(&self, mut steps: Vec<Step>) -> (Vec<Step>, Vec<Step>) {
-        steps.sort_by_key(|step| !matches!(step.work, Work::Policy(_)));
+        steps.order_by_key(|step| !matches!(step.work, Work::Policy(_)));
         steps.into_iter().partition(|step| match step.work {
             Work::Policy(_) => self.precedes_joins,
             Work::Site { .. } => false,

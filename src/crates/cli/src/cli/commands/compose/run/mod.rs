@@ -28,7 +28,7 @@ use crate::{
     compose::{self, ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work},
 };
 use arctic_agent::api::responses::{self, Response};
-use arctic_core::model::{PeerId, PeerSettings, ServiceId, same_name, shell_word};
+use arctic_core::model::{CollectMap, PeerId, PeerSettings, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
 use std::{
@@ -200,7 +200,7 @@ impl<'a> Run<'a> {
             }
             peers.extend(id.map(|id| (peer.name.clone(), id)));
         }
-        let owners = live.services.iter().map(|s| (s.id, s.source)).collect();
+        let owners = live.services.iter().map(|s| (s.id, s.source)).collect_map();
         Run {
             policy: guard::PolicyGuard::new(job, live, &peers),
             globals,
