@@ -100,33 +100,31 @@ mod released;
 /// The HTTP API.
 pub mod api {
     pub use crate::released::node::Api;
-    pub use crate::released::responses::{FlowView, RouteView, ServiceView};
-    pub use arctic_agent::api::{
-        CredentialView, NO_PASS_YET, PeerView, ServiceTrafficView, TrafficView, may_fail_over,
-    };
+    pub use crate::released::responses::{FlowView, PeerView, RouteView, ServiceView};
+    pub use arctic_agent::api::{CredentialView, NO_PASS_YET, ServiceTrafficView, TrafficView, may_fail_over};
     pub mod responses {
         pub use crate::released::responses::{
-            Flow, FlowList, FlowListView, FlowView, Route, RouteList, RouteListView, RouteView, Service, ServiceList,
-            ServiceListView, ServiceView, Uplink, UplinkList, UplinkListView, UplinkView,
+            CheckList, CheckListView, ConnectionTest, ConnectionTestView, Explanation, ExplanationView, Flow, FlowList,
+            FlowListView, FlowView, NewInvitation, NewInvitationView, Peer, PeerList, PeerListView, PeerView, Perf,
+            PerfView, Policy, PolicyRule, PolicyRuleView, PolicyView, Route, RouteList, RouteListView, RouteView,
+            Service, ServiceList, ServiceListView, ServiceView, Site, SiteList, SiteListView, SiteView, Uplink,
+            UplinkList, UplinkListView, UplinkView,
         };
         pub use arctic_agent::api::responses::{
             AddedRoutes, AddedRoutesView, Admission, AdmissionView, Applied, AppliedView, AuditEntry, AuditEntryView,
-            AuditList, AuditListView, Bootstrapped, BootstrappedView, Candidate, CandidateView, Check, CheckList,
-            CheckListView, CheckView, ClearedLock, ClearedLockView, ClusterInit, ClusterInitView, ClusterLock,
-            ClusterLockView, ClusterStatus, ClusterStatusView, Condition, ConditionView, Confirmed, ConfirmedView,
-            ConnectionTest, ConnectionTestView, Credential, CredentialList, CredentialListView, CredentialView,
-            ErrorBody, ErrorView, Event, EventView, Explanation, ExplanationView, Field, Finding, FindingView,
+            AuditList, AuditListView, Bootstrapped, BootstrappedView, Candidate, CandidateView, Check, CheckView,
+            ClearedLock, ClearedLockView, ClusterInit, ClusterInitView, ClusterLock, ClusterLockView, ClusterStatus,
+            ClusterStatusView, Condition, ConditionView, Confirmed, ConfirmedView, Credential, CredentialList,
+            CredentialListView, CredentialView, ErrorBody, ErrorView, Event, EventView, Field, Finding, FindingView,
             FromJson, Identity, IdentityView, LicenseState, LicenseStateView, Liveness, LivenessView, LockState,
-            LockStateView, Malformed, Measurement, MeasurementView, NewCredential, NewCredentialView, NewInvitation,
-            NewInvitationView, NewPendingChange, NewPendingChangeView, Notices, NoticesView, Offer, OfferView, Peer,
-            PeerHistory, PeerHistoryView, PeerInterval, PeerIntervalView, PeerList, PeerListView, PeerSummary,
-            PeerSummaryView, PeerView, PendingChange, PendingChangeView, PendingList, PendingListView, Perf, PerfView,
-            Ping, PingView, Plane, PlaneView, Policy, PolicyRule, PolicyRuleView, PolicyView, Readiness,
-            ReadinessCheck, ReadinessCheckView, ReadinessView, Registry, RegistryView, Response, RotatedCredential,
-            RotatedCredentialView, ServiceTraffic, ServiceTrafficView, SharedCredential, SharedCredentialView, Site,
-            SiteList, SiteListView, SiteView, Synced, SyncedView, Token, TokenView, Traffic, TrafficList,
-            TrafficListView, TrafficView, Unapplied, UnappliedView, Usage, UsageView, WaitingHost, WaitingHostList,
-            WaitingHostListView, WaitingHostView, json_key, key,
+            LockStateView, Malformed, Measurement, MeasurementView, NewCredential, NewCredentialView, NewPendingChange,
+            NewPendingChangeView, Notices, NoticesView, Offer, OfferView, PeerHistory, PeerHistoryView, PeerInterval,
+            PeerIntervalView, PeerSummary, PeerSummaryView, PendingChange, PendingChangeView, PendingList,
+            PendingListView, Ping, PingView, Plane, PlaneView, Readiness, ReadinessCheck, ReadinessCheckView,
+            ReadinessView, Registry, RegistryView, Response, RotatedCredential, RotatedCredentialView, ServiceTraffic,
+            ServiceTrafficView, SharedCredential, SharedCredentialView, Synced, SyncedView, Token, TokenView, Traffic,
+            TrafficList, TrafficListView, TrafficView, Unapplied, UnappliedView, Usage, UsageView, WaitingHost,
+            WaitingHostList, WaitingHostListView, WaitingHostView, json_key, key,
         };
     }
     pub mod tls {

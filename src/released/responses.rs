@@ -1,12 +1,16 @@
-//! The responses for services, routes, flows and uplinks of earlier releases. Their field `json` also holds the later keys.
+//! The responses of earlier releases that have grown since. Their field `json` also holds the later keys.
 
 use arctic_agent::api::responses::{
-    self as own, ConditionView, Field, FromJson, Malformed, Response, TrafficView, read_field, read_object,
+    self as own, CandidateView, CheckView, ConditionView, Field, FromJson, Malformed, MeasurementView, OfferView,
+    Response, TrafficView, read_field, read_object,
 };
-use arctic_core::model::{FlowCarrier, FlowState, PeerId, RouteId, ServiceId, ServiceState, Transport, UnixTime};
+use arctic_core::model::{
+    ApiAccess, Endpoint, FlowCarrier, FlowState, LicenseId, PeerId, PeerStatus, PublicKey, RouteId, ServiceId,
+    ServiceState, Transport, UnixTime,
+};
 use ipnet::IpNet;
 use serde_json::Value;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Defines a view and its response from the same notation as the product's macro of this name.
 macro_rules! view {
@@ -163,5 +167,122 @@ view! {
 
     pub struct UplinkListView => UplinkList {
         uplinks: Vec<UplinkView>,
+    }
+
+    pub struct PeerView => Peer {
+        id: PeerId,
+        name: String,
+        self_name: Option<String>,
+        is_local: bool,
+        status: PeerStatus,
+        reason: Option<String>,
+        address: Option<Endpoint>,
+        endpoints: Vec<Endpoint>,
+        reached_by: Option<String>,
+        services_at: Vec<String>,
+        last_seen: Option<UnixTime>,
+        rtt_ms: Option<f64>,
+        loss_percent: Option<f64>,
+        bps_sent: Option<u64>,
+        bps_received: Option<u64>,
+        bytes_sent: Option<u64>,
+        bytes_received: Option<u64>,
+        version: Option<String>,
+        qos_enabled: bool,
+        api_access: Option<ApiAccess>,
+        license_id: Option<LicenseId>,
+        license_state: Option<String>,
+        public_key: PublicKey,
+        created_at: UnixTime,
+        ;
+        restricted: bool,
+        responds: bool,
+        warnings: Vec<String>,
+    }
+
+    pub struct PeerListView => PeerList {
+        peers: Vec<PeerView>,
+    }
+
+    pub struct NewInvitationView => NewInvitation {
+        invitation: Option<String>,
+        expires_at: Option<UnixTime>,
+    }
+
+    pub struct PerfView => Perf {
+        peer_id: PeerId,
+        peer_name: String,
+        from_here: bool,
+        seconds: u32,
+        max_mbps: u32,
+        rtt_idle_ms: Option<f64>,
+        ways: Vec<MeasurementView>,
+        verdict: Option<&'static str>,
+        message: Option<String>,
+    }
+
+    pub struct SiteView => Site {
+        peer_id: PeerId,
+        peer_name: String,
+        advertise: Vec<IpNet>,
+        accept_routes: bool,
+        restricted: bool,
+        policy: Option<Vec<String>>,
+    }
+
+    pub struct SiteListView => SiteList {
+        sites: Vec<SiteView>,
+        offers: Vec<OfferView>,
+    }
+
+    pub struct PolicyRuleView => PolicyRule {
+        number: usize,
+        rule: String,
+        rule_with_ids: String,
+        refused_total: u64,
+    }
+
+    pub struct PolicyView => Policy {
+        enabled: bool,
+        rules: Vec<PolicyRuleView>,
+        refused_by_default_total: u64,
+    }
+
+    pub struct CheckListView => CheckList {
+        checks: Vec<CheckView>,
+    }
+
+    pub struct ExplanationView => Explanation {
+        result: &'static str,
+        message: String,
+        plane: Option<&'static str>,
+        service_id: Option<ServiceId>,
+        service_name: Option<String>,
+        route_id: Option<RouteId>,
+        target_peer_id: Option<PeerId>,
+        target_peer_name: Option<String>,
+        transport: Option<Transport>,
+        mark: Option<u32>,
+        limit_mbps: Option<u32>,
+        candidates: Vec<CandidateView>,
+        candidates_total: usize,
+        ;
+        policy_refusal: String,
+    }
+
+    pub struct ConnectionTestView => ConnectionTest {
+        source: IpAddr,
+        dest: SocketAddr,
+        result: &'static str,
+        refused_by: Option<&'static str>,
+        reason: Option<&'static str>,
+        message: String,
+        service_id: Option<ServiceId>,
+        service_name: Option<String>,
+        target_peer_id: Option<PeerId>,
+        target_peer_name: Option<String>,
+        transport: Option<Transport>,
+        took_ms: Option<f64>,
+        peer_rtt_ms: Option<f64>,
     }
 }

@@ -7,8 +7,8 @@ use crate::api::{
     fields::Fields,
     request::Request,
     responses::{
-        AdviceListView, CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView,
-        PeerSummaryView, RegistryView, SyncedView, sorted,
+        CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView, PeerSummaryView,
+        RegistryView, SyncedView, sorted,
     },
 };
 use arctic_core::model::{CollectMap, Finding, VERSION, build, lock};
@@ -84,7 +84,7 @@ pub(in crate::api) async fn doctor(r: Request) -> ApiResult {
     let checks = Vec::from_iter(r.node().examine(found).await?.into_iter().map(CheckView::from));
     let warnings = checks.iter().filter(|check| check.status == arctic_core::model::Verdict::Warn);
     let advice = warnings.map(|check| check.id).filter(|id| crate::node::is_advisory(id)).collect();
-    Ok(ApiAnswer::ok(&sorted(&CheckListView { checks }))?.with_fields(sorted(&AdviceListView { advice })))
+    ApiAnswer::ok(&sorted(&CheckListView { checks, advice }))
 }
 
 pub(in crate::api) async fn sync(r: Request) -> ApiResult {

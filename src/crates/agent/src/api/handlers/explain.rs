@@ -9,7 +9,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult, clip, invalid},
         fields::Fields,
         request::Request,
-        responses::{CandidateView, DecisionsView, ExplanationView, sorted},
+        responses::{CandidateView, ExplanationView, sorted},
     },
     reconcile::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, Status, explain},
 };
@@ -38,8 +38,8 @@ pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
             .message
             .push_str("; the source is at another site, so that site's routes apply instead of this host's");
     }
-    let policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
-    Ok(ApiAnswer::ok(&sorted(&explained))?.with_fields(sorted(&DecisionsView { policy_decisions })))
+    explained.policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
+    ApiAnswer::ok(&sorted(&explained))
 }
 
 /// Returns the peers between which a packet would travel. Normally that is from this host to `routed_to`, the target of its
@@ -64,7 +64,7 @@ fn crossing(
     Ok(target.map(|target| Crossing { from, target, client: flow.source, to: flow.destination() }))
 }
 
-/// Explains what this agent would do with a packet, and why.
+/// Explains what this agent would do with a packet, and why. It leaves `policy_decisions` empty.
 pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
     let own_id = r.identity()?.peer_id;
     let (services, peers) =
@@ -160,6 +160,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         candidates,
         policy_refusal,
         candidates_total,
+        policy_decisions: vec![],
     })
 }
 

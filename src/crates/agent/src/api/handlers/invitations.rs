@@ -6,7 +6,7 @@ use crate::api::{
     fields::Fields,
     request::Request,
     requests::{InvitationRequest, Settable},
-    responses::{InvitationIdView, InvitationListView, IssuedView, NewInvitationView, sorted},
+    responses::{InvitationListView, IssuedView, NewInvitationView, sorted},
     transaction,
 };
 use arctic_cluster::{
@@ -43,12 +43,15 @@ async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiR
         r.node().check_restrictions_enforced()?;
     }
     if r.dry_run {
-        return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None }));
+        return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None, id: None }));
     }
     let (made, id) = r.node().invite_on(called_at(&r), is_restricted, terms).await?;
-    let view =
-        NewInvitationView { invitation: Some(made.invitation.reveal().to_string()), expires_at: Some(made.expires_at) };
-    Ok(ApiAnswer::created(&sorted(&view))?.about(&id).with_fields(sorted(&InvitationIdView { id })).uncached())
+    let view = NewInvitationView {
+        invitation: Some(made.invitation.reveal().to_string()),
+        expires_at: Some(made.expires_at),
+        id: Some(id.clone()),
+    };
+    Ok(ApiAnswer::created(&sorted(&view))?.about(&id).uncached())
 }
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {

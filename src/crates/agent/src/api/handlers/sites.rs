@@ -7,7 +7,7 @@ use crate::{
         fields::Fields,
         request::Request,
         requests::{GrantRequest, Settable, SiteRequest},
-        responses::{OfferView, SiteLimitsView, SiteListView, SiteView, sorted},
+        responses::{OfferView, SiteListView, SiteView, sorted},
         transaction,
     },
     store::{PeerRow, StoreError, View},
@@ -19,10 +19,9 @@ use arctic_core::{
     wire::record::{SiteBody, SiteRecord},
 };
 use ipnet::IpNet;
-use serde_json::Value;
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let mut sites: Vec<Value> = r.node().store().read::<_, StoreError>(|v| {
+    let mut sites: Vec<SiteView> = r.node().store().read::<_, StoreError>(|v| {
         let grants = membership::grants(v)?;
         v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
     })?;
@@ -34,9 +33,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         reason: seen.reason,
     });
     annotate_sites(&r, &mut sites)?;
-    let mut list = sorted(&SiteListView { sites: vec![], offers: offers.collect() });
-    list["sites"] = sites.into();
-    ApiAnswer::ok(&list)
+    ApiAnswer::ok(&sorted(&SiteListView { sites, offers: offers.collect() }))
 }
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
@@ -118,9 +115,9 @@ fn changed(old: SiteOptions, request: &SiteRequest) -> Result<SiteOptions, Refus
     })
 }
 
-fn respond(r: &Request, mut site: Value) -> ApiResult {
+fn respond(r: &Request, mut site: SiteView) -> ApiResult {
     annotate_sites(r, std::slice::from_mut(&mut site))?;
-    ApiAnswer::ok(&site)
+    ApiAnswer::ok(&sorted(&site))
 }
 
 fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
@@ -151,25 +148,10 @@ async fn write_grant(r: &Request, networks: Option<Vec<IpNet>>) -> ApiResult {
     respond(r, site.await?)
 }
 
-fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Value, StoreError> {
+fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<SiteView, StoreError> {
     let SiteRecord { site, options, keep_addresses, .. } = membership::site_record(view, peer.peer_id)?;
-    let SiteOptions { fail_closed, transport_type, bandwidth_limit_mbps, class, avoid_metered } = options;
-    let (class, granted) = (class.map(|class| class.text().to_owned()), grants.get(&peer.peer_id).cloned());
-    let limits = SiteLimitsView {
-        fail_closed,
-        keep_addresses,
-        transport_type,
-        bandwidth_limit_mbps,
-        class,
-        avoid_metered,
-        granted,
-    };
-    let parts = [sorted(&shown(view, peer, site)?), sorted(&limits)];
-    Ok(Value::Object(parts.iter().filter_map(Value::as_object).flat_map(Clone::clone).collect()))
-}
-
-fn shown(view: &View<'_>, peer: &PeerRow, site: SiteBody) -> Result<SiteView, StoreError> {
     let policy = published_policy(view, peer.peer_id)?;
+
     Ok(SiteView {
         peer_id: peer.peer_id,
         peer_name: peer.display_name(),
@@ -177,5 +159,13 @@ fn shown(view: &View<'_>, peer: &PeerRow, site: SiteBody) -> Result<SiteView, St
         accept_routes: site.accept_routes,
         restricted: peer.peer_id.is_restricted(),
         policy: policy.map(|policy| policy.rules.iter().map(|rule| policy.text_of(rule)).collect()),
+        fail_closed: options.fail_closed,
+        keep_addresses,
+        transport_type: options.transport_type,
+        bandwidth_limit_mbps: options.bandwidth_limit_mbps,
+        class: options.class.map(|class| class.text().to_owned()),
+        avoid_metered: options.avoid_metered,
+        granted: grants.get(&peer.peer_id).cloned(),
+        policy_notes: None,
     })
 }

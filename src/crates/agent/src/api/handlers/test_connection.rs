@@ -7,7 +7,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult, invalid},
         fields::Fields,
         request::Request,
-        responses::{ConnectionTestView, ExplanationView, ProbeReportView, sorted},
+        responses::{ConnectionTestView, ExplanationView, sorted},
     },
     node::probe::{Fate, Passage, Stop, Unwatched, WatchRequest, Watching},
     reconcile::FirstPacket,
@@ -117,6 +117,8 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
         None => ("open", "the server accepted the connection"),
     };
     let used = (result != "not_carried").then_some(&route);
+    let stop = refusal.as_ref().and_then(|refusal| refusal.stop.as_ref());
+
     let test = ConnectionTestView {
         source,
         dest,
@@ -131,20 +133,18 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
         transport: used.and_then(|route| route.transport),
         took_ms: took.map(|time| (time.as_secs_f64() * 10_000.0).round() / 10.0),
         peer_rtt_ms: used.and_then(|route| r.node().peer_health(route.target_peer_id?).rtt_ms),
-    };
-    let stop = refusal.and_then(|refusal| refusal.stop);
-    Ok(ApiAnswer::ok(&sorted(&test))?.with_fields(sorted(&ProbeReportView {
         protocol: protocol_name,
-        firewall_host: stop.as_ref().map(|stop| stop.host.clone()),
-        firewall_hook: stop.as_ref().map(|stop| stop.hook.clone()),
-        fix: stop.as_ref().map(|Stop { host, fix, .. }| {
+        firewall_host: stop.map(|stop| stop.host.clone()),
+        firewall_hook: stop.map(|stop| stop.hook.clone()),
+        fix: stop.map(|Stop { host, fix, .. }| {
             fix.clone().unwrap_or(format!(
                 "If this traffic should pass, change that chain. `arctic doctor` on {host} names a missing rule."
             ))
         }),
-        firewall_chains: stop.map(|stop| stop.chains).unwrap_or_default(),
+        firewall_chains: stop.map(|stop| stop.chains.clone()).unwrap_or_default(),
         warnings,
-    })))
+    };
+    ApiAnswer::ok(&sorted(&test))
 }
 
 /// Returns the client's address and the server's address and port.

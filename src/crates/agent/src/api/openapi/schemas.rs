@@ -97,7 +97,7 @@ fn request(required: &[&str], fields: impl IntoIterator<Item = (impl Into<String
     json!({"type": "object", "required": required, "properties": properties, "additionalProperties": false})
 }
 
-/// Adds the fields of the type `More` to a JSON schema as optional fields.
+/// Adds to a schema the optional fields that a write can append to its response, such as the result of `?wait=applied`.
 fn extended<More: Schema>(mut schema: Value) -> Value {
     for (name, field) in More::schema()["properties"].as_object().into_iter().flatten() {
         schema["properties"][name] = field.clone();
@@ -125,12 +125,12 @@ fn peers() -> Schemas {
     let mut add_peer = request(&[], AddPeerRequest::properties());
     add_peer["anyOf"] = json!([{"required": ["endpoints"]}, {"required": ["address"]}]);
     Vec::from(fields! {
-        Peer: extended::<AppliedView>(extended::<PeerDelayView>(PeerView::schema())),
+        Peer: extended::<AppliedView>(PeerView::schema()),
         PeerList: PeerListView::schema(),
         PeerInterval: PeerIntervalView::schema(),
         PeerHistory: PeerHistoryView::schema(),
         AddPeer: add_peer,
-        AddedPeer: PeerView::schema(),
+        AddedPeer: added_peer(),
         UpdatePeer: request(&[], PeerSettings::properties()),
         UpdateSelf: request(&[], OwnPeerRequest::properties()),
         PresentInvitation: request(&["invitation"], fields! { invitation: text() }),
@@ -138,7 +138,7 @@ fn peers() -> Schemas {
         SetAdmission: request(&["mode"], fields! { mode: AdmissionMode::schema() }),
         WaitingHost: WaitingHostView::schema(),
         WaitingHostList: WaitingHostListView::schema(),
-        NewInvitation: extended::<InvitationIdView>(NewInvitationView::schema()),
+        NewInvitation: NewInvitationView::schema(),
         CustomInvitation: request(&[], InvitationRequest::properties()),
         InvitationList: InvitationListView::schema(),
         Departure: answer(fields! {
@@ -157,10 +157,31 @@ fn peers() -> Schemas {
             compare: flag(), reverse: flag(),
             seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()),
         }),
-        Perf: extended::<PerfTransportsView>(PerfView::schema()),
+        Perf: PerfView::schema(),
         MeasureCall: request(&[], fields! { seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()) }),
         CallPerf: CallPerfView::schema(),
     })
+}
+
+/// Returns the schema of a peer without the fields that describe its session.
+fn added_peer() -> Value {
+    let of_session = [
+        key!(Peer.queue_delay_ms),
+        key!(Peer.session_path),
+        key!(Peer.session_relay),
+        key!(Peer.uplink),
+        key!(Peer.congestion_mode),
+        key!(Peer.congestion_reason),
+        key!(Peer.giving_way),
+        key!(Peer.window_bytes),
+        key!(Peer.pacing_bps),
+    ];
+
+    let mut schema = PeerView::schema();
+    if let Some(properties) = schema["properties"].as_object_mut() {
+        properties.retain(|name, _| !of_session.contains(&name.as_str()));
+    }
+    schema
 }
 
 fn services() -> Schemas {
@@ -193,15 +214,12 @@ fn services() -> Schemas {
 
 fn sites() -> Schemas {
     let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::handlers::policy::LINES_MAX});
-    let mut policy =
-        extended::<NoticesView>(extended::<AppliedView>(extended::<PolicyVersionView>(PolicyView::schema())));
-    policy["properties"]["rules"]["items"] = extended::<RuleNotesView>(PolicyRuleView::schema());
     Vec::from(fields! {
-        Site: extended::<SiteLimitsView>(extended::<SiteNotesView>(SiteView::schema())),
+        Site: SiteView::schema(),
         SiteList: SiteListView::schema(),
         UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteRequest::properties())),
         SetGrant: request(&["networks"], GrantRequest::properties()),
-        Policy: policy,
+        Policy: extended::<NoticesView>(extended::<AppliedView>(PolicyView::schema())),
         SetPolicy: json!({"oneOf": [
             request(&["rules"], fields! { rules: nullable(rules) }),
             request(&["add"], fields! { add: text() }),
@@ -232,9 +250,9 @@ fn routes() -> Schemas {
             dport: nullable(whole(0, 65_535)),
             iface: nullable(json!({"type": "string", "minLength": 1, "maxLength": 15})),
         }),
-        Explanation: extended::<DecisionsView>(ExplanationView::schema()),
+        Explanation: ExplanationView::schema(),
         Test: request(&["dest"], fields! { dest: text(), src: text(), protocol: json!({"enum": ["tcp", "udp"]}) }),
-        Tested: extended::<ProbeReportView>(ConnectionTestView::schema()),
+        Tested: ConnectionTestView::schema(),
     })
 }
 
@@ -278,7 +296,7 @@ fn cluster() -> Schemas {
     Vec::from(fields! {
         Identity: IdentityView::schema(),
         ClusterStatus: ClusterStatusView::schema(),
-        Checks: extended::<AdviceListView>(CheckListView::schema()),
+        Checks: CheckListView::schema(),
         HostList: HostListView::schema(),
         CaptureMode: extended::<AppliedView>(CaptureModeView::schema()),
         SetCaptureMode: request(&[], fields! {

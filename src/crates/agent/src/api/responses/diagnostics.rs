@@ -21,10 +21,7 @@ view! {
     /// The results of the `doctor` checks, worst first.
     pub struct CheckListView => CheckList {
         checks: Vec<CheckView>,
-    }
-
-    /// A further field of the results of `doctor`.
-    pub struct AdviceListView => AdviceList {
+        +
         /// Ids of the warnings that are only advice about how the host was set up
         advice: Vec<&'static str>,
     }
@@ -66,6 +63,9 @@ view! {
         limit_mbps: Option<u32>,
         candidates: Vec<CandidateView>,
         candidates_total: usize,
+        +
+        /// What the policies of the delivering peer and of the cluster do with the packet, and by which rule
+        policy_decisions: Vec<String>,
         ;
         /// Reason why the policy of the target peer refuses the traffic
         policy_refusal: String,
@@ -102,10 +102,7 @@ view! {
         transport: Option<Transport>,
         took_ms: Option<f64>,
         peer_rtt_ms: Option<f64>,
-    }
-
-    /// Further fields of a connection test.
-    pub struct ProbeReportView => ProbeReport {
+        +
         protocol: &'static str = one_of(["tcp", "udp"]),
         /// Name of the host whose firewall has dropped the probe
         firewall_host: Option<String>,

@@ -6,12 +6,6 @@ use arctic_core::model::{PeerId, UnixTime};
 use ipnet::IpNet;
 
 view! {
-    /// A further field of a new invitation.
-    pub struct InvitationIdView => InvitationId {
-        /// Id by which the invitation is listed and revoked
-        id: String,
-    }
-
     pub struct IssuedView => Issued {
         /// Id of the invitation, which is not secret
         id: String,

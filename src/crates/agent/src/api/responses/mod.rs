@@ -56,15 +56,6 @@ macro_rules! response_key {
 #[doc(inline)]
 pub use response_key as key;
 
-/// A released view, followed by the keys of a second one.
-#[derive(Serialize)]
-pub(super) struct Extended<V, More> {
-    #[serde(flatten)]
-    pub view: V,
-    #[serde(flatten)]
-    pub more: More,
-}
-
 /// Serializes a view (the agent's struct for an API response) with its keys in alphabetical order, which is how most
 /// API endpoints send them. A view that is serialized directly has its keys in the order of its definition.
 pub(super) fn sorted(view: &impl Serialize) -> Value {
@@ -89,17 +80,20 @@ macro_rules! schema_of {
 /// Defines the agent's struct for an API response (the view) and the client's struct for it as `pub struct View =>
 /// Response { fields }`.
 ///
-/// A field may give its own schema after `=`. The fields after `;` are optional: they are left out when they are
-/// `None`.
+/// A field may give its own schema after `=`. The fields after `+` are always sent, but an earlier release lacks them, so
+/// the schema does not require them and `KEYS` does not list them. The fields after `;` are optional: they are left out
+/// when they are `None`.
 macro_rules! view {
     ($($(#[$meta:meta])* pub struct $view:ident => $response:ident {
         $($(#[doc = $about:literal])? $field:ident: $type:ty $(= $schema:expr)?,)*
+        $(+ $($(#[doc = $later_about:literal])? $later:ident: $later_type:ty $(= $later_schema:expr)?,)*)?
         $(; $($(#[doc = $more_about:literal])? $more:ident: $more_type:ty $(= $more_schema:expr)?,)*)?
     })*) => {$(
         $(#[$meta])*
         #[derive(serde::Serialize)]
         pub struct $view {
             $(pub(in crate::api) $field: $type,)*
+            $($(pub(in crate::api) $later: $later_type,)*)?
             $($(#[serde(skip_serializing_if = "Option::is_none")] pub(in crate::api) $more: Option<$more_type>,)*)?
         }
 
@@ -109,15 +103,17 @@ macro_rules! view {
             /// The whole JSON object as it was received, including the fields that this version does not know.
             pub json: serde_json::Value,
             $($(#[doc = $about])? pub $field: <$type as super::Field>::Read,)*
+            $($($(#[doc = $later_about])? pub $later: <$later_type as super::Field>::Read,)*)?
             $($($(#[doc = $more_about])? pub $more: Option<<$more_type as super::Field>::Read>,)*)?
         }
 
         impl $view {
-            /// The JSON keys of the response fields that are always present, in the order of their definition.
+            /// The JSON keys of the response fields that are required, in the order of their definition.
             pub const KEYS: &'static [&'static str] = &[$(super::json_key(stringify!($field))),*];
             /// The description of each field, for `arctic explain`.
             pub const ABOUT: &'static [(&'static str, &'static str)] = &[
                 $($((stringify!($field), $about),)?)*
+                $($($((stringify!($later), $later_about),)?)*)?
                 $($($((stringify!($more), $more_about),)?)*)?
             ];
         }
@@ -126,7 +122,10 @@ macro_rules! view {
             fn schema() -> serde_json::Value {
                 use $crate::api::schema::{and_maybe, answer};
                 let always = [$((super::json_key(stringify!($field)), super::schema_of!($type $(, $schema)?))),*];
-                let optional = [$($((stringify!($more), super::schema_of!($more_type $(, $more_schema)?))),*)?];
+                let optional = [
+                    $($((stringify!($later), super::schema_of!($later_type $(, $later_schema)?)),)*)?
+                    $($((stringify!($more), super::schema_of!($more_type $(, $more_schema)?)),)*)?
+                ];
                 and_maybe(answer(always), optional)
             }
         }
@@ -140,6 +139,7 @@ macro_rules! view {
                 let object = super::read_object(json)?;
                 Ok(Self {
                     $($field: super::read_field(object, stringify!($field))?,)*
+                    $($($later: super::read_field(object, stringify!($later))?,)*)?
                     $($($more: super::read_field(object, stringify!($more))?,)*)?
                     json: json.clone(),
                 })
@@ -194,6 +194,14 @@ mod tests {
         );
         let status = ClusterStatus::read(&json!({"registries": {"peers": true}}));
         assert_eq!(status.err().unwrap().to_string(), "field `registries.peers` is not an object");
+    }
+
+    #[test]
+    fn a_field_that_an_earlier_release_lacks_is_sent_but_not_required() {
+        let view = CheckListView { checks: vec![], advice: vec![] };
+        assert_eq!(sorted(&view), json!({"checks": [], "advice": []}));
+        assert_eq!(CheckListView::KEYS, ["checks"]);
+        assert!(CheckList::read(&json!({"checks": []})).unwrap().advice.is_empty());
     }
 
     #[test]

@@ -65,11 +65,6 @@ view! {
         responds: bool,
         /// Warnings about a peer that was just added
         warnings: Vec<String>,
-    }
-
-    /// Further keys of a peer.
-    pub struct PeerDelayView => PeerDelay {
-        ;
         /// Delay under load: how far the RTT of the session with the peer is above its minimum, in milliseconds
         queue_delay_ms: f64,
         /// How the session with the peer carries traffic: udp, relay or tcp
@@ -109,10 +104,13 @@ view! {
         intervals: Vec<PeerIntervalView> = list(refer("PeerInterval")),
     }
 
-    /// A newly created invitation. In a dry run, both fields are null.
+    /// A newly created invitation. In a dry run, it has no id and the other fields are null.
     pub struct NewInvitationView => NewInvitation {
         invitation: Option<String>,
         expires_at: Option<UnixTime>,
+        ;
+        /// Id by which the invitation is listed and revoked
+        id: String,
     }
 
     pub struct AdmissionView => Admission {

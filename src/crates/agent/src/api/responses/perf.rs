@@ -15,10 +15,7 @@ view! {
         ways: Vec<MeasurementView>,
         verdict: Option<&'static str> = nullable(one_of(["faster", "same", "slower"])),
         message: Option<String>,
-    }
-
-    /// Further keys of a throughput test.
-    pub struct PerfTransportsView => PerfTransports {
+        +
         /// Transports that the services with the peer use, which the verdict is about
         transports_in_use: Vec<Transport>,
     }

@@ -19,10 +19,7 @@ view! {
         restricted: bool,
         /// Rules of the peer's policy; null if the peer delivers everywhere
         policy: Option<Vec<String>>,
-    }
-
-    /// Further fields of a site.
-    pub struct SiteLimitsView => SiteLimits {
+        +
         /// Whether the peer drops the traffic for accepted offers while it cannot carry it
         fail_closed: bool,
         /// Whether the peer delivers traffic with the addresses of its clients
@@ -37,6 +34,9 @@ view! {
         avoid_metered: bool,
         /// Networks that an administrator allows the restricted member to offer; null if it has no grant
         granted: Option<Vec<IpNet>>,
+        ;
+        /// Notes on each rule of the peer's policy, in the order of the rules
+        policy_notes: Vec<RuleNotesView>,
     }
 
     pub struct OfferView => Offer {
@@ -66,32 +66,19 @@ view! {
         rule_with_ids: String,
         /// Number of flows that the rule has refused since the agent started
         refused_total: u64,
-    }
-
-    /// Further fields of a rule. `GET /v1/sites` lists them apart from the rule's text.
-    pub struct RuleNotesView => RuleNotes {
+        +
         /// Ids of the peers that the rule names
         peer_ids: Vec<PeerId>,
         /// Reasons why the rule does not do what its text suggests
         warnings: Vec<String>,
     }
 
-    /// Further fields of a site.
-    pub struct SiteNotesView => SiteNotes {
-        /// Notes on each rule of the peer's policy, in the order of the rules
-        policy_notes: Vec<RuleNotesView>,
-    }
-
-    /// A further field of the explanation of a route.
-    pub struct DecisionsView => Decisions {
-        /// What the policies of the delivering peer and of the cluster do with the packet, and by which rule
-        policy_decisions: Vec<String>,
-    }
-
-    /// A further field of a policy.
-    pub struct PolicyVersionView => PolicyVersion {
-        /// Number that identifies these rules, for If-Match
-        version: u64,
+    /// An entry of a site's `policy_notes`.
+    pub struct RuleNotesView => RuleNotes {
+        /// Ids of the peers that the rule names
+        peer_ids: Vec<PeerId>,
+        /// Reasons why the rule does not do what its text suggests
+        warnings: Vec<String>,
     }
 
     pub struct PolicyView => Policy {
@@ -101,5 +88,8 @@ view! {
         rules: Vec<PolicyRuleView>,
         /// Number of flows that were refused because no rule allows them
         refused_by_default_total: u64,
+        ;
+        /// Number that identifies these rules, for If-Match
+        version: u64,
     }
 }

@@ -7,7 +7,7 @@ use crate::cli::{
     output::{self, Column, Noun, View, amounts::ms, cell_plain, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::responses::{ConnectionTest, FromJson, Ping, Plane, PlaneView, ProbeReport, key};
+use arctic_agent::api::responses::{ConnectionTest, Ping, Plane, PlaneView, key};
 use serde_json::json;
 use std::time::Duration;
 
@@ -76,15 +76,13 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
     }
     let request = ApiRequest::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
     let response: ConnectionTest = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
-    // An agent of an earlier release does not send these fields.
-    let report = ProbeReport::read(&response.json).ok();
-    let fix = report.as_ref().and_then(|report| report.fix.as_deref());
-    session.print_result(&hops_text(&response, fix), response.json.clone())?;
-    session.log.warn_all(report.iter().flat_map(|report| &report.warnings));
+    session.print_result(&hops_text(&response), response.json.clone())?;
+    session.log.warn_all(&response.warnings);
+
     let ConnectionTest { source, dest, message, .. } = &response;
     let target = or_empty(&response.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
-    if let Some(host) = report.and_then(|report| report.firewall_host) {
+    if let Some(host) = &response.firewall_host {
         return Err(error(Exit::General, format!("the firewall of {host} drops traffic from {source} to {dest}")));
     }
     Err(match (response.result.as_str(), response.refused_by.as_deref()) {
@@ -116,7 +114,7 @@ fn host_of(address: &str) -> &str {
 }
 
 /// Formats each hop of the connection that `arctic test` opened, with its latency if that is known.
-fn hops_text(response: &ConnectionTest, fix: Option<&str>) -> String {
+fn hops_text(response: &ConnectionTest) -> String {
     let row = |label: &str, what: &str, time: Option<f64>| {
         vec![label.to_owned(), what.to_owned(), time.map(|time| format!("{time:.1} ms")).unwrap_or_default()]
     };
@@ -132,12 +130,14 @@ fn hops_text(response: &ConnectionTest, fix: Option<&str>) -> String {
     let took = response.took_ms.map(|time| format!(" ({time:.1} ms)")).unwrap_or_default();
     let label = if response.service_id.is_some() { "Result " } else { "Result" };
     let result = [(label, format!("{}{took}", response.message))];
-    output::lines(&[], &rows) + &output::labelled(result.into_iter().chain(fix.map(|fix| ("Fix", fix.to_owned()))))
+    let fix = response.fix.clone().map(|fix| ("Fix", fix));
+    output::lines(&[], &rows) + &output::labelled(result.into_iter().chain(fix))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn aligns_the_hops_of_a_test_in_columns() {
@@ -145,7 +145,7 @@ mod tests {
             "message":"destination refused the connection (peer_1)","service_id":"svc_1","service_name":"lon-tyo","transport":"tcp",
             "target_peer_name":"tokyo","took_ms":163.5,"peer_rtt_ms":150.0});
         let lines: Vec<String> =
-            hops_text(&ConnectionTest::read(&response).unwrap(), None).lines().map(str::to_owned).collect();
+            hops_text(&ConnectionTest::read(&response).unwrap()).lines().map(str::to_owned).collect();
         assert_eq!(
             lines[1..],
             [

@@ -9,7 +9,7 @@ use crate::{
     },
     compose::Table,
 };
-use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView, responses::PeerDelayView};
+use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView};
 use arctic_core::model::OrderBy;
 use serde_json::{Value, json};
 
@@ -62,7 +62,6 @@ fn all() -> Vec<Known> {
     service.order_by_key(|(name, _)| matches!(*name, "class" | "fail_open" | "direct"));
     let api = [
         ("peer", PeerView::ABOUT),
-        ("peer", PeerDelayView::ABOUT),
         ("service", service.as_slice()),
         ("route", RouteView::ABOUT),
         ("traffic", TrafficView::ABOUT),

@@ -4,7 +4,7 @@ use super::access;
 use crate::{
     cli::{
         args::{Globals, PolicyCommand, RuleArgs},
-        client::{ApiRequest, compat, read, this_host},
+        client::{ApiRequest, compat, this_host},
         errors::CliError,
         files,
         output::{
@@ -16,9 +16,7 @@ use crate::{
     },
     compose::{Live, allows_nothing, rule_key},
 };
-use arctic_agent::api::responses::{
-    FromJson, Policy, PolicyRule, PolicyRuleView, PolicyVersion, RuleNotes, Site, SiteList, SiteNotes, key,
-};
+use arctic_agent::api::responses::{Policy, PolicyRule, PolicyRuleView, Site, SiteList, key};
 use arctic_core::model::is_source_network;
 use serde_json::{Value, json};
 
@@ -35,27 +33,28 @@ const RULE: Noun<PolicyRule> = Noun {
 };
 
 fn cell_rule(rule: &PolicyRule, _: &'static str, _: &View) -> String {
-    marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default())
+    marked(&rule.rule, &rule.warnings)
 }
 
 /// Appends the warnings about a rule to its text, as a comment.
-fn marked(rule: &str, notes: &RuleNotes) -> String {
-    if notes.warnings.is_empty() { rule.to_owned() } else { format!("{rule} # {}", notes.warnings.join("; ")) }
+fn marked(rule: &str, warnings: &[String]) -> String {
+    if warnings.is_empty() { rule.to_owned() } else { format!("{rule} # {}", warnings.join("; ")) }
 }
 
 /// Returns the rules of a site's policy, with the warnings about them as comments.
-pub fn marked_rules(site: &Site) -> Result<Option<Vec<String>>, CliError> {
-    let notes = read::<SiteNotes>("GET /v1/sites", &site.json)?.policy_notes;
-    let notes = notes.into_iter().chain(std::iter::repeat_with(RuleNotes::default));
-    Ok(site.policy.as_ref().map(|rules| rules.iter().zip(notes).map(|(rule, notes)| marked(rule, &notes)).collect()))
+pub fn marked_rules(site: &Site) -> Option<Vec<String>> {
+    let notes = site.policy_notes.as_deref().unwrap_or_default();
+    let warnings = |index: usize| notes.get(index).map_or(&[][..], |notes| &notes.warnings);
+    let rules = site.policy.as_ref()?.iter().enumerate();
+    Some(rules.map(|(index, rule)| marked(rule, warnings(index))).collect())
 }
 
 /// Adds the cluster's policy to `live`, with its rules as [`marked_rules`] gives them. An earlier release has none.
 pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
     let Some(policy) = session.find::<Policy>(CLUSTER_PATH.to_owned()).await? else { return Ok(()) };
-    let text = |rule: &PolicyRule| marked(&rule.rule, &RuleNotes::read(&rule.json).unwrap_or_default());
-    (live.policy, live.policy_version) =
-        (policy.enabled.then(|| policy.rules.iter().map(text).collect()), version_of(&policy));
+    let text = |rule: &PolicyRule| marked(&rule.rule, &rule.warnings);
+    live.policy = policy.enabled.then(|| policy.rules.iter().map(text).collect());
+    live.policy_version = policy.version;
     live.rules_with_ids = policy.rules.into_iter().map(|rule| rule.rule_with_ids).collect();
     Ok(())
 }
@@ -68,12 +67,12 @@ pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<St
     };
     let mut warnings = Vec::new();
     for rule in session.find::<Policy>(CLUSTER_PATH.to_owned()).await.ok().flatten().unwrap_or_default().rules {
-        if RuleNotes::read(&rule.json).unwrap_or_default().peer_ids.iter().any(|id| id == peer_id) {
+        if rule.peer_ids.iter().any(|id| id == peer_id) {
             warnings.push(format!("rule {} in the policy of the cluster names this peer: {}", rule.number, rule.rule));
         }
     }
     for site in sites.iter().filter(|site| site.peer_id != peer_id) {
-        let notes = SiteNotes::read(&site.json).unwrap_or_default().policy_notes;
+        let notes = site.policy_notes.iter().flatten();
         for ((number, rule), notes) in (1..).zip(site.policy.iter().flatten()).zip(notes) {
             if notes.peer_ids.iter().any(|id| id == peer_id) {
                 let host = &site.peer_name;
@@ -114,7 +113,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
             if old.enabled && must_ask(globals)? {
                 confirm("Remove the policy, and deliver what it refuses?", &[format!("its {} rules", rules.len())])?;
             }
-            return write(&session, path, replacement(path, &None, version_of(&old))).await;
+            return write(&session, path, replacement(path, &None, old.version)).await;
         }
     };
     // Without a terminal, the change goes ahead unconfirmed, because scripts written for earlier releases lack `--yes`.
@@ -126,16 +125,12 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
         confirm(&question, &[])
             .map_err(|e| e.with_hint("first allow the traffic that should pass, with `arctic policy allow`"))?;
     }
-    let request = match edit.filter(|_| version_of(&old).is_some()) {
+    // An agent before release 0.4.0 gives no version. It can only replace the whole policy, without a condition.
+    let request = match edit.filter(|_| old.version.is_some()) {
         Some(edit) => ApiRequest::put(path, &edit),
-        None => replacement(path, &Some(rules), version_of(&old)),
+        None => replacement(path, &Some(rules), old.version),
     };
     write(&session, path, request).await
-}
-
-/// An agent before release 0.4.0 gives no version. It can only replace the whole policy, without a condition.
-fn version_of(policy: &Policy) -> Option<u64> {
-    policy.json[key!(PolicyVersion.version)].as_u64()
 }
 
 /// Returns a request that replaces the policy only if it still has the version that was read.
@@ -223,17 +218,16 @@ async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), C
         return session.print_list(&RULE, vec![], none);
     }
     session.print_list(&RULE, policy.rules.clone(), "The policy has no rules.")?;
-    warn_of_rules(session, &policy)?;
+    warn_of_rules(session, &policy);
     let refused = policy.refused_by_default_total;
     session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));
     Ok(())
 }
 
-pub fn warn_of_rules(session: &CliSession, policy: &Policy) -> Result<(), CliError> {
+pub fn warn_of_rules(session: &CliSession, policy: &Policy) {
     for rule in &policy.rules {
-        for warning in read::<RuleNotes>(PATH, &rule.json)?.warnings {
+        for warning in &rule.warnings {
             session.log.warn(&format!("rule {}: {warning}", rule.number));
         }
     }
-    Ok(())
 }

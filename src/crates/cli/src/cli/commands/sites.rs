@@ -7,7 +7,7 @@ use crate::cli::{
     output::{self, Column, Noun, cell_plain},
     session::CliSession,
 };
-use arctic_agent::api::responses::{FromJson, Offer, OfferView, Site, SiteLimits, SiteList, key};
+use arctic_agent::api::responses::{Offer, OfferView, Site, SiteList, key};
 use arctic_core::{
     model::{PeerId, SiteSettings, shell_word},
     routing::is_default_route,
@@ -94,9 +94,9 @@ fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
 }
 
 pub(super) fn warn_of_grant(session: &CliSession, site: &Site) {
-    if let Some(granted) = SiteLimits::from_json(&site.json).unwrap_or_default().granted {
+    if let Some(granted) = &site.granted {
         let parsed = |networks: &[String]| Vec::from_iter(networks.iter().filter_map(|net| net.parse::<IpNet>().ok()));
-        let granted = parsed(&granted);
+        let granted = parsed(granted);
         for network in parsed(&site.advertise).iter().filter(|offer| !granted.iter().any(|net| net.contains(*offer))) {
             session.log.warn(&format!(
                 "{} offers {network} outside its grant, so the other hosts decline that offer",
@@ -127,14 +127,13 @@ pub(super) async fn update(session: &CliSession, settings: &SiteSettings, option
     let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
     let site: Site = session.write(ApiRequest::put("/v1/site", &body)).await.map_err(explain)?;
     // Without offers, `keep_addresses` still applies to the host itself.
-    let needs_offers = |key: &String| key != key!(SiteLimits.keep_addresses) || !site.advertise.is_empty();
+    let needs_offers = |key: &String| key != key!(Site.keep_addresses) || !site.advertise.is_empty();
     if options.as_object().is_some_and(|options| options.keys().any(needs_offers)) && !site.accept_routes {
         session
             .log
             .warn("these options have no effect until this host accepts routes; run: arctic sites accept-routes");
     }
-    let SiteLimits { class, transport_type, .. } = SiteLimits::from_json(&site.json).unwrap_or_default();
-    if has_options && class.is_some() && transport_type == "tcp" {
+    if has_options && site.class.is_some() && site.transport_type == "tcp" {
         session.log.warn("a class has no effect on TCP connections while the transport is tcp; add --transport auto");
     }
     Ok(site)
@@ -187,19 +186,18 @@ pub(super) async fn review_offers(
 pub(super) fn describe(site: &Site) -> String {
     let listed = |networks: &[String]| if networks.is_empty() { "nothing".to_owned() } else { networks.join(", ") };
     let yes_or_no = |flag| if flag { "yes" } else { "no" }.to_owned();
-    let limits = SiteLimits::from_json(&site.json).unwrap_or_default();
     let mut lines = vec![
         ("Peer", site.peer_name.clone()),
         ("Offers", listed(&site.advertise)),
         ("Accepts routes", yes_or_no(site.accept_routes)),
-        ("Fails closed", yes_or_no(limits.fail_closed)),
-        ("Keeps addresses", yes_or_no(limits.keep_addresses)),
+        ("Fails closed", yes_or_no(site.fail_closed)),
+        ("Keeps addresses", yes_or_no(site.keep_addresses)),
     ];
-    lines.extend(Some(("Transport", limits.transport_type)).filter(|(_, transport)| !transport.is_empty()));
-    let limit = limits.bandwidth_limit_mbps;
+    lines.extend(Some(("Transport", site.transport_type.clone())).filter(|(_, transport)| !transport.is_empty()));
+    let limit = site.bandwidth_limit_mbps;
     lines.extend((limit > 0).then(|| ("Bandwidth limit", format!("{limit} Mbit/s for each site"))));
-    lines.extend(limits.class.map(|class| ("Class", class)));
-    lines.extend(limits.avoid_metered.then(|| ("Avoids metered", yes_or_no(true))));
-    lines.extend(limits.granted.map(|networks| ("May offer", listed(&networks))));
+    lines.extend(site.class.clone().map(|class| ("Class", class)));
+    lines.extend(site.avoid_metered.then(|| ("Avoids metered", yes_or_no(true))));
+    lines.extend(site.granted.as_ref().map(|networks| ("May offer", listed(networks))));
     output::labelled(lines)
 }

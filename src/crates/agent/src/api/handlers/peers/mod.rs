@@ -9,14 +9,16 @@ use crate::{
         fields::Fields,
         request::Request,
         requests::{AddPeerRequest, OwnPeerRequest, Settable},
-        responses::{Extended, PeerDelayView, PeerHistoryView, PeerIntervalView, PeerList, PeerView, key},
+        responses::{PeerHistoryView, PeerIntervalView, PeerListView, PeerView, sorted},
         transaction,
     },
     node::{AddPeer, Added, Examined, PeerHealth, PeerInterval, bits_per_s},
     store::PeerRow,
 };
 use arctic_cluster::membership::{self, Detour};
-use arctic_core::model::{Code, Endpoint, Path, PeerId, PeerSettings, PeerStatus, Refused, Scope, UnixTime, same_name};
+use arctic_core::model::{
+    Code, Endpoint, Path, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, Scope, UnixTime, same_name,
+};
 use serde_json::json;
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
@@ -28,19 +30,23 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         is_local.is_none_or(|local| local == (p.peer_id == own_id))
             && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
     };
-    let peers: Vec<PeerView> = rows.iter().filter(wanted).map(|p| view(&r, p)).collect::<Result<_, _>>()?;
-    let peers = Vec::from_iter(peers.into_iter().map(|view| with_delay(&r, view)));
-    ApiAnswer::ok(&json!({ key!(PeerList.peers): peers }))
+
+    let mut peers = Vec::new();
+    for row in rows.iter().filter(wanted) {
+        peers.push(with_session(&r, view(&r, row)?));
+    }
+    ApiAnswer::ok(&sorted(&PeerListView { peers }))
 }
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     let responds =
         if r.prefers("probe") { r.node().diagnostics().liveness.probe_peer(row.peer_id).await } else { None };
-    ApiAnswer::ok(&with_delay(&r, PeerView { responds, ..view(&r, &row)? }))
+    ApiAnswer::ok(&with_session(&r, PeerView { responds, ..view(&r, &row)? }))
 }
 
-fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> {
+/// Fills in the fields that describe the session with the peer.
+fn with_session(r: &Request, view: PeerView) -> PeerView {
     let session = r.node().session(view.id).unwrap_or_default();
     let queue_delay_ms = session.queue_delay().map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
@@ -55,19 +61,18 @@ fn with_delay(r: &Request, view: PeerView) -> Extended<PeerView, PeerDelayView> 
     });
     let uplink =
         r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
-    Extended {
-        view,
-        more: PeerDelayView {
-            queue_delay_ms,
-            session_path,
-            session_relay,
-            uplink: uplink.map(|uplink| uplink.named.name),
-            congestion_mode: congestion.map(|c| c.mode.text()),
-            congestion_reason: congestion.map(|c| c.mode.reason()),
-            giving_way: session.giving_way.map(|direction| direction.text()),
-            window_bytes: congestion.map(|c| c.window_bytes),
-            pacing_bps: congestion.map(|c| c.pacing_bps),
-        },
+
+    PeerView {
+        queue_delay_ms,
+        session_path,
+        session_relay,
+        uplink: uplink.map(|uplink| uplink.named.name),
+        congestion_mode: congestion.map(|c| c.mode.text()),
+        congestion_reason: congestion.map(|c| c.mode.reason()),
+        giving_way: session.giving_way.map(|direction| direction.text()),
+        window_bytes: congestion.map(|c| c.window_bytes),
+        pacing_bps: congestion.map(|c| c.pacing_bps),
+        ..view
     }
 }
 
@@ -112,20 +117,34 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
 /// Builds the response to a dry run of `peers add`, which describes the peer that would be added. No handshake has
 /// taken place, so only the other agent's public identity is known.
 fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
+    let name = wanted.name.unwrap_or_else(|| found.peer_id.to_string());
     PeerView {
-        id: found.peer_id,
-        name: wanted.name.unwrap_or_else(|| found.peer_id.to_string()),
-        self_name: None,
-        public_key: found.public_key,
-        is_local: false,
         address: Some(found.endpoint),
         endpoints: wanted.endpoints,
-        reached_by: None,
-        services_at: vec![],
+        version: Some(found.version),
+        license_id: found.license_id,
+        warnings: Some(found.warnings),
+        ..discovered(found.peer_id, name, found.public_key, now)
+    }
+}
+
+/// Describes a peer of which only the identity is known.
+fn discovered(id: PeerId, name: String, public_key: PublicKey, created_at: UnixTime) -> PeerView {
+    PeerView {
+        id,
+        name,
+        public_key,
+        created_at,
+        is_local: false,
+        status: PeerStatus::Discovered,
         qos_enabled: true,
+        endpoints: vec![],
+        services_at: vec![],
+        self_name: None,
+        address: None,
+        reached_by: None,
         api_access: None,
         restricted: None,
-        status: PeerStatus::Discovered,
         reason: None,
         last_seen: None,
         rtt_ms: None,
@@ -134,12 +153,20 @@ fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
         bps_received: None,
         bytes_sent: None,
         bytes_received: None,
-        version: Some(found.version),
-        license_id: found.license_id,
+        version: None,
+        license_id: None,
         license_state: None,
-        created_at: now,
         responds: None,
-        warnings: Some(found.warnings),
+        warnings: None,
+        queue_delay_ms: None,
+        session_path: None,
+        session_relay: None,
+        uplink: None,
+        congestion_mode: None,
+        congestion_reason: None,
+        giving_way: None,
+        window_bytes: None,
+        pacing_bps: None,
     }
 }
 
@@ -260,10 +287,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
     let arrivals = r.node().arrivals_of(peer.peer_id);
     let figures = r.node().diagnostics().figures.of(peer.peer_id);
     Ok(PeerView {
-        id: peer.peer_id,
-        name: peer.display_name(),
         self_name: body.map(|b| b.name.clone()),
-        public_key: peer.public_key,
         is_local: peer.peer_id == own_id,
         address: endpoints.first().cloned(),
         endpoints,
@@ -284,9 +308,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
         version: health.version.or(body.map(|b| b.version.clone())),
         license_id: body.map(|b| b.license_id).or(peer.license_id),
         license_state: health.license_state,
-        created_at: peer.created_at,
-        responds: None,
-        warnings: None,
+        ..discovered(peer.peer_id, peer.display_name(), peer.public_key, peer.created_at)
     })
 }
 

@@ -12,7 +12,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult},
         fields::Fields,
         request::Request,
-        responses::{Extended, MeasurementView, PerfTransportsView, PerfView, sorted},
+        responses::{MeasurementView, PerfView, sorted},
     },
     node::{Measured, PerfOptions},
 };
@@ -45,8 +45,9 @@ pub(in crate::api) async fn measure(r: Request) -> ApiResult {
         ways: path.ways.into_iter().map(shown).collect(),
         verdict: verdict.flatten(),
         message,
+        transports_in_use,
     };
-    ApiAnswer::ok(&sorted(&Extended { view, more: PerfTransportsView { transports_in_use } }))
+    ApiAnswer::ok(&sorted(&view))
 }
 
 fn read_options(fields: &Fields) -> Result<PerfOptions, Refused> {

@@ -9,7 +9,7 @@ use crate::{
         applied::{wait_for_cluster_policy, wait_for_own_policy},
         audit::name_of_caller,
         request::Request,
-        responses::{PolicyRuleView, PolicyVersionView, PolicyView, RuleNotesView, SiteNotesView, sorted},
+        responses::{PolicyRuleView, PolicyView, RuleNotesView, SiteView, sorted},
         transaction,
     },
     node::{RuleContext, policy_changed, publish_policy},
@@ -20,7 +20,7 @@ use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations:
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
 use edit::Edit;
 use hyper::header::{ETAG, HeaderValue};
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 /// The most lines of a policy, including comments and blank lines.
@@ -124,19 +124,23 @@ fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult
     let (enabled, policy, refusals) = (policy.is_some(), policy.unwrap_or_default(), r.node().policy_refusals());
     let rule_of = if host.is_some() { Policy::rule_of } else { Policy::cluster_rule_of };
     let refused = |denial| refusals.get(&rule_of(&policy, denial)).copied().unwrap_or(0);
-    let rules = policy.rules.iter().enumerate().map(|(index, rule)| PolicyRuleView {
+    let members = r.node().store().read(RuleContext::read)?;
+
+    let noted = policy.rules.iter().zip(notes_on(&policy, host, &members));
+    let rules = noted.enumerate().map(|(index, (rule, notes))| PolicyRuleView {
         number: index + 1,
         rule: policy.text_of(rule),
         rule_with_ids: policy.text_with_ids(rule),
         refused_total: refused(Denial::Rule(index)),
+        peer_ids: notes.peer_ids,
+        warnings: notes.warnings,
     });
-    let refused_by_default_total = refused(Denial::NotAllowed);
-    let mut body = sorted(&PolicyView { enabled, rules: rules.collect(), refused_by_default_total });
-    let members = r.node().store().read(RuleContext::read)?;
-    for (index, notes) in notes_on(&policy, host, &members).iter().enumerate() {
-        extend(&mut body["rules"][index], sorted(notes));
-    }
-    extend(&mut body, sorted(&PolicyVersionView { version }));
+    let body = sorted(&PolicyView {
+        enabled,
+        rules: rules.collect(),
+        refused_by_default_total: refused(Denial::NotAllowed),
+        version: Some(version),
+    });
     Ok(ApiAnswer::ok(&body)?.with(ETAG, HeaderValue::try_from(format!("\"{version}\"")).map_err(Refused::internal)?))
 }
 
@@ -147,20 +151,14 @@ fn notes_on(policy: &Policy, host: Option<PeerId>, members: &RuleContext) -> Vec
 
 /// Adds to each site in a response the notes on that site's policy. Computing them can take long, so it happens outside the
 /// transaction that read the sites. The rules are read again and replaced too, so that they match the notes.
-pub(super) fn annotate_sites(r: &Request, sites: &mut [Value]) -> Result<(), Refused> {
+pub(super) fn annotate_sites(r: &Request, sites: &mut [SiteView]) -> Result<(), Refused> {
     let members = r.node().store().read(RuleContext::read)?;
     for site in sites {
-        let host: PeerId = serde_json::from_value(site["peer_id"].clone()).map_err(Refused::internal)?;
+        let host = site.peer_id;
         if let Some(policy) = r.node().store().read(|v| published_policy(v, host))? {
-            site["policy"] = policy.rules.iter().map(|rule| policy.text_of(rule)).collect();
-            extend(site, sorted(&SiteNotesView { policy_notes: notes_on(&policy, Some(host), &members) }));
+            site.policy = Some(policy.rules.iter().map(|rule| policy.text_of(rule)).collect());
+            site.policy_notes = Some(notes_on(&policy, Some(host), &members));
         }
     }
     Ok(())
-}
-
-fn extend(object: &mut Value, more: Value) {
-    if let (Value::Object(object), Value::Object(more)) = (object, more) {
-        object.extend(more);
-    }
 }

@@ -469,7 +469,7 @@ async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError
         peer.site = Site {
             advertise: Some(advertise).filter(|networks| !networks.is_empty()),
             accept_routes: site.accept_routes.then_some(true),
-            policy: marked_rules(&site)?,
+            policy: marked_rules(&site),
             restricted: site.restricted.then_some(true),
         };
     }

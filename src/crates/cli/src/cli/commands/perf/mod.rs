@@ -9,7 +9,7 @@ use crate::cli::{
     output::{self, amounts::ms, or_else},
     session::CliSession,
 };
-use arctic_agent::api::responses::{FromJson, Measurement, Perf, PerfTransports};
+use arctic_agent::api::responses::{Measurement, Perf};
 use serde_json::json;
 use std::time::Duration;
 
@@ -35,11 +35,10 @@ pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
 
 /// Formats one table row per throughput measurement of `arctic perf`, followed by the agent's conclusion.
 fn rates(response: &Perf) -> String {
-    let in_use = PerfTransports::read(&response.json).unwrap_or_default().transports_in_use;
     let path = |way: &Measurement| match way.way.as_str() {
         "direct" if way.large_buffers => "direct, large buffers".to_owned(),
         "direct" => "direct".to_owned(),
-        transport if in_use.contains(&way.way) => format!("arctic {transport} (in use)"),
+        transport if response.transports_in_use.contains(&way.way) => format!("arctic {transport} (in use)"),
         transport => format!("arctic {transport}"),
     };
     let row = |way: &Measurement| {
@@ -71,6 +70,7 @@ fn explanation<'a>(failures: impl Iterator<Item = (String, &'a str)>, conclusion
 #[cfg(test)]
 mod tests {
     use super::*;
+    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn marks_the_transport_in_use_and_fits_80_columns() {

@@ -15,9 +15,7 @@ use crate::cli::{
     session::CliSession,
     values::{cleared_or, network, parsed},
 };
-use arctic_agent::api::responses::{
-    AddedRoutes, Candidate, Decisions, Explanation, Route, RouteList, RouteView, Service, key,
-};
+use arctic_agent::api::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, RouteView, Service, key};
 use arctic_core::{
     model::{CollectMap, Family, OrderBy, Ports, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
@@ -340,8 +338,8 @@ fn explain_text(response: &Explanation, is_at_terminal: bool) -> String {
     ];
     let given = labels.iter().filter(|(_, key)| !response.json[*key].is_null());
     let given = given.map(|(label, key)| (*label, output::plain(&response.json[*key])));
-    let decisions = response.json[key!(Decisions.policy_decisions)].as_array().into_iter().flatten();
-    let mut out = output::labelled(given.chain(decisions.map(|decision| ("Policy", output::plain(decision)))));
+    let decisions = response.policy_decisions.iter().map(|decision| ("Policy", decision.clone()));
+    let mut out = output::labelled(given.chain(decisions));
     let row = |c: &Candidate| {
         let cell = |key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());
         CANDIDATE

@@ -37,8 +37,8 @@ fn row(peer: &Peer) -> Vec<String> {
 
 /// Names the path that traffic takes. That is the session's if there is one, and otherwise that of the API.
 fn path(peer: &Peer) -> String {
-    let relay = peer.json["session_relay"].as_str();
-    match (peer.json["session_path"].as_str(), peer.reached_by.as_deref()) {
+    let relay = peer.session_relay.as_deref();
+    match (peer.session_path.as_deref(), peer.reached_by.as_deref()) {
         (Some("relay"), _) => format!("relay {}", relay.unwrap_or_default()),
         (Some("udp"), _) | (None, Some("endpoint" | "reverse")) => "direct".to_owned(),
         (_, Some(relay)) if relay.starts_with("relay ") => relay.to_owned(),

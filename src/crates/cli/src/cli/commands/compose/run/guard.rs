@@ -60,7 +60,8 @@ impl Run<'_> {
         self.policy.has_failed = written.is_err() && rules.is_some();
         let written = written.map_err(compat::explain_missing_site_limits)?;
         self.sync().await;
-        policy::warn_of_rules(self.session, &written)
+        policy::warn_of_rules(self.session, &written);
+        Ok(())
     }
 
     /// Notes the edit in the backup first, so that a rollback knows it even if no response arrives.
