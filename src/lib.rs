@@ -302,14 +302,15 @@ pub mod model {
 /// The control plane of an agent: its lifecycle, and the tasks that do I/O for its state machines.
 pub mod node {
     pub use crate::released::config::{Config, SETTINGS};
+    pub use crate::released::events::{EventLog, NewEvent, News};
     pub use crate::released::kernel::clear_kernel_state;
     pub use crate::released::node::{EVENT_TYPES, Node, event_types};
     pub use arctic_agent::node::{
         AddPeer, Added, AuditEntry, BootstrapRequest, Bootstrapped, CONFIRM_MAX, CONFIRM_MIN, ClusterInit, ClusterView,
-        ConfigError, DataDirError, Event, EventLog, Examined, History, Identity, IdentityError, Invited, LockOptions,
-        LockView, LogFormat, MAYBE_DONE_HINT, Measured, NewEvent, News, Numbered, OfferStatus, OnStop, PathPerf,
-        PeerAnswer, PeerHealth, PeerRequest as PeerCall, PerfOptions, Plane, RecoveryToken, RequestError as CallError,
-        RunError, SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir, is_public_address,
+        ConfigError, DataDirError, Event, Examined, History, Identity, IdentityError, Invited, LockOptions, LockView,
+        LogFormat, MAYBE_DONE_HINT, Measured, Numbered, OfferStatus, OnStop, PathPerf, PeerAnswer, PeerHealth,
+        PeerRequest as PeerCall, PerfOptions, Plane, RecoveryToken, RequestError as CallError, RunError,
+        SWITCHED_PROTOCOL, SeenOffer, StartError, Switched, SyncOutcome, check_data_dir, is_public_address,
         lock_data_dir, made_in, notify_stopping, stored_membership,
     };
     /// Backups of one host.

@@ -7,6 +7,7 @@ pub(crate) mod cli;
 pub(crate) mod compose;
 pub(crate) mod config;
 pub(crate) mod daemon;
+pub(crate) mod events;
 pub(crate) mod firewall;
 pub(crate) mod kernel;
 pub(crate) mod model;

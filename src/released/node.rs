@@ -1,6 +1,6 @@
 //! The node and its API, whose signatures name released types, and the types of event of release 0.2.0.
 
-use super::{config::Config, firewall::Status, kernel::Env};
+use super::{config::Config, events::EventLog, firewall::Status, kernel::Env};
 use arctic_agent::{
     api,
     node::{
@@ -67,12 +67,14 @@ pub struct Node {
     own: own::Node,
     env: Env,
     config: Arc<Config>,
+    events: Arc<EventLog>,
 }
 
 impl Node {
     pub async fn start(env: Env, config: Config, trust_roots: impl Into<TrustRoots>) -> Result<Self, StartError> {
         let own = own::Node::start(env.own(), config.own(), trust_roots).await?;
-        Ok(Self { own, env, config: Arc::new(config) })
+        let events = Arc::new(EventLog(own.events().clone()));
+        Ok(Self { own, env, config: Arc::new(config), events })
     }
     #[inline]
     pub fn config(&self) -> &Config {
@@ -81,6 +83,10 @@ impl Node {
     #[inline]
     pub fn env(&self) -> &Env {
         &self.env
+    }
+    #[inline]
+    pub fn events(&self) -> &EventLog {
+        &self.events
     }
     #[inline]
     pub fn reconcile_status(&self) -> Status {
@@ -105,7 +111,6 @@ impl Node {
     #[inline] pub fn choice_for(&self, target: PeerId) -> Option<Choice> { self.own.choice_for(target) }
     #[inline] pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled>
         { self.own.dial_as_client(client, dest).await }
-    #[inline] pub fn events(&self) -> &EventLog { self.own.events() }
     #[inline] pub fn fork_rng(&self) -> Rng { self.own.fork_rng() }
     #[inline] pub fn trust_roots(&self) -> &TrustRoots { self.own.trust_roots() }
     #[inline] pub fn start_id(&self) -> &str { self.own.start_id() }

@@ -147,7 +147,7 @@ impl Node {
         self.inner.uplinks.postpone();
     }
 
-    pub fn events(&self) -> &EventLog {
+    pub fn events(&self) -> &Arc<EventLog> {
         self.inner.shared.events.log()
     }
 

@@ -69,7 +69,8 @@ pub use diagnostics::{
 pub use events::{
     audit::AuditEntry,
     history::{History, Numbered},
-    log::{EVENT_TYPES, Event, EventLog, NewEvent},
+    kinds::EVENT_TYPES,
+    log::{Event, EventLog},
 };
 pub(crate) use notifications::{Notifier, Webhook};
 #[cfg(test)]
@@ -106,8 +107,8 @@ use arctic_core::model::Findings;
 use arctic_host::env::Env;
 use cluster::Cluster;
 use diagnostics::Diagnostics;
+pub(crate) use events::kinds::{NewEvent, PolicyChange, RemovedRules};
 use events::observe::Observer;
-pub(crate) use events::policy_changed;
 use process::{data_dir, handover::Predecessors, identity};
 use reachability::Reachability;
 use state::Shared;
@@ -198,6 +199,3 @@ pub fn lost_membership(node: &Node) -> Option<(Option<String>, serde_json::Value
     let saved = node.inner.shared.guards.read().filter(|_| node.identity().is_none())?;
     Some((saved.name, saved.license?))
 }
-
-#[deprecated(since = "0.2.0", note = "renamed to `NewEvent`")]
-pub type News = NewEvent;

@@ -3,7 +3,7 @@
 
 use super::{
     Inner, Node,
-    events::log::NewEvent,
+    events::kinds::{AgentVersion, NewEvent},
     process::{
         handover::{Handover, NewProcess, SimulatedHandover},
         lifecycle::{Event, Exit},
@@ -13,7 +13,6 @@ use super::{
     state::Shared,
 };
 use crate::api::Api;
-use serde_json::json;
 use std::{net::SocketAddr, time::Duration};
 use tokio::{
     sync::oneshot,
@@ -69,7 +68,7 @@ impl Node {
         let listener = self.inner.reachability.arrivals.join(listener);
         let _links = EndLinks(&self.inner.reachability);
         tracing::info!(%addr, version = arctic_core::model::VERSION, "agent started");
-        events.record([NewEvent::new("agent.started", json!({"version": arctic_core::model::VERSION}))]);
+        events.record(&[NewEvent::AgentStarted(AgentVersion { version: arctic_core::model::VERSION })]);
 
         self.inner.uplinks.reload().await;
         // The IP tunnel's port must be open by the time that the API responds.
@@ -98,7 +97,7 @@ impl Node {
             _ = lifecycle.wait_for(|phase| phase.exit().is_some()) => None,
             ended = drivers.join_next() => ended,
         };
-        events.record([NewEvent::new("agent.stopping", json!({"version": arctic_core::model::VERSION}))]);
+        events.record(&[NewEvent::AgentStopping(AgentVersion { version: arctic_core::model::VERSION })]);
         if stop.is_cancelled() {
             lifecycle.handle(Event::StopSignal);
             let _ = tokio::join!(delivered, timeout(RETIRED_STOP_TIMEOUT, self.inner.predecessors.exited()));

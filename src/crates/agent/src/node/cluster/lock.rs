@@ -4,7 +4,7 @@
 use super::gossip::GossipDriver;
 use crate::{
     node::{
-        events::Events,
+        events::{Events, kinds::LockHolder},
         process::identity::Identity,
         reachability::{Reachability, peer_client::PeerRequest},
         state::{Ids, LocalPeer, STORE_RETRY, Shared, SharedMember, not_bootstrapped, peers},
@@ -67,13 +67,17 @@ pub struct LockView {
 impl LockView {
     /// Returns who holds the cluster lock, for what purpose and since when, as JSON for API responses and events.
     pub fn holding(&self) -> Value {
-        json!({
-            "holder_peer": self.lease.holder_peer,
-            "holder_name": self.holder_name,
-            "client_id": self.lease.client_id,
-            "purpose": self.lease.purpose,
-            "acquired_at": self.lease.acquired_at,
-        })
+        json!(self.holder())
+    }
+
+    pub(crate) fn holder(&self) -> LockHolder {
+        LockHolder {
+            holder_peer: self.lease.holder_peer,
+            holder_name: self.holder_name.clone(),
+            client_id: self.lease.client_id,
+            purpose: self.lease.purpose.clone(),
+            acquired_at: self.lease.acquired_at,
+        }
     }
 }
 

@@ -1,61 +1,14 @@
 //! This agent's event log, which keeps the latest events with sequence numbers for subscribers (api.md §8).
 
-use super::history::{History, Numbered};
+use super::{
+    history::{History, Numbered},
+    kinds::{EVENT_TYPES, NewEvent},
+};
 use arctic_core::model::UnixTime;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, value::RawValue};
+use serde_json::{Map, Value, json, value::RawValue};
 use std::{path::Path, sync::Arc};
 use tokio::sync::watch;
-
-/// All types of event that the agent's event log can contain.
-pub const EVENT_TYPES: &[&str] = &[
-    "peer.added",
-    "peer.removed",
-    "peer.healthy",
-    "peer.unhealthy",
-    "peer.unreachable",
-    "service.created",
-    "service.updated",
-    "service.deleted",
-    "service.applied",
-    "service.failed",
-    "service.switched",
-    "service.transport",
-    "route.changed",
-    "uplink.state",
-    "uplink.switched",
-    "license.state",
-    "credential.created",
-    "credential.revoked",
-    "credential.rotated",
-    "drift.repaired",
-    "forwarding.enabled",
-    "cluster.merged",
-    "cluster.locked",
-    "cluster.unlocked",
-    "agent.started",
-    "agent.stopping",
-    "path.changed",
-    "problem.began",
-    "problem.ended",
-    "policy.changed",
-    "policy.conflict",
-    "change.reverted",
-    "change.reapplied",
-];
-
-/// The type and the data of an event that has not been added to the event log yet.
-#[derive(Debug, Clone, PartialEq)]
-pub struct NewEvent {
-    pub kind: &'static str,
-    pub data: Value,
-}
-
-impl NewEvent {
-    pub fn new(kind: &'static str, data: Value) -> Self {
-        Self { kind, data }
-    }
-}
 
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Event {
@@ -89,8 +42,13 @@ impl EventLog {
         Self { start: start.to_owned(), history: History::open(data_dir.join("events.jsonl")) }
     }
 
-    pub fn record(&self, news: impl IntoIterator<Item = NewEvent>, at: UnixTime) {
-        self.history.record(news.into_iter().map(|NewEvent { kind, data }| {
+    pub(crate) fn record(&self, news: &[NewEvent], at: UnixTime) {
+        self.append(news.iter().map(|event| (event.kind(), json!(event))).collect(), at);
+    }
+
+    /// Adds events that are given as their type and their serialized data. The data's keys are stored in alphabetical order.
+    pub fn append(&self, events: Vec<(&'static str, Value)>, at: UnixTime) {
+        self.history.record(events.into_iter().map(|(kind, data)| {
             debug_assert!(EVENT_TYPES.contains(&kind), "{kind} is not an event type");
             let data = serde_json::value::to_raw_value(&data).expect("a JSON value always serializes");
             Event { start: self.start.clone(), kind: kind.to_owned(), at, data }
@@ -138,11 +96,10 @@ impl EventLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     fn log(directory: &Path, start: &str, count: usize) -> EventLog {
         let log = EventLog::open(directory, start);
-        log.record((0..count).map(|n| NewEvent::new("peer.added", json!({ "n": n }))), UnixTime::from_secs(1));
+        log.append((0..count).map(|n| ("peer.added", json!({ "n": n }))).collect(), UnixTime::from_secs(1));
         log
     }
 

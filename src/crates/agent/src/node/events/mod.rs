@@ -2,35 +2,35 @@
 
 pub mod audit;
 pub mod history;
+pub mod kinds;
 pub mod log;
 pub mod observe;
 mod policy;
 
-pub(crate) use policy::policy_changed;
-
 use arctic_host::env::Clock;
-use log::{EventLog, NewEvent};
+use kinds::NewEvent;
+use log::EventLog;
 use std::{path::Path, sync::Arc};
 use tokio::sync::Notify;
 
 /// The event log, and the signal that wakes the task that detects new events.
 pub struct Events {
     clock: Arc<dyn Clock>,
-    log: EventLog,
+    log: Arc<EventLog>,
     wake: Notify,
 }
 
 impl Events {
     pub fn open(data_dir: &Path, start_id: &str, clock: Arc<dyn Clock>) -> Self {
-        Self { clock, log: EventLog::open(data_dir, start_id), wake: Notify::new() }
+        Self { clock, log: Arc::new(EventLog::open(data_dir, start_id)), wake: Notify::new() }
     }
 
     /// Returns the event log, which includes the events of earlier runs.
-    pub fn log(&self) -> &EventLog {
+    pub fn log(&self) -> &Arc<EventLog> {
         &self.log
     }
 
-    pub fn record(&self, news: impl IntoIterator<Item = NewEvent>) {
+    pub(crate) fn record(&self, news: &[NewEvent]) {
         self.log.record(news, self.clock.unix());
     }
 

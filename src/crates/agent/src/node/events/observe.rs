@@ -1,7 +1,14 @@
 //! Generates events by comparing snapshots of the agent's state whenever the state may have changed. It therefore does
 //! not matter whether a change came from the API, gossip, a handshake or a timer.
 
-use super::{Events, log::NewEvent, policy};
+use super::{
+    Events,
+    kinds::{
+        ChangedRoutes, ClusterMerge, DriftRepair, ForwardingSettings, HealthChange, LicenseChange, LockChange,
+        LockHolder, NamedCredential, NamedPeer, NamedService, NewEvent, ServiceOutcome, TargetSwitch, TransportSwitch,
+    },
+    policy,
+};
 use crate::{
     node::{
         cluster::{
@@ -10,7 +17,7 @@ use crate::{
         },
         state::{EngineHandle, LocalPeer, STORE_RETRY, Shared},
     },
-    reconcile::{Condition, ConditionStatus, Reconciler, Status},
+    reconcile::{Condition, ConditionStatus, Reconciler, Status, describe_escaped},
     store::{Store, StoreError},
 };
 use arctic_cluster::{gossip::SILENCE_LIMIT, license::State, policy::PolicyState};
@@ -25,7 +32,6 @@ use arctic_host::{
     env::{Choice, Clock},
     kernel::{HostSetting, IpForwarding},
 };
-use serde_json::{Value, json};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -78,7 +84,7 @@ struct CredentialSnapshot {
 #[derive(Debug, Clone, PartialEq, Default)]
 struct Snapshot {
     held: Arc<StoreSnapshot>,
-    lock: Option<(Digest, Value)>,
+    lock: Option<(Digest, LockHolder)>,
     license: Option<(State, UnixTime)>,
     conditions: BTreeMap<ServiceId, Vec<Condition>>,
     /// The current target peer of each outgoing service.
@@ -100,17 +106,16 @@ impl Snapshot {
             news.extend(self.held.events_since(&before.held));
         }
         if self.lock.as_ref().map(|(token, _)| token) != before.lock.as_ref().map(|(token, _)| token) {
-            let reported = |kind, lock: &Option<(Digest, Value)>| {
-                lock.as_ref().map(|(_, shown)| NewEvent::new(kind, json!({ "lock": shown })))
-            };
-            news.extend(reported("cluster.unlocked", &before.lock));
-            news.extend(reported("cluster.locked", &self.lock));
+            let change = |(_, holder): &(Digest, LockHolder)| LockChange { lock: holder.clone() };
+            news.extend(before.lock.as_ref().map(change).map(NewEvent::ClusterUnlocked));
+            news.extend(self.lock.as_ref().map(change).map(NewEvent::ClusterLocked));
         }
         if let Some((state, since)) = self.license
             && before.license.map(|(state, _)| state) != Some(state)
         {
-            news.push(NewEvent::new("license.state", json!({"state": state, "since": since})));
+            news.push(NewEvent::LicenseState(LicenseChange { state, since }));
         }
+
         for (id, conditions) in &self.conditions {
             let old = before.conditions.get(id).map_or(&[][..], Vec::as_slice);
             news.extend(self.condition_events(*id, old, conditions));
@@ -119,32 +124,31 @@ impl Snapshot {
             if let (Some(service), Some(old)) = (self.held.services.get(id), before.targets.get(id))
                 && old != target
             {
-                let mut data = self.held.subject(service);
-                data["current_target_peer_id"] = json!(target);
-                data["current_target_peer_name"] = json!(self.held.name_of(*target));
-                news.push(NewEvent::new("service.switched", data));
+                news.push(NewEvent::ServiceSwitched(TargetSwitch {
+                    service: self.held.subject(service),
+                    current_target_peer_id: *target,
+                    current_target_peer_name: self.held.name_of(*target).map(str::to_owned),
+                }));
             }
         }
         for (id, choice) in &self.choices {
             if let (Some(service), Some(old)) = (self.held.services.get(id), before.choices.get(id))
                 && old.transport != choice.transport
             {
-                let mut data = self.held.subject(service);
-                data["effective_transport"] = json!(choice.transport);
-                data["reason"] = json!(choice.reason);
-                news.push(NewEvent::new("service.transport", data));
+                news.push(NewEvent::ServiceTransport(TransportSwitch {
+                    service: self.held.subject(service),
+                    effective_transport: choice.transport,
+                    reason: choice.reason.clone(),
+                }));
             }
         }
+
         let mut ended = self.escaped.saturating_sub(before.escaped);
         for (reconciler, repairs) in &self.drift_repairs {
             for _ in before.drift_repairs.get(reconciler).copied().unwrap_or(0)..*repairs {
-                let mut data = json!({"reconciler": reconciler});
-                if *reconciler == Reconciler::Firewall {
-                    let count = std::mem::take(&mut ended);
-                    data["ended_connections"] = json!(count);
-                    data["message"] = json!(crate::reconcile::describe_escaped(count));
-                }
-                news.push(NewEvent::new("drift.repaired", data));
+                let ended_connections = (*reconciler == Reconciler::Firewall).then(|| std::mem::take(&mut ended));
+                let message = ended_connections.map(describe_escaped);
+                news.push(NewEvent::DriftRepaired(DriftRepair { reconciler: *reconciler, ended_connections, message }));
             }
         }
         news
@@ -157,7 +161,7 @@ impl Snapshot {
         (*changes > reported).then(|| {
             let settings: Vec<_> =
                 turned_on.iter().map(|family| HostSetting::forwarding(*family).assignment()).collect();
-            NewEvent::new("forwarding.enabled", json!({ "settings": settings.join(" ") }))
+            NewEvent::ForwardingEnabled(ForwardingSettings { settings: settings.join(" ") })
         })
     }
 
@@ -165,30 +169,34 @@ impl Snapshot {
         if old == new {
             return Vec::new();
         }
-        let about = |service: &Arc<ServiceRecord>| self.held.subject(service);
-        let Some(mut data) = self.held.services.get(&id).map(about) else { return Vec::new() };
+        let Some(service) = self.held.services.get(&id) else { return Vec::new() };
+
         let mut news = Vec::new();
         let has_failed = |c: &Condition| c.status == ConditionStatus::Failed && !left_out_by_license(c);
         for failed in new.iter().filter(|c| has_failed(c)) {
             let same = |c: &&Condition| c.reconciler == failed.reconciler;
             let known = old.iter().find(same).is_some_and(|c| (c.status, &c.reason) == (failed.status, &failed.reason));
             if !known {
-                data["reconciler"] = json!(failed.reconciler);
-                data["reason"] = json!(failed.reason);
-                data["message"] = json!(failed.message);
-                news.push(NewEvent::new("service.failed", data.clone()));
+                news.push(NewEvent::ServiceFailed(ServiceOutcome {
+                    service: self.held.subject(service),
+                    reconciler: Some(failed.reconciler),
+                    reason: failed.reason.clone(),
+                    message: failed.message.clone(),
+                }));
             }
         }
+
         // A service with a silent peer fails without a change of its applied version, so detect its recovery separately.
         let has_recovered = old.iter().any(has_failed) && !new.iter().any(has_failed);
         if let Some(version) = applied_version(new)
             && (has_recovered || applied_version(old) != Some(version))
         {
-            data["version"] = json!(version);
-            data["reconciler"] = Value::Null;
-            data["reason"] = json!("APPLIED");
-            data["message"] = json!("every reconciler on this host has applied the service");
-            news.push(NewEvent::new("service.applied", data));
+            news.push(NewEvent::ServiceApplied(ServiceOutcome {
+                service: NamedService { version, ..self.held.subject(service) },
+                reconciler: None,
+                reason: "APPLIED".to_owned(),
+                message: "every reconciler on this host has applied the service".to_owned(),
+            }));
         }
         news
     }
@@ -198,39 +206,43 @@ impl StoreSnapshot {
     fn events_since(&self, before: &StoreSnapshot) -> Vec<NewEvent> {
         let mut news = Vec::new();
         for id in self.aliases.difference(&before.aliases) {
-            news.push(NewEvent::new("cluster.merged", json!({"cluster_id": self.cluster, "alias": id})));
+            news.push(NewEvent::ClusterMerged(ClusterMerge { cluster_id: self.cluster, alias: *id }));
         }
-        let peer = |kind, id: &PeerId, name: &String| NewEvent::new(kind, json!({"peer_id": id, "name": name}));
+
+        let peer = |(id, name): (&PeerId, &String)| NamedPeer { peer_id: *id, name: name.clone() };
         let added = self.peers.iter().filter(|(id, _)| !before.peers.contains_key(id));
-        news.extend(added.map(|(id, name)| peer("peer.added", id, name)));
+        news.extend(added.map(peer).map(NewEvent::PeerAdded));
         let removed = before.peers.iter().filter(|(id, _)| !self.peers.contains_key(id));
-        news.extend(removed.map(|(id, name)| peer("peer.removed", id, name)));
+        news.extend(removed.map(peer).map(NewEvent::PeerRemoved));
+
         for (id, service) in &self.services {
             match before.services.get(id) {
-                None => news.push(NewEvent::new("service.created", self.subject(service))),
+                None => news.push(NewEvent::ServiceCreated(self.subject(service))),
                 Some(old) if old.version != service.version => news.extend(self.change_of_service(old, service)),
                 Some(_) => {}
             }
         }
         let deleted = before.services.iter().filter(|(id, _)| !self.services.contains_key(id));
-        news.extend(deleted.map(|(_, service)| NewEvent::new("service.deleted", before.subject(service))));
-        let credential = |kind, id: &ClientId, CredentialSnapshot { issuer, description, .. }: &CredentialSnapshot| {
-            let issuer_name = self.name_of(*issuer).or_else(|| before.name_of(*issuer));
-            let data = json!({"client_id": id, "description": description,
-                "issuer_peer_id": issuer, "issuer_peer_name": issuer_name});
-            NewEvent::new(kind, data)
+        news.extend(deleted.map(|(_, service)| NewEvent::ServiceDeleted(before.subject(service))));
+
+        let credential = |id: &ClientId, held: &CredentialSnapshot| NamedCredential {
+            client_id: *id,
+            description: held.description.clone(),
+            issuer_peer_id: held.issuer,
+            issuer_peer_name: self.name_of(held.issuer).or_else(|| before.name_of(held.issuer)).map(str::to_owned),
         };
         for (id, held) in &self.credentials {
             match before.credentials.get(id) {
-                None => news.push(credential("credential.created", id, held)),
+                None => news.push(NewEvent::CredentialCreated(credential(id, held))),
                 Some(old) if old.rotated_at != held.rotated_at => {
-                    news.push(credential("credential.rotated", id, held));
+                    news.push(NewEvent::CredentialRotated(credential(id, held)));
                 }
                 Some(_) => {}
             }
         }
         let revoked = before.credentials.iter().filter(|(id, _)| !self.credentials.contains_key(id));
-        news.extend(revoked.map(|(id, held)| credential("credential.revoked", id, held)));
+        news.extend(revoked.map(|(id, held)| NewEvent::CredentialRevoked(credential(id, held))));
+
         news.extend(policy::events(&before.policy, &self.policy, |peer| self.name_of(peer)));
         news
     }
@@ -242,27 +254,30 @@ impl StoreSnapshot {
         without_routes.routes.clone_from(&old.body.routes);
         (without_routes.next_route_id, without_routes.updated_at) = (old.body.next_route_id, old.body.updated_at);
         if without_routes != old.body {
-            news.push(NewEvent::new("service.updated", self.subject(new)));
+            news.push(NewEvent::ServiceUpdated(self.subject(new)));
         }
         if old.body.routes != new.body.routes {
-            let (name, routes) = (&new.body.name, new.body.routes.len());
-            let data = json!({"service_id": new.id, "name": name, "version": new.version, "routes": routes});
-            news.push(NewEvent::new("route.changed", data));
+            news.push(NewEvent::RouteChanged(ChangedRoutes {
+                service_id: new.id,
+                name: new.body.name.clone(),
+                version: new.version,
+                routes: new.body.routes.len(),
+            }));
         }
         news
     }
 
-    fn subject(&self, service: &Service) -> Value {
-        let (source, target) = (service.body.source_peer_id, service.body.target_peer_id);
-        json!({
-            "service_id": service.id,
-            "name": service.body.name,
-            "source_peer_id": source,
-            "source_peer_name": self.name_of(source),
-            "target_peer_id": target,
-            "target_peer_name": self.name_of(target),
-            "version": service.version,
-        })
+    fn subject(&self, service: &Service) -> NamedService {
+        let body = &service.body;
+        NamedService {
+            service_id: service.id,
+            name: body.name.clone(),
+            source_peer_id: body.source_peer_id,
+            source_peer_name: self.name_of(body.source_peer_id).map(str::to_owned),
+            target_peer_id: body.target_peer_id,
+            target_peer_name: self.name_of(body.target_peer_id).map(str::to_owned),
+            version: service.version,
+        }
     }
 
     fn name_of(&self, peer: PeerId) -> Option<&str> {
@@ -330,10 +345,10 @@ impl HealthReports {
         self.0.retain(|peer, _| current.contains_key(peer));
         let (mut news, mut next) = (Vec::new(), None::<Mono>);
         for (peer, Health { name, status, reason, was_seen }) in current {
-            let kind = match status {
-                PeerStatus::Healthy => "peer.healthy",
-                PeerStatus::Unhealthy => "peer.unhealthy",
-                PeerStatus::Unreachable => "peer.unreachable",
+            let event = match status {
+                PeerStatus::Healthy => NewEvent::PeerHealthy,
+                PeerStatus::Unhealthy => NewEvent::PeerUnhealthy,
+                PeerStatus::Unreachable => NewEvent::PeerUnreachable,
                 PeerStatus::Discovered | PeerStatus::Handshaking => continue,
             };
             let reported = self.0.get_mut(peer).map(|reported| {
@@ -355,11 +370,12 @@ impl HealthReports {
             let flaps =
                 reported.map_or(0, |reported| if now - reported.at >= HOLD_LONGEST { 1 } else { reported.flaps + 1 });
             self.0.insert(*peer, ReportedHealth { status: *status, at: now, flaps, seen: (*status, now) });
-            let mut about = json!({"peer_id": peer, "name": name, "status": status});
-            if let Some(reason) = reason {
-                about["reason"] = json!(reason);
-            }
-            news.push(NewEvent::new(kind, about));
+            news.push(event(HealthChange {
+                peer_id: *peer,
+                name: name.clone(),
+                status: *status,
+                reason: reason.clone(),
+            }));
         }
         (news, next)
     }
@@ -455,7 +471,7 @@ impl Observer {
         let (of_peers, next) = healths.news(mono, &self.healths(&now.held));
         news.extend(of_peers);
         if !news.is_empty() {
-            self.events.record(news);
+            self.events.record(&news);
         }
         *seen = Some(now);
         Ok(next.map_or(IDLE_WAIT, |due| due.saturating_since(mono)))
@@ -491,7 +507,7 @@ impl Observer {
             let status = self.status.borrow();
             (status.clone(), self.escaped.load(std::sync::atomic::Ordering::Relaxed))
         };
-        let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holding()));
+        let lock = self.cluster_lock.lock_view().ok().flatten().map(|view| (view.lease.token, view.holder()));
         let left_open = status.targets.iter().filter(|(id, _)| {
             held.services.get(id).is_some_and(|service| service.body.transport_type == Transport::Auto)
         });
@@ -530,7 +546,7 @@ mod tests {
     use arctic_core::model::{Rng, Route, ServiceBody};
 
     fn kinds(news: &[NewEvent]) -> Vec<&'static str> {
-        news.iter().map(|n| n.kind).collect()
+        news.iter().map(NewEvent::kind).collect()
     }
 
     fn service(version: u64, name: &str, routes: u32) -> Service {

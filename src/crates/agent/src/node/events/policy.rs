@@ -1,21 +1,8 @@
 //! The events about the cluster's policy, which every member records.
 
-use super::log::NewEvent;
+use super::kinds::{ConflictingEdits, NewEvent, PolicyChange, RemovedRules};
 use arctic_cluster::policy::{Change, PolicyState};
 use arctic_core::model::PeerId;
-use serde_json::{Value, json};
-
-/// The most rules that one event names.
-const REMOVED_RULES_MAX: usize = 32;
-
-/// Returns the event `policy.changed`, which names the rules that the change has removed.
-pub(crate) fn policy_changed(mut data: Value, removed: Vec<String>) -> NewEvent {
-    if !removed.is_empty() {
-        data["removed_rule_count"] = json!(removed.len());
-        data["removed_rules"] = removed.into_iter().take(REMOVED_RULES_MAX).collect();
-    }
-    NewEvent::new("policy.changed", data)
-}
 
 pub(super) fn events<'a>(
     old: &PolicyState,
@@ -26,8 +13,14 @@ pub(super) fn events<'a>(
         return vec![];
     }
     let changed = |peer: PeerId, actor: &str, summary: &str, removed| {
-        let data = json!({"policy": "cluster", "change": summary, "actor": actor, "author_peer_id": peer, "author_peer_name": name_of(peer)});
-        policy_changed(data, removed)
+        NewEvent::PolicyChanged(PolicyChange {
+            policy: "cluster",
+            change: summary.to_owned(),
+            actor: actor.to_owned(),
+            author_peer_id: peer,
+            author_peer_name: name_of(peer).map(str::to_owned),
+            removed: RemovedRules::of(removed),
+        })
     };
     let changes = Vec::from_iter(new.log.iter().filter(|change| !old.has_seen(change.id)));
     let mut removed = new.removed_since(old);
@@ -44,11 +37,11 @@ pub(super) fn events<'a>(
         let removed = removed.into_iter().map(|(_, text)| text).collect();
         events.push(changed(change.peer, "this host", "discarded the changes of a removed administrator", removed));
     }
-    let left_out = &new.left_out - &old.left_out;
+    let left_out = Vec::from_iter(new.left_out.difference(&old.left_out).cloned());
     if !left_out.is_empty() || !changes.is_empty() && !new.combined.is_empty() {
         let peers =
             Vec::from_iter(new.combined.iter().map(|peer| name_of(*peer).map_or(peer.to_string(), str::to_owned)));
-        events.push(NewEvent::new("policy.conflict", json!({"peers": peers, "left_out": left_out})));
+        events.push(NewEvent::PolicyConflict(ConflictingEdits { peers, left_out }));
     }
     events
 }

@@ -1,9 +1,11 @@
 //! Records the changes of a session's paths as events, with a rate limit so that a flapping path cannot flood the log.
 
 use super::Reachability;
-use crate::node::{events::log::NewEvent, state::peers};
+use crate::node::{
+    events::kinds::{ChangedPath, NewEvent},
+    state::peers,
+};
 use arctic_core::model::{Mono, Path, PathChange, TokenBucket};
-use serde_json::json;
 use std::{collections::VecDeque, time::Duration};
 
 /// A peer may cause this many events at once, and then one in each `INTERVAL`.
@@ -46,17 +48,17 @@ impl Reachability {
             Path::Relayed { relay } => format!("the relay {}", peers::name_of(&self.store, relay)),
             path => path.to_string(),
         };
-        let data = json!({
-            "peer_id": change.peer,
-            "name": peers::name_of(&self.store, change.peer),
-            "path": path,
-            "uplink": uplink,
-            "state": change.health,
-            "preferred": change.is_preferred,
-            "reason": change.reason,
-            "skipped": skipped,
-        });
-        self.events.record([NewEvent::new("path.changed", data)]);
+
+        self.events.record(&[NewEvent::PathChanged(ChangedPath {
+            peer_id: change.peer,
+            name: peers::name_of(&self.store, change.peer),
+            path,
+            uplink,
+            state: change.health,
+            preferred: change.is_preferred,
+            reason: change.reason,
+            skipped,
+        })]);
     }
 }
 

@@ -20,7 +20,10 @@ use super::{
         figures::Figures,
         probe::ProbeRunner,
     },
-    events::{Events, log::NewEvent},
+    events::{
+        Events,
+        kinds::{HostProblem, NewEvent},
+    },
     reachability::Reachability,
     state::{LocalPeer, Shared, SharedMember},
     uplinks::Uplinks,
@@ -327,13 +330,20 @@ impl Reports {
         lock(&self.sightings).observe(self.clock.mono(), current, unsettled);
         let due = self.due(&self.known.lock().journal);
         if !due.is_empty() {
-            self.events.record(due.iter().map(|Notice { host, name, problem, is_open, .. }| {
-                let Problem { id, severity, cause, .. } = problem;
-                let data = json!({"peer_id": host, "name": name, "check": id, "severity": severity, "reason": cause});
-                NewEvent::new(if *is_open { "problem.began" } else { "problem.ended" }, data)
-            }));
+            self.events.record(&Vec::from_iter(due.iter().map(event_of)));
             self.known.edit().journal.record(due);
         }
         Ok(())
     }
+}
+
+fn event_of(notice: &Notice) -> NewEvent {
+    let problem = HostProblem {
+        peer_id: notice.host,
+        name: notice.name.clone(),
+        check: notice.problem.id.clone(),
+        severity: notice.problem.severity.text(),
+        reason: notice.problem.cause.clone(),
+    };
+    if notice.is_open { NewEvent::ProblemBegan(problem) } else { NewEvent::ProblemEnded(problem) }
 }

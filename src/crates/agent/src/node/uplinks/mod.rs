@@ -13,7 +13,10 @@ pub use interfaces::Interfaces;
 pub use status::{UplinkState, UplinkStatus};
 
 use super::{
-    events::{Events, log::NewEvent},
+    events::{
+        Events,
+        kinds::{NewEvent, UplinkChange, UplinkSwitch},
+    },
     reachability::Reachability,
     state::{EngineHandle, Shared, SharedMember},
     usage::UsageRecord,
@@ -30,7 +33,6 @@ use arctic_host::{
     kernel::{Exceptions, KernelError},
 };
 use ipnet::IpNet;
-use serde_json::json;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex, Weak},
@@ -302,24 +304,23 @@ impl Uplinks {
         for uplink in
             state.uplinks.iter().filter(|uplink| state.reported.get(&uplink.named.name) != Some(&shown(uplink)))
         {
-            let (name, reason) = (&uplink.named.name, uplink.problem().map(|finding| finding.cause));
-            let fields =
-                json!({"name": name, "state": uplink.state, "degradation": uplink.degradation, "reason": reason});
-            news.push(NewEvent::new("uplink.state", fields));
+            news.push(NewEvent::UplinkState(UplinkChange {
+                name: uplink.named.name.clone(),
+                state: uplink.state.text(),
+                degradation: uplink.degradation,
+                reason: uplink.problem().map(|finding| finding.cause),
+            }));
         }
         state.reported = state.uplinks.iter().map(|uplink| (uplink.named.name.clone(), shown(uplink))).collect_map();
         let preferred = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.name.clone());
         if preferred != state.preferred {
             tracing::info!(from = state.preferred, to = preferred, "the preferred uplink has changed");
             let role = state.uplinks.iter().find(|uplink| uplink.is_preferred).map(|uplink| uplink.named.role);
-            news.push(NewEvent::new(
-                "uplink.switched",
-                json!({"from": state.preferred, "to": preferred, "role": role}),
-            ));
-            state.preferred = preferred;
+            let from = std::mem::replace(&mut state.preferred, preferred.clone());
+            news.push(NewEvent::UplinkSwitched(UplinkSwitch { from, to: preferred, role }));
         }
         if !news.is_empty() {
-            self.events.record(news);
+            self.events.record(&news);
         }
         let mut known = std::mem::take(&mut state.largest_clients);
         let problems = state.uplinks.iter().flat_map(|uplink| {

@@ -12,7 +12,7 @@ use crate::{
         responses::{PolicyRuleView, PolicyView, RuleNotesView, SiteView, sorted},
         transaction,
     },
-    node::{RuleContext, policy_changed, publish_policy},
+    node::{NewEvent, PolicyChange, RemovedRules, RuleContext, publish_policy},
     store::{Editor, StoreError, names_of},
 };
 use arctic_cluster::{membership::published_policy, policy::removed_rules};
@@ -20,7 +20,6 @@ use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations:
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
 use edit::Edit;
 use hyper::header::{ETAG, HeaderValue};
-use serde_json::json;
 use std::time::Duration;
 
 /// The most lines of a policy, including comments and blank lines.
@@ -59,8 +58,15 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let ((policy, intent, summary), removed, name) = written.await?;
     if !r.dry_run {
         r.node().cluster().sites.save_guards();
-        let data = json!({"policy": "host", "change": summary, "actor": actor(&r), "author_peer_id": own, "author_peer_name": name});
-        r.node().events().record([policy_changed(data, removed)], r.now());
+        let change = PolicyChange {
+            policy: "host",
+            change: summary,
+            actor: actor(&r),
+            author_peer_id: own,
+            author_peer_name: name,
+            removed: RemovedRules::of(removed),
+        };
+        r.node().events().record(&[NewEvent::PolicyChanged(change)], r.now());
     }
     let late = enforce(&r).await;
     wait_for_own_policy(&r, with_notices(shown(&r, Some(own), policy)?, notice.into_iter().chain(late)), Some(intent))

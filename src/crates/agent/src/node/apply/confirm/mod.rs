@@ -8,7 +8,10 @@ pub(crate) use witnesses::confirming_peers;
 
 use crate::{
     node::{
-        events::{Events, log::NewEvent},
+        events::{
+            Events,
+            kinds::{NewEvent, RevertedChange},
+        },
         reachability::Reachability,
         state::{LocalPeer, STORE_RETRY, Shared, SharedMember},
         uplinks::Uplinks,
@@ -127,9 +130,7 @@ impl ConfirmTimer {
 
     fn report(&self, change: &str, objects: Vec<String>, reason: &str) {
         tracing::warn!(change, restored = objects.join(", "), "reverted a change because {reason}");
-        self.events.record([NewEvent::new(
-            "change.reverted",
-            serde_json::json!({"change": change, "restored": objects, "reason": reason}),
-        )]);
+        let reverted = RevertedChange { change: change.to_owned(), restored: objects, reason: reason.to_owned() };
+        self.events.record(&[NewEvent::ChangeReverted(reverted)]);
     }
 }

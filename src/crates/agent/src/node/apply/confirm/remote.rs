@@ -3,7 +3,10 @@
 
 use super::ConfirmTimer;
 use crate::{
-    node::{events::log::NewEvent, state::STORE_RETRY},
+    node::{
+        events::kinds::{NewEvent, ReappliedChange},
+        state::STORE_RETRY,
+    },
     store::StoreError,
 };
 use arctic_core::model::{PeerId, lock};
@@ -73,8 +76,7 @@ impl ConfirmTimer {
                 objects = objects.join(", "),
                 "made a change again, because undoing it did not restore contact"
             );
-            self.events
-                .record([NewEvent::new("change.reapplied", serde_json::json!({"change": change, "objects": objects}))]);
+            self.events.record(&[NewEvent::ChangeReapplied(ReappliedChange { change, objects })]);
         }
         Ok(())
     }
