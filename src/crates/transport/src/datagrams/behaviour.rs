@@ -11,10 +11,7 @@
 //! Only the sending peer judges. A wrong verdict of `Stream` leaves a download as slow as by plain routing, whereas a wrong
 //! verdict of `Download` stalls a stream. So a flow must earn that verdict, and each stall tests it.
 
-use super::{
-    DELAY_MAX, MEMORY, SETTLING,
-    calls::{Cadence, FULL_PACKET_BYTES},
-};
+use super::calls::{Cadence, FULL_PACKET_BYTES};
 use crate::{
     multiplexer::uplink_load::{Direction, period_of},
     packet::MTU_BYTES,
@@ -37,6 +34,20 @@ const SIGNS: i8 = 2;
 const ACKNOWLEDGED_EVERY: u32 = 6;
 /// A flow is no longer elastic when it has shown no sign of that for this long. It spans the pause between a video's segments.
 const ELASTIC_FOR: Duration = Duration::from_secs(10);
+/// A new flow counts as steady once it has neither grown nor had a backlog for this long.
+const STEADY_AFTER: Duration = Duration::from_secs(2);
+/// After a longer pause, a flow's data has ended, and its rates are measured anew.
+const DATA_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The longest pause between two frames of a video.
+const FRAME_PAUSE_MAX: Duration = Duration::from_millis(150);
+/// A flow that has kept its rate without acknowledgements is taken to contain a stream for this long.
+const STREAM_PART_FOR: Duration = Duration::from_secs(30);
+/// For this long after a packet of a download has arrived, small packets count as its acknowledgements, and not as a call.
+const ANSWERS_DOWNLOAD_FOR: Duration = Duration::from_secs(2);
+/// A direction counts towards a flow's reported treatment if it was used within this time before the flow's latest packet.
+const TREATMENT_SPAN: Duration = Duration::from_secs(2);
+/// A flow is idle after this time without a packet.
+const IDLE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -252,8 +263,13 @@ impl Behaviour {
     }
 
     pub fn treatment(&self, now: Mono) -> Option<Treatment> {
-        let latest = self.treated.iter().flatten().map(|(_, at)| *at).max().filter(|at| now - *at < MEMORY)?;
-        self.treated.iter().flatten().filter(|(_, at)| latest - *at < SETTLING).map(|(treatment, _)| *treatment).max()
+        let latest = self.treated.iter().flatten().map(|(_, at)| *at).max().filter(|at| now - *at < IDLE_AFTER)?;
+        self.treated
+            .iter()
+            .flatten()
+            .filter(|(_, at)| latest - *at < TREATMENT_SPAN)
+            .map(|(treatment, _)| *treatment)
+            .max()
     }
 
     /// Returns whether the flow has kept its rate for a while, so that a packet is useless once it is late.
@@ -276,11 +292,11 @@ impl Behaviour {
     }
 
     fn has_data(&self, now: Mono) -> bool {
-        self.data_at.is_some_and(|at| now - at < SETTLING)
+        self.data_at.is_some_and(|at| now - at < DATA_PAUSE_MAX)
     }
 
     fn is_call(&self, now: Mono) -> bool {
-        let answers = |(treatment, at)| treatment == Treatment::Download && now - at < SETTLING;
+        let answers = |(treatment, at)| treatment == Treatment::Download && now - at < ANSWERS_DOWNLOAD_FOR;
         self.cadence.is_call() && !self.treated[Direction::In as usize].is_some_and(answers)
     }
 
@@ -300,9 +316,10 @@ impl Behaviour {
                 self.end_trial(now, rtt);
             }
         }
-        self.has_flight =
-            (self.has_flight && pause <= SETTLING) || pause < self.round_length || bytes >= FULL_PACKET_BYTES as usize;
-        if pause > SETTLING {
+        self.has_flight = (self.has_flight && pause <= DATA_PAUSE_MAX)
+            || pause < self.round_length
+            || bytes >= FULL_PACKET_BYTES as usize;
+        if pause > DATA_PAUSE_MAX {
             // Whatever kept its rate has ended.
             (self.round, self.rates, self.grown_rounds) = (Round { start: now, ..Round::default() }, [0.0; 3], 0);
             (self.has_stream_until, self.level, self.surplus, self.packets_before) = (now, 0.0, 0.0, 0);
@@ -359,11 +376,11 @@ impl Behaviour {
             State::New | State::Steady if self.is_suspect && is_higher && !is_starting => {
                 self.enter(now, State::Elastic, 1)
             }
-            State::New if now - self.since > SETTLING => self.enter(now, State::Steady, self.signs),
+            State::New if now - self.since > STEADY_AFTER => self.enter(now, State::Steady, self.signs),
             State::Elastic if now - self.since > ELASTIC_FOR => self.enter(now, State::Steady, 0),
             // What grows out of a stream that nobody acknowledges has joined that stream, and not replaced it.
             State::New | State::Steady if !self.is_acknowledged && !is_starting && !has_grown => {
-                self.has_stream_until = now + MEMORY
+                self.has_stream_until = now + STREAM_PART_FOR
             }
             _ => {}
         }
@@ -377,7 +394,7 @@ impl Behaviour {
         if let Some(rate_before) = rate_before.filter(is_measurable).filter(|_| self.trial.is_none()) {
             // No video pauses for longer, but a download on a long path does between its windows.
             let usual_pause =
-                self.pauses.into_iter().min().map(|pause| pause * 3 / 2).filter(|pause| *pause <= DELAY_MAX);
+                self.pauses.into_iter().min().map(|pause| pause * 3 / 2).filter(|pause| *pause <= FRAME_PAUSE_MAX);
             let usual_pause = usual_pause.unwrap_or_default().max(ROUND_MIN);
             self.trial = Some(Trial { is_stall, start, rate_before, usual_pause, ..Trial::default() });
         }

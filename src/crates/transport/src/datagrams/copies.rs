@@ -1,7 +1,7 @@
 //! Copies the packets of calls to a second path while the first is doubtful, meaning that it may be failing or congested. A copy
 //! names its original's path and packet number, so the receiver delivers only the one that arrives first.
 
-use super::{DELAY_MAX, LONG_QUEUE, SETTLING};
+use super::LONG_QUEUE;
 use crate::{
     multiplexer::{
         Multiplexer, PathId,
@@ -13,7 +13,12 @@ use crate::{
     },
 };
 use arctic_core::model::Mono;
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::Duration};
+
+/// A path stays doubtful for this long after its last sign of trouble.
+const DOUBTFUL_FOR: Duration = Duration::from_secs(2);
+/// Older speech is too late to be played, so it is not copied.
+const SPEECH_AGE_MAX: Duration = Duration::from_millis(150);
 
 struct Original {
     path: PathId,
@@ -74,10 +79,10 @@ impl Spaces {
                 (all[index].is_troubled(), &mut all[index]);
             let Copies { originals, doubtful_until, .. } = &mut queue.copies;
             let mut is_over =
-                |old: &mut Original| now - old.sent_at > DELAY_MAX || sent_packets.all_acked(old.number, 1);
+                |old: &mut Original| now - old.sent_at > SPEECH_AGE_MAX || sent_packets.all_acked(old.number, 1);
             while originals.pop_front_if(&mut is_over).is_some() {}
             if is_troubled {
-                *doubtful_until = now + SETTLING;
+                *doubtful_until = now + DOUBTFUL_FOR;
             }
             for _ in 0..if now < *doubtful_until { originals.len() } else { 0 } {
                 let Some(original) = all[index].datagram_queue.copies.originals.pop_front() else { break };
@@ -98,7 +103,7 @@ impl Multiplexer {
     pub(crate) fn poll_call_copy(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         let space = &mut self.spaces[path];
         let original =
-            space.datagram_queue.copies.due.pop_front().filter(|original| now - original.sent_at <= DELAY_MAX)?;
+            space.datagram_queue.copies.due.pop_front().filter(|original| now - original.sent_at <= SPEECH_AGE_MAX)?;
         Frame::Copy { path: original.path.0, number: original.number, frames: &original.frames }.encode(out);
         space.presence.has_call = true;
         space.congestion.spare_next();

@@ -1,7 +1,7 @@
 //! The queues of the datagram flows, each of which CoDel keeps short (RFC 8289 and RFC 8290).
 
 use super::{
-    KEPT_BYTES, WAIT_MAX,
+    KEPT_BYTES,
     behaviour::{Kind, Order},
     calls::SPEECH_BYTES,
     live::Rate,
@@ -21,6 +21,12 @@ pub(super) const QUEUED_MAX_BYTES: usize = 4 << 20;
 pub(super) const LIGHT_RATE: u64 = 32_000;
 /// Light traffic may be this far ahead of `LIGHT_RATE`, and of the pacer.
 pub(super) const LIGHT_BURST: Duration = Duration::from_millis(250);
+/// Heavy traffic is counted as at most this far ahead of `LIGHT_RATE`, so that it soon becomes light again.
+const LIGHT_DEBT_MAX: Duration = Duration::from_secs(1);
+/// The least time between two searches for expired packets and idle flows.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
+/// A flow without packets is forgotten once its allowance has been full for this long.
+const EMPTY_KEPT_FOR: Duration = Duration::from_secs(1);
 
 pub(super) type FlowKey = (u16, /* avoids metered paths */ bool);
 
@@ -35,7 +41,7 @@ pub(super) struct Allowance(TokenBucket);
 impl Allowance {
     pub fn spend(&mut self, now: Mono, bytes: usize) {
         self.0.take(now, Duration::from_nanos(bytes as u64 * (1_000_000_000 / LIGHT_RATE)));
-        self.0.cap_debt(now, WAIT_MAX);
+        self.0.cap_debt(now, LIGHT_DEBT_MAX);
     }
 
     pub fn is_left(self, now: Mono) -> bool {
@@ -198,9 +204,9 @@ impl Flows {
         true
     }
 
-    /// Drops the expired packets that no path has sent, and forgets idle flows. It does so at most once a second.
+    /// Drops the expired packets that no path has sent, and forgets idle flows.
     pub fn sweep(&mut self, now: Mono) {
-        if self.all.is_empty() || now - self.swept_at < WAIT_MAX {
+        if self.all.is_empty() || now - self.swept_at < SWEEP_INTERVAL {
             return;
         }
         self.swept_at = now;
@@ -209,7 +215,7 @@ impl Flows {
                 self.buffers.dropped += 1;
                 flow.pop(&mut self.buffers);
             }
-            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0.full_at() < WAIT_MAX
+            flow.listed_on != 0 || !flow.packets.is_empty() || now - flow.allowance.0.full_at() < EMPTY_KEPT_FOR
         });
         if self.all.is_empty() {
             self.buffers.spare = vec![];

@@ -1,7 +1,7 @@
 //! Decides how each packet travels, from its flow's behaviour and its class.
 
 use super::{
-    BRIEF_WAIT, DELAY_MAX, Datagrams, SETTLING, WAIT_MAX,
+    BRIEF_WAIT, DELAY_MAX, Datagrams, WAIT_MAX,
     behaviour::{Kind, Order, Sending, Verdict},
     exchanges::{exchange_of, is_rtp, is_wireguard, plain_size},
     flows::{self, FlowKey, Marks},
@@ -14,9 +14,14 @@ use arctic_core::{
     model::{Mono, TrafficClass},
     wire::ip::TCP,
 };
+use std::time::Duration;
 
 /// The most pieces that a call inside WireGuard may overtake. Older kernels have a replay window of 2,048 packets.
 const OVERTAKEN_MAX: usize = 1500;
+/// A datagram may wait this much longer than `WAIT_MAX` for the session's first path.
+const FIRST_PATH_WAIT: Duration = Duration::from_secs(2);
+/// The RTT by which a flow is judged while it has no path.
+const UNKNOWN_RTT: Duration = Duration::from_secs(1);
 
 /// A packet as its sender hands it over.
 #[derive(Clone, Copy)]
@@ -58,7 +63,7 @@ impl Datagrams {
         let space = known.and_then(|flow| spaces.get(flow.path?)).or_else(|| spaces.first_choice(avoids_metered));
         let sending = Sending {
             bytes: plain_size(packet, header),
-            rtt: space.map_or(WAIT_MAX, |space| space.congestion.rtt.min()),
+            rtt: space.map_or(UNKNOWN_RTT, |space| space.congestion.rtt.min()),
             has_backlog: known.is_some_and(|flow| flow.waited(now) > BRIEF_WAIT)
                 || space.is_some_and(|space| space.datagram_queue.load.has_queue),
             is_tcp: header.is_some_and(|header| header.protocol == TCP),
@@ -94,7 +99,7 @@ impl Datagrams {
             // The packet would be stale when the outage ends.
             None if is_steady => BRIEF_WAIT,
             _ if spaces.all.iter().any(|space| space.is_measured) => WAIT_MAX,
-            _ => WAIT_MAX + SETTLING,
+            _ => WAIT_MAX + FIRST_PATH_WAIT,
         };
         // A real-time DSCP counts as a call only in a busy flow, so that occasional packets like NTP's do not slow transfers.
         let has_call = match class {

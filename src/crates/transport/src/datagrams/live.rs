@@ -1,16 +1,18 @@
 //! Decides which streams are *live*: they fit into the path, so they may keep their rate before other traffic is served.
 
 use super::{
-    SETTLING,
     behaviour::Kind,
     flows::{Flow, LIGHT_RATE},
 };
 use arctic_core::model::{Mono, TrafficClass};
+use std::time::Duration;
 
 /// Live flows take at most this share of a path's rate together. That is three quarters, with room for headers and bursts.
 const SHARE_MAX: f64 = 0.86;
+/// The time over which a rate is averaged. It spans the key frames of a video.
+const RATE_SPAN: Duration = Duration::from_secs(2);
 
-/// The mean bytes per second of about `SETTLING`, which spans the key frames of a video.
+/// The mean bytes per second of about `RATE_SPAN`.
 #[derive(Default)]
 pub(super) struct Rate {
     bytes: f64,
@@ -20,18 +22,18 @@ pub(super) struct Rate {
 
 impl Rate {
     pub fn is_heavy(&self) -> bool {
-        self.bytes > LIGHT_RATE as f64 * SETTLING.as_secs_f64()
+        self.bytes > LIGHT_RATE as f64 * RATE_SPAN.as_secs_f64()
     }
 
     /// Returns the rate that a path needs for these flows to stay live.
     pub fn needed(&self, now: Mono) -> f64 {
-        let is_recent = self.at.is_some_and(|at| now - at < SETTLING);
-        if is_recent { self.bytes / self.seconds.max(SETTLING.as_secs_f64() / 4.0) / SHARE_MAX } else { 0.0 }
+        let is_recent = self.at.is_some_and(|at| now - at < RATE_SPAN);
+        if is_recent { self.bytes / self.seconds.max(RATE_SPAN.as_secs_f64() / 4.0) / SHARE_MAX } else { 0.0 }
     }
 
     fn add(&mut self, now: Mono, bytes: usize) -> f64 {
         let (passed, span) =
-            (self.at.replace(now).map_or(0.0, |before| (now - before).as_secs_f64()), SETTLING.as_secs_f64());
+            (self.at.replace(now).map_or(0.0, |before| (now - before).as_secs_f64()), RATE_SPAN.as_secs_f64());
         let fading = span / (span + passed);
         self.bytes = self.bytes * fading + bytes as f64;
         self.seconds = (self.seconds + passed) * fading;

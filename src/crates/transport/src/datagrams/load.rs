@@ -4,7 +4,7 @@
 //! path has room for. Datagrams therefore obey the controller only after the path has shown that it is full.
 
 use super::{
-    INTERVAL, LONG_QUEUE, MEMORY, SETTLING, SHORT_QUEUE,
+    INTERVAL, LONG_QUEUE, SHORT_QUEUE,
     behaviour::Kind,
     flows::{Flow, LIGHT_RATE},
 };
@@ -25,9 +25,22 @@ const POLICED_LOSS: f64 = 0.25;
 /// traffic needs time to make room for them, and another host's download drops less, or only in bursts.
 const CALLS_FULL_SAMPLES: u32 = 15;
 const CALLS_LOSS: f64 = 0.06;
-/// The room for parity begins this share below the rate of the full path, and grows by as much in three times `SETTLING`. That
+/// The room for parity begins this share below the rate of the full path, and grows by as much in `ROOM_GROWTH_TIME`. That
 /// builds a queue so slowly that it is noticed while it is short.
 const ROOM_MARGIN: f64 = 0.06;
+const ROOM_GROWTH_TIME: Duration = Duration::from_secs(6);
+/// Datagrams obey the controller for this long after the path was last full.
+const LIMITED_FOR: Duration = Duration::from_secs(2);
+/// A download beside a call obeys it for longer, because each new test of the path disturbs the call.
+const LIMITED_BESIDE_CALL_FOR: Duration = Duration::from_secs(30);
+/// A queue that other senders have caused does not count as overload for this long.
+const SHARED_FOR: Duration = Duration::from_secs(30);
+/// The time constant with which the highest bandwidth-delay product fades.
+const PEAK_WINDOW_MEMORY: Duration = Duration::from_secs(30);
+/// The first pause of parity after an overflow.
+const PARITY_PAUSE_MIN: Duration = Duration::from_secs(2);
+/// The longest such pause. The pauses start again at the shortest once parity has run for this long without an overflow.
+const PARITY_PAUSE_MAX: Duration = Duration::from_secs(30);
 
 /// The totals of a path at one time.
 #[derive(Clone, Copy, Default)]
@@ -97,7 +110,7 @@ impl Load {
         // If so large a queue remains while the controller limits datagrams, other senders cause it, so lift the limit.
         let was_held = self.held_since.is_some_and(|since| since + min_rtt + delay < self.start.at);
         if was_held && !is_lossy && queue > 2 * min_rtt + LONG_QUEUE {
-            self.shared_until = totals.at + MEMORY;
+            self.shared_until = totals.at + SHARED_FOR;
             self.limited_until = totals.at;
         }
         let protects_call = std::mem::take(&mut self.has_download) && is_beside_call;
@@ -105,7 +118,7 @@ impl Load {
         let is_full = is_lossy || (queue > long_queue && totals.at >= self.shared_until);
         self.has_queue = queue > SHORT_QUEUE.max((most - least) / 2) && congestion.has_standing_queue();
         let window = congestion.delivered_within(min_rtt) as f64;
-        self.peak_window = window.max(self.peak_window / (1.0 + time.div_duration_f64(MEMORY)));
+        self.peak_window = window.max(self.peak_window / (1.0 + time.div_duration_f64(PEAK_WINDOW_MEMORY)));
         self.missing_window = (self.peak_window - window) as usize;
         self.review_room(time, rate, lost / packets as f64);
         self.full_samples = if is_full && self.is_heavy { (self.full_samples + 1).min(CALLS_FULL_SAMPLES) } else { 0 };
@@ -114,15 +127,15 @@ impl Load {
             let (until, pause) = self.overflow;
             let pause = match totals.at - until {
                 Duration::ZERO => pause,
-                since if since < MEMORY => 4 * pause,
-                _ => SETTLING,
+                since if since < PARITY_PAUSE_MAX => 4 * pause,
+                _ => PARITY_PAUSE_MIN,
             };
-            let pause = pause.clamp(SETTLING, MEMORY);
+            let pause = pause.clamp(PARITY_PAUSE_MIN, PARITY_PAUSE_MAX);
             self.overflow = (totals.at + pause, pause);
         }
         if self.stays_full() {
             self.capacity = Some((rate, totals.at + RATE_LIFETIME));
-            self.limited_until = totals.at + if protects_call { MEMORY } else { SETTLING };
+            self.limited_until = totals.at + if protects_call { LIMITED_BESIDE_CALL_FOR } else { LIMITED_FOR };
         }
         self.usual_loss += (lost / packets as f64 - self.usual_loss) / 8.0;
         // Treat a single overflow as overload: it stalls a download until the retransmission, so its queue never lasts.
@@ -142,7 +155,7 @@ impl Load {
         // Make calls obey the controller too if a flood overloads the path, because a steady flood is later taken for a call.
         let is_flooded = self.stays_full() && lost > POLICED_LOSS * packets as f64 && !is_beside_call;
         if is_flooded || (has_lasted && self.call_majority > 0) {
-            self.calls_limited_until = totals.at + SETTLING;
+            self.calls_limited_until = totals.at + LIMITED_FOR;
         }
         self.usual_delay = (7 * self.usual_delay + self.delay) / 8;
         self.packets_per_second = packets as f64 / time.as_secs_f64();
@@ -158,7 +171,7 @@ impl Load {
         } else if let Some(room) = &mut self.room {
             // The room grows only while it is used up, because nothing else tests it.
             if delivered > (1.0 - ROOM_MARGIN) * (1.0 - loss) * *room {
-                *room *= 1.0 + ROOM_MARGIN * time.div_duration_f64(3 * SETTLING).min(1.0);
+                *room *= 1.0 + ROOM_MARGIN * time.div_duration_f64(ROOM_GROWTH_TIME).min(1.0);
             }
             *room = room.max((1.0 - 2.0 * ROOM_MARGIN) * delivered);
         }
@@ -191,14 +204,14 @@ impl Load {
 
     /// Makes datagrams obey the controller for a while.
     pub fn limit(&mut self, now: Mono) {
-        self.limited_until = self.limited_until.max(now + SETTLING);
+        self.limited_until = self.limited_until.max(now + LIMITED_FOR);
     }
 
     /// Extends the time for which datagrams, and calls that are already limited, obey the controller. Called on a backlog.
     pub fn prolong(&mut self, now: Mono) {
         self.limit(now);
         if now < self.calls_limited_until {
-            self.calls_limited_until = now + SETTLING;
+            self.calls_limited_until = now + LIMITED_FOR;
         }
     }
 

@@ -65,13 +65,9 @@ const BRIEF_WAIT: Duration = Duration::from_millis(20);
 const LONG_QUEUE: Duration = Duration::from_millis(60);
 /// The least time over which a queue is judged, because a burst drains sooner (RFC 8289 §4.2).
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The most delay that a queue or a slower path may add, and the age at which speech is too late to be played.
+/// The most delay that a queue or a slower path may add.
 const DELAY_MAX: Duration = Duration::from_millis(150);
-/// A flow or a path counts as changed once it has behaved differently for this long.
-const SETTLING: Duration = Duration::from_secs(2);
-/// How long a finding holds that can only be checked by disturbing the traffic.
-const MEMORY: Duration = Duration::from_secs(30);
-/// A datagram is dropped as stale after this wait. It may wait `SETTLING` longer for the session's first path.
+/// A datagram is dropped as stale after this wait.
 const WAIT_MAX: Duration = Duration::from_secs(1);
 /// The part of a UDP payload that is kept for the header, the tag and the frame headers.
 const OVERHEAD_BYTES: u16 = 32;

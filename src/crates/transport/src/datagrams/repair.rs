@@ -3,7 +3,7 @@
 //! Streams can retransmit what their parity groups fail to rebuild. Most datagrams cannot wait for that, so they use the sliding-window code,
 //! in which several parity packets cover each packet. The packets that it covers have numbers of their own.
 
-use super::{BRIEF_WAIT, SETTLING, behaviour::DATA_MIN_BYTES};
+use super::{BRIEF_WAIT, behaviour::DATA_MIN_BYTES};
 use crate::{
     iptun::parity::{COVERAGE, Parity, Solver, Window},
     packet::{
@@ -13,6 +13,7 @@ use crate::{
     replay::Replay,
 };
 use arctic_core::model::Mono;
+use std::time::Duration;
 
 /// The ratio of parity to data is `2 * loss + MARGIN * sqrt(loss)`, which leaves a few packets in 10,000 unrepaired.
 const MARGIN: f64 = 0.57;
@@ -25,6 +26,10 @@ const LOST_MIN: f64 = 2.0;
 /// A path is taken to lose this share until it has carried `LOSS_MEMORY` packets. One early loss would cost a download its slow
 /// start, and a DNS lookup five seconds.
 const ASSUMED_LOSS: f64 = 0.02;
+/// A path counts as carrying a download for this long after its last packet of one.
+const DOWNLOAD_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// Data and parity may save up or overdraw the path's room for this long.
+const CREDIT_MAX: Duration = Duration::from_millis(20);
 
 /// What a packet holds, which decides how much parity it gets.
 #[derive(Clone, Copy)]
@@ -128,7 +133,7 @@ impl Protector {
 
     /// Counts a packet of data or parity against the path's room.
     pub fn on_sent(&mut self, now: Mono, bytes: u64, room: Option<f64>) {
-        let (credit, most) = (self.credit.0 + (now - self.credit.1).as_secs_f64(), BRIEF_WAIT.as_secs_f64());
+        let (credit, most) = (self.credit.0 + (now - self.credit.1).as_secs_f64(), CREDIT_MAX.as_secs_f64());
         self.credit = (room.map_or(most, |rate| (credit.min(most) - bytes as f64 / rate).max(-most)), now);
     }
 
@@ -164,7 +169,7 @@ impl Protector {
         let (end, frames) = (out.len(), &out[start..]);
         let credit = if path.room.is_some() { self.credit.0 + (now - self.credit.1).as_secs_f64() } else { f64::MAX };
         if matches!(content, Content::Download { .. } | Content::Mixed) {
-            self.has_download_until = now + SETTLING;
+            self.has_download_until = now + DOWNLOAD_PAUSE_MAX;
         }
         // A download makes room for the parity of light flows.
         let is_light = matches!(content, Content::Light { .. });
@@ -181,7 +186,7 @@ impl Protector {
         class.owed += ratio * datagram_bytes(frames.len()) as f64;
         // Parity that has not been earned yet needs ample room, because at a low rate there is one for each packet.
         let is_early =
-            is_light || matches!(content, Content::Mixed) || (2.0 * credit > BRIEF_WAIT.as_secs_f64() && !path.is_full);
+            is_light || matches!(content, Content::Mixed) || (2.0 * credit > CREDIT_MAX.as_secs_f64() && !path.is_full);
         class.due = if class.owed >= class.parity_bytes() {
             Some(now)
         } else {

@@ -1,7 +1,7 @@
 //! Puts the received pieces of each sequence in order, and joins them to datagrams.
 
 use super::{
-    BRIEF_WAIT, MEMORY,
+    BRIEF_WAIT,
     behaviour::Order,
     inbox::Arrival,
     sequences::{MEMORY_MAX_BYTES, PERSISTENCE_MAX, SEQUENCES_MAX, persistence},
@@ -17,6 +17,8 @@ use std::{
 /// burst would overflow the receiver's socket.
 const STEPS_MAX: usize = 64;
 const STEP_MIN_PIECES: usize = 3;
+/// An unused sequence is forgotten after this time, or sooner if there are too many.
+const UNUSED_KEPT_FOR: Duration = Duration::from_secs(30);
 
 struct Held {
     data: Vec<u8>,
@@ -194,7 +196,7 @@ impl Resequencer {
         }
         self.swept_at = now;
         self.due = self.sequences.values_mut().filter_map(|sequence| sequence.release(now, false, &mut deliver)).min();
-        let kept_for = if self.sequences.len() > SEQUENCES_MAX { 2 * PERSISTENCE_MAX } else { MEMORY };
+        let kept_for = if self.sequences.len() > SEQUENCES_MAX { 2 * PERSISTENCE_MAX } else { UNUSED_KEPT_FOR };
         let forgotten = self.sequences.extract_if(.., |_, sequence| now - sequence.used_at > kept_for);
         self.forgotten_to = forgotten.fold(self.forgotten_to, |to, (id, _)| to.max(id + 1));
         self.bytes = self.sequences.values().map(Sequence::memory).sum();
