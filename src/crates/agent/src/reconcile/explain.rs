@@ -12,7 +12,7 @@ use arctic_core::{
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, is_default_route, network_of, sort_routes},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::kernel::{Family, HostFacts, HostView, OuterPackets, Ruleset};
+use arctic_host::kernel::{Family, HostFacts, HostView, OuterPackets, Ruleset, TcpEntry};
 use ipnet::IpNet;
 use std::net::IpAddr;
 
@@ -258,8 +258,13 @@ fn plane(ruleset: &Ruleset, flow: &FirstPacket) -> Result<Plane, String> {
         return Err(format!("the kernel has no nftables expression `{}`, so this TCP is dropped", expression.text()));
     }
     let family = Family::of(flow.dest);
-    let no_listener = || format!("the TCP proxy has no listener for {}", family.name());
-    ruleset.intercept.of(family).map(|_| Plane::Tproxy).ok_or_else(no_listener)
+    if ruleset.intercept.of(family).is_none() {
+        return Err(format!("the TCP proxy has no listener for {}", family.name()));
+    }
+    if flow.interface.is_some() && ruleset.entry == TcpEntry::Forward && ruleset.tunnel.is_none() {
+        return Err("the device of the IP tunnel is missing, so this TCP is dropped".to_owned());
+    }
+    Ok(Plane::Tproxy)
 }
 
 /// Returns the reason why this packet is never captured, if there is one (dataplane.md §8).
@@ -312,8 +317,7 @@ mod tests {
     use super::*;
     use arctic_core::model::{PeerId, Rng, UnixTime};
     use arctic_host::kernel::{
-        Arrival, Capture, Expression, Intercept, MarkMask, Packet, PeerSocket, Shape, TcpEntry, Tunnel, Verdict,
-        classify,
+        Arrival, Capture, Expression, Intercept, MarkMask, Packet, PeerSocket, Shape, Tunnel, Verdict, classify,
     };
     use proptest::prelude::*;
     use std::collections::BTreeSet;

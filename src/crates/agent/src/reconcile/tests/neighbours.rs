@@ -61,6 +61,9 @@ async fn a_missing_kernel_expression_disables_only_the_traffic_that_needs_it() {
             matches!(kernel.classify(&packet, &view()), Verdict::Captured { .. })
         };
         assert_eq!((is_captured(TCP), is_captured(UDP)), (takes_tcp, true), "{lacking:?}");
+
+        let segment = Packet { protocol: TCP, ..packet("192.0.2.9", "10.1.0.1") };
+        assert_eq!(kernel.classify(&segment, &view()) == Verdict::Dropped, !takes_tcp, "{lacking:?}");
     }
 }
 

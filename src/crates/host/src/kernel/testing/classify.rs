@@ -98,7 +98,11 @@ pub fn follow(tables: &[Table], packet: &Packet, host: &HostView, circumstances:
 
     let is_local = packet.arrival == Arrival::Local;
     let mut passes = walk.pass(if is_local { Hook::Output } else { Hook::Prerouting });
-    let verdict = walk.verdict();
+    // A route chooses TCP before the rules know whether this kernel can carry it.
+    let verdict = match walk.verdict() {
+        Verdict::Captured { .. } if !passes && packet.protocol == TCP => Verdict::Dropped,
+        verdict => verdict,
+    };
 
     walk.leaves_by = Some(walk.interface());
     let hooks = match walk.leaves_by {
