@@ -400,6 +400,9 @@ fn moving_traffic_away_from_a_dead_target_does_not_wait_for_that_target() {
     // A killed agent sends no shutdown notice, so its peers still take it for healthy.
     drop(trio.agents.remove(1));
     trio.operator.ok(&["services", "update", "backed", "--or", "oslo", "--wait"]).unwrap();
+    eventually("the source notices the outage", DEADLINE, || {
+        trio.operator.ok(&["services", "get", "shrunk", "--json"]).unwrap().contains("TARGET_UNREACHABLE")
+    });
     trio.operator.ok(&["routes", "delete", part, "--yes", "--wait"]).unwrap();
 
     let file = trio.file("cluster.yaml", &service("moved", "london", "oslo", &[whole, part]));

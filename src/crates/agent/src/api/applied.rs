@@ -6,7 +6,10 @@ use super::{
     request::Request,
     responses::{AppliedView, UnappliedView, sorted},
 };
-use crate::{node::overridden, reconcile::PEER_UNREACHABLE};
+use crate::{
+    node::overridden,
+    reconcile::{PEER_UNREACHABLE, TARGET_UNREACHABLE},
+};
 use arctic_cluster::policy::{EditId, Intent, PolicyApplied};
 use arctic_core::{
     model::{PeerId, PeerStatus, Refused, ServiceId},
@@ -15,6 +18,9 @@ use arctic_core::{
 use hyper::Method;
 use serde_json::Value;
 use tokio::task::JoinSet;
+
+/// How long a source normally needs to apply a change, after which it is first asked if the change needs no target.
+const WITHOUT_TARGET_MS: u64 = 2000;
 
 /// The service version that an API write request produced, and the two peers that must apply that version before a
 /// request with `?wait=applied` gets its response.
@@ -42,8 +48,21 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
     for end in names.iter().filter(|p| counts(p.peer_id)) {
         let (node, peer, name) = (r.node().clone(), end.peer_id, end.display_name());
         requests.spawn(async move {
-            let reply =
-                if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
+            let node = &node;
+            let ask = |wait_ms| async move {
+                let query = AppliedRequest { wait_ms, ..query };
+                let mut reply =
+                    if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
+                reply.waiting_for.retain(|open| target.is_some() || open.reason != TARGET_UNREACHABLE);
+                reply
+            };
+
+            // A source goes on waiting for a dead target, although this change does not need it.
+            let first_ms = if target.is_some() { wait_ms } else { wait_ms.min(WITHOUT_TARGET_MS) };
+            let mut reply = ask(first_ms).await;
+            if !reply.waiting_for.is_empty() && first_ms < wait_ms {
+                reply = ask(wait_ms - first_ms).await;
+            }
             Vec::from_iter(shown(peer, &name, reply))
         });
     }
