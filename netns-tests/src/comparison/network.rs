@@ -84,6 +84,8 @@ impl Network {
         let leaf = |addresses: &[Address], router| Script::default().up("eth0", addresses).default_route(router);
         leaf(&[LAPTOP, CAMERA, PHONES[0], PHONES[1]], GATEWAY_LAN).run(&lan)?;
         leaf(&[GUEST], GATEWAY_GUESTS).loopback(&[MISPLACED]).run(&guests)?;
+        // A strict reverse-path filter ignores an ARP request from the misplaced address, so its datagram would never leave.
+        guests.sysctl("net/ipv4/conf/all/arp_announce", "2")?;
         leaf(&[SERVER, PRINTER, REROUTED], FAR_LAN).run(&servers)?;
         Script::default().up("wan", &[STRANGER]).default_route(PROVIDER).route(SERVER, GATEWAY_WAN).run(&stranger)?;
 

@@ -48,6 +48,12 @@ pub fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Trouble])
                 .retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::OpenedThenReset);
         }
 
+        // It lists this under "TCP as packets". It needs a response that is under way when the interface goes down.
+        if (trouble.event, trouble.side) == (Event::LanRestart, Side::Target) && pair.settings.tcp_as_packets {
+            let failures = &mut damage[1].failures;
+            failures.retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::Lost);
+        }
+
         let differences = differences(&damage[0], &damage[1]);
         pair.findings.unlisted.extend(differences.iter().map(|difference| format!("with {trouble}, {difference}")));
         pair.findings.troubles.push(trouble);
