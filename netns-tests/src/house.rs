@@ -64,6 +64,15 @@ impl House {
     /// Builds the hosts and bonds the lines with the guide's five commands. `lan` is the first three bytes of the LAN's
     /// addresses, in which the laptop has .10 and the TV has .50.
     pub fn bonded(name: &str, lan: &str, guide: &str) -> Result<House> {
+        Self::build(name, lan, guide, false)
+    }
+
+    /// Like [`Self::bonded`], but the router's agent runs as root, as it does under OpenWrt.
+    pub fn bonded_as_root(name: &str, lan: &str, guide: &str) -> Result<House> {
+        Self::build(name, lan, guide, true)
+    }
+
+    fn build(name: &str, lan: &str, guide: &str, as_root: bool) -> Result<House> {
         let mut company = Company::new(name)?;
         let mut host = |name| company.lab.host(name);
         let (router, laptop, tv, guest) = (host("router")?, host("laptop")?, host("tv")?, host("guest")?);
@@ -81,7 +90,8 @@ impl House {
 
         // A router that fails open probes its name servers, and those of this machine are not in the lab.
         let scratch = company.lab.scratch();
-        let settings = AgentSettings { resolver: Some("/dev/null".into()), ..AgentSettings::new(scratch, "router") };
+        let settings =
+            AgentSettings { resolver: Some("/dev/null".into()), as_root, ..AgentSettings::new(scratch, "router") };
         let (router_agent, router) =
             (Agent::start(&router, settings)?, Cli::new(&router, &scratch.join("router-home"))?);
         let (server_agent, server) = company.start_agent(&server)?;

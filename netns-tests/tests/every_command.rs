@@ -54,6 +54,8 @@ const EXEMPT: &[(&str, &str)] = &[
     ("arctic policy *", "needs root on the agent's host: tests/policy.rs"),
     ("arctic routes add 10.71.2.0/24 --service backups *", "needs the service of the line before it: tests/sites.rs"),
     ("arctic agent run", "starts every agent in this test"),
+    ("arctic agent run --replace PID", "would replace an agent of this test: tests/agent_life.rs"),
+    ("arctic peers get tokyo | grep giving_way", "needs a shared line: scripts/bench shared"),
     ("arctic license create *", "for builds without vendor keys; run by the demo"),
     ("arctic agent check *", "checks the host, not a cluster: scripts/systemd-check, tests/cli/host.rs"),
     ("arctic agent supervise *", "needs a file system of its own: tests/small_hosts.rs"),

@@ -21,9 +21,8 @@ use serde_json::Value;
 use crate::bonded_internet::{GUIDE, cut};
 use crate::support::{Namespace, in_namespace, sh};
 
-/// Returns a bonded house whose second line has only IPv6, and is no uplink yet.
-fn with_ipv6_line(name: &str) -> House {
-    let house = House::bonded(name, "192.168.1", GUIDE).unwrap();
+/// Changes the second line of a bonded house, so that it has only IPv6 and is no uplink yet.
+fn with_ipv6_line(house: House) -> House {
     house.router.ok(&["uplinks", "delete", "wanb", "--yes"]).unwrap();
     let carrier = "set -e; ip address add 2001:db8:c::1/64 dev to-router nodad; ip address add 2001:db8:d::1 dev lo";
     house.carriers[1].sh(carrier).unwrap();
@@ -62,7 +61,7 @@ fn assert_takes_over(house: &House, device: &str) {
 #[test]
 fn a_464xlat_line_without_an_address_is_bonded_and_takes_over() {
     require!(PRODUCT);
-    let house = with_ipv6_line("464xlat");
+    let house = with_ipv6_line(House::bonded("464xlat", "192.168.1", GUIDE).unwrap());
     let (router, carrier) = (house.router.host(), &house.carriers[1]);
     let translator = |host: &Host, network: &str, n| {
         let file = house.company.lab.scratch().join(format!("{host}.conf"));
@@ -87,7 +86,8 @@ fn a_464xlat_line_without_an_address_is_bonded_and_takes_over() {
 #[test]
 fn a_line_that_is_a_program_with_a_tun_device_is_bonded_and_takes_over() {
     require!(PRODUCT);
-    let house = with_ipv6_line("user-line");
+    // Only root can see which program has the device open.
+    let house = with_ipv6_line(House::bonded_as_root("user-line", "192.168.1", GUIDE).unwrap());
     let (scratch, router, carrier) = (house.company.lab.scratch().display(), house.router.host(), &house.carriers[1]);
     // The control sockets of wireguard-go are named after the device, and are visible in all network namespaces.
     let names = ["wgl", "wgc"].map(|prefix| format!("{prefix}{}", std::process::id()));

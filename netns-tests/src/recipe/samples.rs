@@ -13,7 +13,7 @@ use crate::agent::{Cli, arctic_binary};
 use crate::lab::Lab;
 
 /// The beginnings of samples that belong to other programs.
-const FOREIGN: [&str; 16] = [
+const FOREIGN: [&str; 20] = [
     "- name: Connect the servers",
     "--allow-untrusted",
     "--arch",
@@ -23,13 +23,17 @@ const FOREIGN: [&str; 16] = [
     "--set-priority",
     "--sysctl",
     "--zone",
+    "ARCTIC_NICE=",
     "DEBIAN_",
     "FIREHOL_",
     "SO_",
+    "garp_master_refresh",
+    "global_defs",
     "nf_",
     "nft_",
     "scheme:",
     "scrape_configs:",
+    "script_user",
 ];
 /// The languages of commands, and of the files that the tests of their recipes give to the real programs.
 const RUN_ELSEWHERE: [&str; 5] = ["", "sh", "console", "ini", "keepalived"];
