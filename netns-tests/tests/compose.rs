@@ -405,6 +405,10 @@ fn moving_traffic_away_from_a_dead_target_does_not_wait_for_that_target() {
     });
     trio.operator.ok(&["routes", "delete", part, "--yes", "--wait"]).unwrap();
 
+    // The cluster's lock needs every peer that still counts as healthy.
+    eventually("the dead peer is unhealthy", DEADLINE, || {
+        trio.operator.json::<Value>(&["peers", "get", "tokyo"]).unwrap()["status"] != "healthy"
+    });
     let file = trio.file("cluster.yaml", &service("moved", "london", "oslo", &[whole, part]));
     let without_tokyo = fs::read_to_string(&file).unwrap().replace("  - { name: tokyo", "# ");
     fs::write(&file, without_tokyo).unwrap();
