@@ -36,7 +36,7 @@ const ACKNOWLEDGED_EVERY: u32 = 6;
 const ELASTIC_FOR: Duration = Duration::from_secs(10);
 /// A new flow counts as steady once it has neither grown nor had a backlog for this long.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
-/// After a longer pause, a flow's data has ended, and its rates are measured anew.
+/// After a longer pause, a flow's data has ended, and its rates are measured again.
 const DATA_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The longest pause between two frames of a video.
 const FRAME_PAUSE_MAX: Duration = Duration::from_millis(150);
