@@ -48,7 +48,7 @@ pub fn run(pair: &mut Pair, configuration: &Configuration, troubles: &[Trouble])
                 .retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::OpenedThenReset);
         }
 
-        // It lists this under "TCP as packets". It needs a response that is under way when the interface goes down.
+        // docs/guide/limits.md lists this under "TCP as packets". It needs a response that is lost in the outage.
         if (trouble.event, trouble.side) == (Event::LanRestart, Side::Target) && pair.settings.tcp_as_packets {
             let failures = &mut damage[1].failures;
             failures.retain(|client, outcome| !client.starts_with(BUSY_CONNECTION) || *outcome != Outcome::Lost);

@@ -19,7 +19,7 @@ use hyper::Method;
 use serde_json::Value;
 use tokio::task::JoinSet;
 
-/// How long a source normally needs to apply a change, after which it is first asked if the change needs no target.
+/// The first wait for a change whose target is dead. A source normally applies the change within this time.
 const WITHOUT_TARGET_MS: u64 = 2000;
 
 /// The service version that an API write request produced, and the two peers that must apply that version before a
