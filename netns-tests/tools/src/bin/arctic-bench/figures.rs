@@ -13,6 +13,8 @@ pub enum Figure {
     /// A download's throughput during the second after its first byte arrives. An earlier download has already used the
     /// same path.
     FirstSecond,
+    /// The throughput of the first transfer after the programs have started.
+    FirstTransfer,
     AfterRestart,
     AfterPause,
     /// The CPU seconds that the programs on both gateways use per GB transferred.
@@ -70,6 +72,7 @@ impl Figure {
                 | Four
                 | FourSecondHalf
                 | FirstSecond
+                | FirstTransfer
                 | AfterRestart
                 | AfterPause
                 | Datagrams(_)

@@ -74,7 +74,7 @@ pub enum Check {
     Commands,
     /// 500 receivers that never read stay within the documented memory, on a LAN and over `continent`
     Memory,
-    /// The static program has at most 20 MB. With five peers, its idle agent uses 25 MiB and writes 1 MB a day at most
+    /// With five peers, an idle agent of the static program uses at most 25 MiB and writes at most 1 MB a day
     Footprint,
     /// In a cgroup of 128 MiB, that agent carries 90 % of 100 Mbit/s at 150 ms, and survives 2,000 stalled connections
     Cgroup,

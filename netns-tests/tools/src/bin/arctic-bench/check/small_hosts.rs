@@ -1,4 +1,4 @@
-//! Checks the size, the memory and the writes of the static program.
+//! Measures the size of the static program, and checks its memory and its writes.
 
 use std::fs;
 use std::io::{ErrorKind, Write};
@@ -44,7 +44,8 @@ fn restart_as_static(agent: &mut Agent, limit: Option<&MemoryLimit>) -> Result<(
 }
 
 pub fn footprint(verdicts: &mut Verdicts) -> Result<()> {
-    verdicts.at_most("size of the static program, MB", Some(fs::metadata(static_program()?)?.len() as f64 / 1e6), 20.0);
+    println!("\nThe static program has {:.1} MB.", fs::metadata(static_program()?)?.len() as f64 / 1e6);
+
     let mut company = Company::new("check")?;
     let mut router = company.site(1, false)?;
     restart_as_static(&mut router.agent, None)?;

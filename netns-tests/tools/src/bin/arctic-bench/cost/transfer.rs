@@ -23,11 +23,12 @@ use crate::tunnel::wait_until_tunnelled;
 use crate::verdicts::Verdicts;
 use crate::wireguard::WireGuard;
 
+/// The length of each transfer. The first is a warm-up, in which congestion control finds the rate and `auto` judges the
+/// processor, so it counts only in its own column.
 const WINDOW: Duration = Duration::from_secs(5);
-/// Long enough for congestion control to find the rate, and for `auto` to judge the processor.
-const WARM_UP: Duration = Duration::from_secs(3);
 const SINK: SocketAddr = at(SERVER, 5001);
-const COLUMNS: [(&str, Figure); 4] = [
+const COLUMNS: [(&str, Figure); 5] = [
+    ("first Mbit/s", Figure::FirstTransfer),
     ("Mbit/s", Figure::One),
     ("CPU s/GB", Figure::SecondsPerGb),
     ("wake-ups/MB", Figure::WakeUpsPerMb),
@@ -72,12 +73,12 @@ pub fn cases() -> [Case; 7] {
         goal,
     };
     [
-        case(line("home", 100, 30), "auto", Haproxy, CostAtMost(2.2)),
-        case(line("gigabit", 1000, 20), "auto", Haproxy, CostAtMost(1.2)),
+        case(line("home", 100, 30), "auto", Haproxy, CostAtMost(1.0)),
+        case(line("gigabit", 1000, 20), "auto", Haproxy, CostAtMost(1.0)),
         Case { has_offloads: true, ..case(line("server", 10_000, 10), "auto", Haproxy, RateAtLeast(1.0)) },
-        Case { has_offloads: true, ..case(veth("kcp"), "kcp", Haproxy, CostAtMost(1.4)) },
-        Case { has_offloads: true, is_udp: true, ..case(veth("udp"), "tcp", WireGuard, RateAtLeast(1.1)) },
-        case(veth("bare"), "tcp", Haproxy, RateAtLeast(0.7)),
+        Case { has_offloads: true, ..case(veth("kcp"), "kcp", Haproxy, CostAtMost(1.0)) },
+        Case { has_offloads: true, is_udp: true, ..case(veth("udp"), "tcp", WireGuard, RateAtLeast(2.0)) },
+        case(veth("bare"), "tcp", Haproxy, RateAtLeast(1.0)),
         Case { confined_to: Some(20), ..case(line("router", 1000, 30), "auto", WireGuard, RateAtLeast(1.5)) },
     ]
 }
@@ -135,7 +136,7 @@ impl Contender {
         let processes = Vec::from_iter(tunnels.iter().map(Process::pid).chain(laboratory.processes()));
         let confine = |percent| processes.iter().map(move |process| ProcessorLimit::confine(*process, percent));
         let limits = case.confined_to.into_iter().flat_map(confine).collect::<Result<_>>()?;
-        let contender = Contender {
+        let mut contender = Contender {
             carrier,
             figures: Figures::default(),
             processes,
@@ -143,26 +144,27 @@ impl Contender {
             laboratory,
             _limits: limits,
         };
-        contender.transfer(case, WARM_UP)?;
+        let first_mbps = contender.transfer(case)?;
+        contender.figures.add(Figure::FirstTransfer, first_mbps);
         Ok(contender)
     }
 
     /// Returns the throughput in Mbit/s.
-    fn transfer(&self, case: &Case, window: Duration) -> Result<f64> {
+    fn transfer(&self, case: &Case) -> Result<f64> {
         let (laboratory, client) = (&self.laboratory, self.laboratory.client());
         if case.is_udp {
             let sink = DatagramService::udp_sink(&laboratory.sites.server, SINK)?;
-            return Ok(stream(client, &sink, SINK, 1200, 32, window)?.mbps);
+            return Ok(stream(client, &sink, SINK, 1200, 32, WINDOW)?.mbps);
         }
         let server =
             if self.carrier == Carrier::Haproxy { laboratory.method.server(BULK_PORT) } else { at(SERVER, BULK_PORT) };
-        Ok(bulk::download(client, server, "cubic", window)?.mbps)
+        Ok(bulk::download(client, server, "cubic", WINDOW)?.mbps)
     }
 
     fn measure(&mut self, case: &Case) -> Result<()> {
         self.laboratory.wait_for_quiet()?;
         let before = (processor_time(&self.processes)?, wake_ups(&self.processes)?);
-        let mbps = self.transfer(case, WINDOW)?;
+        let mbps = self.transfer(case)?;
         let (spent, woken) =
             (processor_time(&self.processes)? - before.0, wake_ups(&self.processes)?.saturating_sub(before.1));
         let megabytes = mbps / 8.0 * WINDOW.as_secs_f64();
