@@ -7,7 +7,7 @@ PATH="$PATH:$HOME/.cargo/bin:/usr/sbin:/sbin"
 if ((EUID == 0)); then
     gain_privileges="If this is a container, start it with --privileged."
 else
-    gain_privileges="Run it as root: sudo env \"PATH=\$PATH\" \"HOME=\$HOME\" scripts/${0##*/}"
+    gain_privileges="Run it as root: sudo env \"PATH=\$PATH\" \"HOME=\$HOME\" scripts/${0##*/}${*:+ $*}"
 fi
 
 # Runs a shell command in new network and mount namespaces. The options are those of unshare.
