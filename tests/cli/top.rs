@@ -70,7 +70,8 @@ fn the_terminal_is_restored_however_top_ends() {
         keys.write_all(typed.as_bytes()).unwrap();
         if let Some(signal) = signal {
             let pid = std::fs::read_to_string(&pid).unwrap();
-            assert!(Command::new("kill").args(["-s", signal, pid.trim()]).status().unwrap().success());
+            // Every shell has this command, but not every system has the program.
+            assert!(Command::new("sh").arg("-c").arg(format!("kill -s {signal} {pid}")).status().unwrap().success());
         }
         while read(&mut seen) {}
         assert_eq!(child.wait().unwrap().code(), Some(status), "{seen}");
