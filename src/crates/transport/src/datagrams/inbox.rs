@@ -1,18 +1,19 @@
 //! Holds received datagrams until the caller takes them, and joins those that were split.
 
 use super::{
-    KEPT_BYTES, WAIT_MAX, behaviour::Order, flows::QUEUED_MAX_BYTES, resequencer::Resequencer,
-    sequences::MEMORY_MAX_BYTES,
+    KEPT_BYTES, behaviour::Order, flows::QUEUED_MAX_BYTES, resequencer::Resequencer, sequences::MEMORY_MAX_BYTES,
 };
 use crate::{
     iptun::packet::{Ecn, Header},
     packet::frame::{Fragment, Frame},
 };
 use arctic_core::model::Mono;
-use std::{collections::VecDeque, ops::Range};
+use std::{collections::VecDeque, ops::Range, time::Duration};
 
 /// The most fragments that wait for the rest of their datagram.
 const PARTS_MAX: usize = 256;
+/// How long a fragment waits for the rest of its datagram.
+const REASSEMBLY_TIMEOUT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Default)]
 pub(super) struct Arrival {
@@ -92,7 +93,7 @@ impl Inbox {
     }
 
     fn push_fragment(&mut self, now: Mono, fragment: Fragment<'_>, mut arrival: Arrival) {
-        while self.parts.pop_front_if(|part| now - part.arrived > WAIT_MAX).is_some() {}
+        while self.parts.pop_front_if(|part| now - part.arrived > REASSEMBLY_TIMEOUT).is_some() {}
         let Fragment { id, index, count, data } = fragment;
         let datagram = (id, count);
         let find = |index| self.parts.iter().rfind(|part| (part.datagram, part.index) == (datagram, index));

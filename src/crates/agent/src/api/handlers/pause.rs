@@ -1,5 +1,6 @@
 //! `/v1/pause` (api.md §5): pauses and resumes the routes of this host, or those of one of its services.
 
+use super::services::with_notices;
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
@@ -13,7 +14,6 @@ use crate::{
 };
 use arctic_cluster::membership::site_record;
 use arctic_core::model::{PeerId, Refused, ServiceId};
-use serde_json::json;
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
@@ -52,7 +52,7 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     let keeps_addresses = r.node().store().read(|v| site_record(v, own))?.keep_addresses;
     let notice =
         "servers see this host's address instead of a remote client's while the route back to that client is paused";
-    let answer = if is_paused && keeps_addresses { answer.with_fields(json!({ "notices": [notice] })) } else { answer };
+    let answer = with_notices(answer, (is_paused && keeps_addresses).then(|| notice.to_owned()));
     wait_until_applied_locally(&r, answer).await
 }
 
