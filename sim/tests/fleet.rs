@@ -241,6 +241,7 @@ mod slow {
 
     /// Only the small fleet can be replayed, because the trace of the large one would not fit in memory.
     #[test]
+    #[ignore = "this takes hours; run scripts/sweep --fleet"]
     fn an_idle_branch_pays_no_more_among_two_hundred_and_fifty_sites_than_among_ten() {
         twin_run("an_idle_branch_pays_no_more_among_two_hundred_and_fifty_sites_than_among_ten", 1..2, |seed| {
             assert!(cost_among(seed, 10) < 10_000_000);

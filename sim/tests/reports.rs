@@ -198,6 +198,7 @@ mod slow {
     }
 
     #[test]
+    #[ignore = "this needs ten minutes and several GiB; scripts/test --release runs it"]
     fn fifty_sites_are_cheap_when_idle_and_status_is_quick_with_ten_down() {
         twin_run("fifty_sites_are_cheap_when_idle_and_status_is_quick_with_ten_down", 1..2, |seed| {
             let mut cluster = form(seed, 50);
