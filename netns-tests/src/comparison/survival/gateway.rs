@@ -1,14 +1,16 @@
 //! What the troubles do to a gateway.
 
+use std::collections::BTreeSet;
 use std::thread;
 use std::time::Duration;
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 
 use super::trouble::Side;
 use crate::comparison::generator::{Configuration, Table, address, dnat};
 use crate::comparison::network::Network;
 use crate::comparison::plan::{Address, FAMILIES, FAR_LAN, GATEWAY_LAN, PRINTER, port};
+use crate::deadline::{DEADLINE, poll};
 use crate::lab::Host;
 
 /// This outlasts several of the checks that a firewall makes of an open connection.
@@ -59,8 +61,18 @@ impl<'a> Gateway<'a> {
     }
 
     /// Loads the firewall again, in one transaction with the command that removes the old rules.
+    ///
+    /// It returns once an agent has restored its tables. Otherwise the idle connections could send their request without them,
+    /// because they wait only for the busy ones, which a flush may end at once.
     pub fn reload_firewall(&self, removal: &str) -> Result<()> {
-        self.nft(&format!("{removal}\n{}", self.firewall)).map(drop)
+        let before = self.arctic_tables()?;
+        self.nft(&format!("{removal}\n{}", self.firewall))?;
+
+        poll(DEADLINE, || {
+            let now = self.arctic_tables()?;
+            ensure!(now == before, "the agent has restored {now:?} of {before:?}");
+            Ok(())
+        })
     }
 
     /// Forwards a port to the printer. Like those of Docker 28, the rules drop what names the printer's own address.
@@ -98,6 +110,10 @@ impl<'a> Gateway<'a> {
 
     pub fn remove_added_rules(&self) -> Result<()> {
         self.nft("delete table inet trouble").map(drop)
+    }
+
+    fn arctic_tables(&self) -> Result<BTreeSet<String>> {
+        Ok(self.nft("list tables")?.lines().filter(|table| table.contains("arctic")).map(str::to_owned).collect())
     }
 
     fn add_rule(&self, chain: &str, kind: &str, rule: &str) -> Result<()> {
