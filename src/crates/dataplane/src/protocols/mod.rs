@@ -9,7 +9,9 @@ use crate::{
     session::{Driver, KcpStream, Sessions},
     stats::Refusal,
 };
-use arctic_core::model::{CollectMap, HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
+#[cfg(feature = "compat")]
+use arctic_core::model::CollectMap;
+use arctic_core::model::{HostUplinks, Mono, Path, PeerId, SessionReport, TrafficClass};
 use arctic_host::env::{Echo, EchoError, TunnelLoss, TunnelMtu, Upkeep};
 use arctic_transport::{
     datagrams::{DatagramCounts, DatagramError},
