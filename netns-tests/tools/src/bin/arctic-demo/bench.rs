@@ -7,14 +7,15 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use netns_tests::bulk::{self, Throughput};
 use netns_tests::probe::Feature;
-use netns_tests::topology::{SERVER, SERVER_DIRECT, at};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
 
 use crate::holder::BULK_PORT;
 use crate::steps::SERVICE;
 use crate::world::World;
 
 const WINDOW: Duration = Duration::from_secs(10);
-/// The speedup over a direct CUBIC flow that the demo must reach on the default WAN.
+/// The speedup over a direct CUBIC flow that the demo must reach on the default WAN. The other profiles have no goal,
+/// because CUBIC may already fill their link.
 const GOAL_FACTOR: f64 = 10.0;
 /// The data port of the tcp transport (operations.md §1).
 const TRANSPORT_PORT: u16 = 61000;
@@ -38,7 +39,9 @@ pub fn run(world: &World) -> Result<()> {
 
     let factor = arctic.mbps / cubic.mbps;
     println!("\nArctic is {factor:.1} times as fast as cubic, the Linux default, with no change to client or server.");
-    ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
+    if world.has_profile(Profile::OCEAN) {
+        ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
+    }
     Ok(())
 }
 

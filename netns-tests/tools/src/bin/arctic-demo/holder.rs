@@ -32,7 +32,8 @@ pub const BULK_PORT: u16 = 5001;
 #[derive(Serialize, Deserialize)]
 pub struct Description {
     pub pid: u32,
-    pub wan: String,
+    /// The name of the WAN's profile.
+    pub profile: String,
     /// The demo's scratch directory, which is below the private `/run` of the demo's background process.
     pub scratch: PathBuf,
     pub hosts: BTreeMap<String, NamespaceRef>,
@@ -120,7 +121,7 @@ fn description(resources: &Resources) -> Description {
         |host: &netns_tests::lab::Host| NamespaceRef { path: host.namespace().path(), inode: host.namespace().inode() };
     Description {
         pid: std::process::id(),
-        wan: resources.sites.profile.to_string(),
+        profile: resources.sites.profile.name.to_owned(),
         scratch: resources.sites.lab.scratch().to_owned(),
         hosts: resources.sites.hosts().map(|host| (host.name().to_owned(), namespace_ref(host))).into(),
         logs: resources.agents.iter().map(|agent| agent.settings().log()).collect(),

@@ -50,7 +50,7 @@ impl World {
         }
         let world = World::enter(serde_json::from_str(&line)?, Some(holder))?;
         print_step("Hosts", "client --- london ======= WAN ======= tokyo --- server");
-        print_step("WAN", &world.description.wan);
+        print_step("WAN", &profile.to_string());
         Ok(world)
     }
 
@@ -71,6 +71,10 @@ impl World {
     pub fn host(&self, name: &str) -> Result<&Host> {
         let names = || self.hosts.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
         self.hosts.get(name).with_context(|| format!("the demo has no host named {name}; its hosts are {}", names()))
+    }
+
+    pub fn has_profile(&self, profile: Profile) -> bool {
+        self.description.profile == profile.name
     }
 
     /// Returns a path in the demo's private scratch directory.
