@@ -14,8 +14,8 @@ use crate::steps::SERVICE;
 use crate::world::World;
 
 const WINDOW: Duration = Duration::from_secs(10);
-/// The speedup over a direct CUBIC flow that the demo must reach on the default WAN. The other profiles have no goal,
-/// because CUBIC may already fill their link.
+/// The speedup over a direct CUBIC flow that the demo must reach. The profiles `clean` and `continent` have no goal,
+/// because CUBIC already gets much of their capacity.
 const GOAL_FACTOR: f64 = 10.0;
 /// The data port of the tcp transport (operations.md §1).
 const TRANSPORT_PORT: u16 = 61000;
@@ -39,7 +39,7 @@ pub fn run(world: &World) -> Result<()> {
 
     let factor = arctic.mbps / cubic.mbps;
     println!("\nArctic is {factor:.1} times as fast as cubic, the Linux default, with no change to client or server.");
-    if world.has_profile(Profile::OCEAN) {
+    if !world.has_profile(Profile::CLEAN) && !world.has_profile(Profile::CONTINENT) {
         ensure!(factor >= GOAL_FACTOR, "the speedup is below the expected factor of {GOAL_FACTOR}");
     }
     Ok(())
