@@ -13,9 +13,9 @@
 //! |---|---|---|
 //! | `arctic-core` | `model`, `wire`, `routing`, `dhcp` | Shared values, signed messages, route selection and the DHCP client. |
 //! | `arctic-cluster` | `handshake`, `link`, `gossip`, `membership`, `policy`, `lock`, `license` | The protocols that make hosts a cluster. |
-//! | `arctic-transport` | `session`, `multiplexer`, `packet`, `congestion`, `streams`, `datagrams`, `iptun` | The session with a peer, its streams and datagrams, and the gate for IP packets. |
+//! | `arctic-transport` | `session`, `multiplexer`, `packet`, `congestion`, `streams`, `datagrams`, `iptun`, `inline` | The session with a peer, its streams and datagrams, and the gates for IP packets. |
 //! | `arctic-waits` | `recorder`, `triage` | The verdict on what a TCP flow waits for. |
-//! | `arctic-host` | `kernel`, `env`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
+//! | `arctic-host` | `kernel`, `env`, `inline`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
@@ -56,6 +56,7 @@
 //! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/diagnostics/probe` sends the probe of `test`. |
 //! | How does `routes add` check the firewalls? | `api/handlers/route_check.rs` asks both peers, and `node/diagnostics/probe/new_route` reads and probes. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |
+//! | How does an inline server take packets from the wire? | `inline` of `arctic-dataplane` decides, and `wire` of `arctic-linux` redirects them. docs/internals/inline.md explains both. |
 //! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
 //! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/cluster_policy.rs` calls. |

@@ -245,7 +245,7 @@ impl Cluster {
     fn step(&mut self) -> bool {
         let now = Mono::from_duration(self.elapsed());
         lock(&self.network).step(now);
-        self.hosts.values().for_each(|host| host.lan().step(now));
+        self.hosts.values().for_each(|host| host.step(now));
         self.sim.step().expect("every node runs until it is stopped")
     }
 

@@ -3,20 +3,24 @@
 use crate::{
     Names, SimClock, Skew, StreamFaults,
     cluster::{derive, verdict_for},
-    engines::{SimEngines, lan::Lan},
+    engines::{
+        SimEngines,
+        lan::{Lan, SERVER_PORT, padded_frame},
+        wire::WireState,
+    },
     net::SimNet,
     network::Network,
 };
 use arctic_agent::node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
 use arctic_cluster::license::TrustRoots;
 use arctic_core::{
-    model::{Rng, lock},
+    model::{Family, Mono, Rng, lock},
     routing::Forwarding,
     wire::ip::UDP,
 };
 use arctic_host::{
     env::Env,
-    kernel::{FakeKernel, Verdict},
+    kernel::{FakeKernel, Link, UplinkFacts, Verdict},
 };
 use std::{
     net::IpAddr,
@@ -44,6 +48,7 @@ pub struct SimHost {
     pub(crate) name: String,
     /// Whether the agent's named uplinks exclude the interface that leads to the other hosts.
     pub(crate) avoids_line: Arc<AtomicBool>,
+    pub(crate) wire: Arc<Mutex<WireState>>,
     lan: Arc<Mutex<Lan>>,
     starts: Arc<AtomicU64>,
     dir: Arc<Path>,
@@ -51,10 +56,25 @@ pub struct SimHost {
 
 impl SimHost {
     pub(crate) fn new(name: String, dir: &Path, address: IpAddr, network: Arc<Mutex<Network>>) -> Self {
-        let (skew, streams, names, forwarding, reload, starts, avoids_line) = Default::default();
+        let (skew, streams, names, forwarding, reload, starts, avoids_line, wire) = Default::default();
         let (kernel, dir) = (Arc::new(FakeKernel::new()), dir.into());
         let lan = Arc::new(Mutex::new(Lan::new(name.clone())));
-        Self { kernel, skew, streams, names, address, network, forwarding, reload, name, avoids_line, lan, starts, dir }
+        Self {
+            kernel,
+            skew,
+            streams,
+            names,
+            address,
+            network,
+            forwarding,
+            reload,
+            name,
+            avoids_line,
+            wire,
+            lan,
+            starts,
+            dir,
+        }
     }
 
     /// Returns what the host's engines were last told to forward.
@@ -85,6 +105,36 @@ impl SimHost {
     /// Returns how many replies a request has got. A server sends two, three seconds apart.
     pub fn replies(&self, request: usize) -> usize {
         self.lan().received[request]
+    }
+
+    pub fn address(&self) -> IpAddr {
+        self.address
+    }
+
+    /// Gives the kernel an interface with a default route, which has the host's address and the `others`.
+    pub fn add_uplink(&self, others: &[IpAddr]) {
+        let addresses = others.iter().chain([&self.address]).map(|address| (*address).into()).collect();
+        let link = Link { name: "wan0".to_owned(), up: true, connected: true, mtu: 1500, addresses, ..Link::default() };
+        let default_routes = [Family::V4].into();
+        self.kernel.set_uplinks(vec![UplinkFacts { index: 2, link, default_routes, ..UplinkFacts::default() }]);
+    }
+
+    /// Makes one of the host's own programs send a datagram. Returns its frame if that is captured.
+    pub fn send_from_uplink(&self, to: IpAddr) -> Option<Vec<u8>> {
+        let mut wire = lock(&self.wire);
+        let text = format!("sent at {:?}", wire.now);
+        let frame = padded_frame((self.address, SERVER_PORT).into(), (to, SERVER_PORT).into(), &text);
+        wire.send(self.address, to, frame.clone()).then_some(frame)
+    }
+
+    /// Returns the frames that the agent has made arrive on the uplink since the last call.
+    pub fn take_uplink_arrivals(&self) -> Vec<Vec<u8>> {
+        std::mem::take(&mut lock(&self.wire).arrived)
+    }
+
+    pub(crate) fn step(&self, now: Mono) {
+        self.lan().step(now);
+        lock(&self.wire).now = now;
     }
 
     pub(crate) fn lan(&self) -> MutexGuard<'_, Lan> {

@@ -7,6 +7,7 @@ mod company;
 mod endpoints;
 mod fleet;
 mod guards;
+mod inline;
 mod leaks;
 mod lock;
 mod membership;

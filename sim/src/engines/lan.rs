@@ -54,7 +54,7 @@ impl Lan {
         if is_captured {
             let (client, server) = ((client, CLIENT_PORT).into(), (server, SERVER_PORT).into());
             self.track(client, server);
-            self.enqueue(frame(client, server, &payload));
+            self.enqueue(padded_frame(client, server, &payload));
         }
         self.received.len() - 1
     }
@@ -70,7 +70,7 @@ impl Lan {
                 let (client, server) = ((source, CLIENT_PORT).into(), (dest, SERVER_PORT).into());
                 self.track(client, server);
                 for delay in REPLY_DELAYS {
-                    self.replies.entry(now + delay).or_default().push(frame(server, client, payload));
+                    self.replies.entry(now + delay).or_default().push(padded_frame(server, client, payload));
                 }
             } else {
                 let (asker, number) = payload.split_once('#').expect("a client's text");
@@ -115,13 +115,18 @@ impl Lan {
     }
 }
 
-fn frame(source: SocketAddr, dest: SocketAddr, payload: &str) -> Vec<u8> {
-    let [high, low] = (PACKET_BYTES as u16).to_be_bytes();
+/// Returns a client's or a server's datagram, which is padded to [`PACKET_BYTES`].
+pub(crate) fn padded_frame(source: SocketAddr, dest: SocketAddr, text: &str) -> Vec<u8> {
+    frame(source, dest, format!("{text:0$}", PACKET_BYTES as usize - IP_AND_UDP_BYTES).as_bytes())
+}
+
+pub(super) fn frame(source: SocketAddr, dest: SocketAddr, payload: &[u8]) -> Vec<u8> {
+    let length = (IP_AND_UDP_BYTES + payload.len()) as u16;
+    let [high, low] = length.to_be_bytes();
     let mut ip =
         [vec![0x45, 0, high, low, 0, 0, 0x40, 0, 64, UDP, 0, 0], octets(source.ip()), octets(dest.ip())].concat();
     let sum = checksum(&ip);
     ip[10..12].copy_from_slice(&sum.to_be_bytes());
-    let udp = [source.port(), dest.port(), PACKET_BYTES as u16 - ip.len() as u16, 0].map(u16::to_be_bytes);
-    let padding = vec![b' '; PACKET_BYTES as usize - IP_AND_UDP_BYTES - payload.len()];
-    [&FRAME_HEADER[..], &ip, udp.as_flattened(), payload.as_bytes(), &padding].concat()
+    let udp = [source.port(), dest.port(), length - ip.len() as u16, 0].map(u16::to_be_bytes);
+    [&FRAME_HEADER[..], &ip, udp.as_flattened(), payload].concat()
 }

@@ -1,8 +1,9 @@
 //! Runs the product's engine on a simulated host. This module has its UDP sockets, `inside_tcp` has the connections that
-//! carry a session where UDP is blocked, and `lan` is what lies behind its TUN device.
+//! carry a session where UDP is blocked, `lan` is what lies behind its TUN device, and `wire` is the uplink of an inline server.
 
 pub(crate) mod inside_tcp;
 pub(crate) mod lan;
+pub(crate) mod wire;
 
 use crate::{SimClock, SimHost, network::Network};
 use arctic_agent::node::handover::SimulatedHandover;
@@ -11,7 +12,10 @@ use arctic_core::{
     routing::{Forwarding, PeerPath},
 };
 use arctic_dataplane::simulated::{self, Entry, SimulatedSocket, Simulator};
-use arctic_host::env::{BoxFuture, BoxStream, Clock, EngineSetup, Engines, RunningEngines};
+use arctic_host::{
+    env::{BoxFuture, BoxStream, Clock, EngineSetup, Engines, RunningEngines},
+    inline::Wire,
+};
 use std::{
     future::{pending, poll_fn},
     io,
@@ -22,6 +26,7 @@ use std::{
     },
 };
 use tokio::sync::{mpsc::UnboundedReceiver, watch};
+use wire::{FakeWire, WireState};
 
 /// The buffer between the two processes of a reload.
 const HANDOVER_BYTES: usize = 1 << 16;
@@ -80,11 +85,12 @@ impl Simulator for Process {
     }
 
     fn bind(&self, port: u16) -> Box<dyn SimulatedSocket> {
-        let SimHost { network, address, avoids_line, .. } = &self.engines.host;
+        let SimHost { network, address, avoids_line, wire, .. } = &self.engines.host;
         let (at, arrivals) = lock(network).bind((*address, port).into());
         Box::new(Socket {
             network: network.clone(),
             avoids_line: avoids_line.clone(),
+            wire: wire.clone(),
             at,
             arrivals: Mutex::new(arrivals),
         })
@@ -113,18 +119,23 @@ impl Simulator for Process {
     fn conntrack(&self) -> Vec<Entry> {
         self.engines.host.lan().conntrack()
     }
+
+    fn wire(&self) -> Arc<dyn Wire> {
+        Arc::new(FakeWire::open(self.engines.host.wire.clone()))
+    }
 }
 
 struct Socket {
     network: Arc<Mutex<Network>>,
     avoids_line: Arc<AtomicBool>,
+    wire: Arc<Mutex<WireState>>,
     at: SocketAddr,
     arrivals: Mutex<UnboundedReceiver<(Way, Vec<u8>)>>,
 }
 
 impl SimulatedSocket for Socket {
     fn send(&self, to: SocketAddr, hop_limit: Option<u8>, datagram: &[u8]) {
-        if !self.avoids_line.load(Relaxed) {
+        if !self.avoids_line.load(Relaxed) && !lock(&self.wire).send_own(self.at, to, datagram) {
             lock(&self.network).send(self.at, to, hop_limit, datagram);
         }
     }

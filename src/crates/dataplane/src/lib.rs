@@ -6,6 +6,7 @@
 //! | Module | Job | Main types |
 //! |---|---|---|
 //! | `engine` | Starts and connects the parts, and takes them through a reload or a shutdown. | [`Engine`], [`LinuxEngines`] |
+//! | `inline` | Carries the traffic between inline servers (sites.md §4). | `Inline` |
 //! | `proxy` | Forwards captured TCP connections from the source peer to the target peer (dataplane.md §1-2). | `SynAckGate`, `Source`, `Exit`, `Copier` |
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
@@ -38,6 +39,7 @@ mod diagnostics;
 mod engine;
 mod firewall;
 mod host;
+mod inline;
 mod lifecycle;
 mod permits;
 mod platform;

@@ -8,6 +8,7 @@ use arctic_core::{
 };
 use arctic_host::{
     env::{BoxFuture, BoxStream, Clock, EgressWatch, SystemClock},
+    inline::Wire,
     kernel::{KernelError, MarkMask},
 };
 use arctic_linux::{
@@ -16,6 +17,7 @@ use arctic_linux::{
     names::look_up_by,
     sockets,
     tun::{NAME_START, Tun},
+    wire::{self, LinuxWire},
 };
 use arctic_transport::iptun::DEVICE_MTU;
 use std::{
@@ -42,6 +44,7 @@ pub trait Simulator: Send + Sync {
     fn read_frame(&self) -> Option<Vec<u8>>;
     fn write_frame(&self, frame: &[u8]);
     fn conntrack(&self) -> Vec<Entry>;
+    fn wire(&self) -> Arc<dyn Wire>;
 }
 
 pub trait SimulatedSocket: Send + Sync {
@@ -60,6 +63,12 @@ pub(crate) enum Platform {
 pub(crate) enum Bound {
     Linux(UdpSocket),
     Simulated(Box<dyn SimulatedSocket>),
+}
+
+pub(crate) struct OpenedWire {
+    pub wire: Arc<dyn Wire>,
+    /// The same wire, if it can hand connections to the proxy.
+    pub linux: Option<Arc<LinuxWire>>,
 }
 
 impl Platform {
@@ -108,6 +117,28 @@ impl Platform {
         match self {
             Self::Linux => Tun::create(DEVICE_MTU).map(Device::Linux),
             Self::Simulated(host) => Ok(Device::Simulated(host.clone())),
+        }
+    }
+
+    pub fn open_wire(&self, own_mark: u32) -> io::Result<OpenedWire> {
+        match self {
+            Self::Linux => {
+                let linux = Arc::new(LinuxWire::open(MarkMask::new(own_mark).ok_or(io::ErrorKind::InvalidInput)?)?);
+                Ok(OpenedWire { wire: linux.clone(), linux: Some(linux) })
+            }
+            Self::Simulated(host) => Ok(OpenedWire { wire: host.wire(), linux: None }),
+        }
+    }
+
+    /// Removes what an agent that was an inline server has left in the kernel.
+    pub async fn remove_wire(&self) {
+        match self {
+            Self::Linux => {
+                if let Err(e) = self.blocking(wire::remove_all).await {
+                    tracing::debug!("cannot look for the rules of an inline server: {e}");
+                }
+            }
+            Self::Simulated(host) => host.wire().remove(),
         }
     }
 

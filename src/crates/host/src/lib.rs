@@ -6,6 +6,7 @@
 #![forbid(unsafe_code)]
 
 pub mod env;
+pub mod inline;
 pub mod kernel;
 pub mod log;
 pub mod race;

@@ -43,6 +43,7 @@ pub mod time_zone;
 pub mod tun;
 mod uplinks;
 pub mod verdicts;
+pub mod wire;
 
 pub use claim::HostClaim;
 pub use conntrack::translated_destination;
@@ -215,7 +216,7 @@ impl Kernel for LinuxKernel {
             let removed = self.run("removing the nftables tables", move |s| {
                 lock(&liveness).follow(None);
                 tun::remove_parked(&s.route);
-                s.tables.remove(&s.netfilter)
+                s.tables.remove(&s.netfilter).and(wire::remove_all())
             });
             removed.await.and(unlocked.map(drop))
         })

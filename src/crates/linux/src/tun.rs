@@ -154,7 +154,7 @@ fn is_attached(link: &LinkHeader) -> bool {
     link.flags.contains(LinkFlags::LowerUp)
 }
 
-fn set_persistent(file: &File, is_persistent: bool) -> io::Result<()> {
+pub(crate) fn set_persistent(file: &File, is_persistent: bool) -> io::Result<()> {
     // SAFETY: TUNSETPERSIST takes an integer rather than a pointer, and the descriptor is open.
     let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, libc::c_ulong::from(is_persistent)) };
     if rc < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -167,7 +167,7 @@ pub fn open_clone_device() -> io::Result<File> {
 
 /// Enables checksum offload and, if it is allowed and supported, UDP segmentation offload. Frames from the kernel may then
 /// lack a checksum or hold several datagrams. Returns whether segmentation offload is enabled.
-fn enable_offloads(file: &File) -> io::Result<bool> {
+pub(crate) fn enable_offloads(file: &File) -> io::Result<bool> {
     let offer = |features: libc::c_uint| {
         // SAFETY: TUNSETOFFLOAD takes an integer rather than a pointer, and the descriptor is open.
         let rc = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, libc::c_ulong::from(features)) };

@@ -10,6 +10,7 @@
 //! | [`congestion`] | Decides how fast a path sends. |
 //! | [`other_traffic`] | Finds the traffic of other people in an uplink's counters. |
 //! | [`iptun`] | Decides which IP packets may pass, and translates their addresses. |
+//! | [`inline`] | Decides which packets between two inline servers are carried. |
 //!
 //! This crate does no I/O. Datagrams, time and randomness are arguments, so it can be tested, fuzzed and benchmarked without
 //! sockets or a runtime. `arctic-dataplane` drives it on a real host.
@@ -21,6 +22,7 @@ pub mod coalescing;
 pub mod congestion;
 pub mod datagrams;
 mod field;
+pub mod inline;
 pub mod iptun;
 pub mod multiplexer;
 pub mod noise;

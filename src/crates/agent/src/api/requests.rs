@@ -14,7 +14,7 @@ use arctic_core::model::{
 };
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
-use std::{collections::BTreeSet, fmt::Display};
+use std::{collections::BTreeSet, fmt::Display, net::IpAddr};
 
 /// The maximum length of the description in a bootstrap request or a credential.
 pub(super) const DESCRIPTION_MAX_BYTES: usize = 1024;
@@ -98,6 +98,7 @@ const INTERFACES: Rule<Vec<String>> = Rule::new(
     |v| Ok(strings(v, OFFERS_MAX)?.into_iter().map(str::to_owned).collect()),
     || json!({"type": "array", "items": text(), "maxItems": OFFERS_MAX}),
 );
+const ADDRESS: Rule<IpAddr> = Rule::new(|v| string(v)?.parse().map_err(|_| not("an IP address")), text);
 const BANDWIDTH: Rule<u32> =
     Rule::new(|v| number(v, BANDWIDTH_MAX_MBPS.into()), || whole(0, BANDWIDTH_MAX_MBPS.into()));
 const PRIORITY: Rule<u16> = Rule::new(|v| number(v, u16::MAX.into()), u16::schema);
@@ -233,6 +234,10 @@ request! {
         fail_closed: bool = FLAG,
         forget: Vec<IpNet> = OFFERS,
         advertise_interfaces: Vec<String> = INTERFACES,
+        inline: bool = FLAG,
+        inline_interfaces: Vec<String> = INTERFACES,
+        public_address: IpAddr = ADDRESS,
+        short_cut: bool = FLAG,
     }
 }
 request! {

@@ -8,7 +8,7 @@ use crate::{
     node::confirming_peers,
     store::{Requester, StoreError, Tx},
 };
-use arctic_core::model::{PeerId, PeerStatus, Refused, relations::short_digest};
+use arctic_core::model::{Code, PeerId, PeerStatus, Refused, relations::short_digest};
 
 /// The reason why an API request's database transaction was rolled back.
 enum Ended<T> {
@@ -49,9 +49,24 @@ where
 {
     let (author, requester) = (r.identity()?, requester(r));
     let remote_at = is_remote(r, author.peer_id).await?.then(|| r.now());
-    let value = write(r, move |tx| tx.tracked(&author, requester, remote_at, f)).await?;
+    let value = write(r, move |tx| {
+        let conflict_before = tx.guard_against_inline(author.peer_id)?;
+        let value = tx.tracked(&author, requester, remote_at, f)?;
+        match tx.guard_against_inline(author.peer_id)? {
+            Some(guard) if conflict_before.is_none() => Err(excluded_by_inline(&guard)),
+            _ => Ok(value),
+        }
+    });
+    let value = value.await?;
     r.node().cluster().sites.save_guards();
     Ok(value)
+}
+
+fn excluded_by_inline(guard: &str) -> Refused {
+    let text =
+        format!("--inline excludes {guard}, because inline traffic travels in clear whenever Arctic cannot carry it");
+    Refused::new(Code::Conflict, text)
+        .with_hint("for a tunnel that can fail closed, run `arctic up --host-to-host` on both servers")
 }
 
 pub(super) fn requester(r: &Request) -> Requester {

@@ -43,7 +43,7 @@ pub use apply::{
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
     kernel::clear_kernel_state,
 };
-pub(crate) use cluster::sites::{RuleContext, hiding_warnings, publish_policy};
+pub(crate) use cluster::sites::{RuleContext, hiding_warnings, inline_addresses_for, publish_policy};
 pub use cluster::{
     gossip::SyncOutcome,
     invite::Invited,

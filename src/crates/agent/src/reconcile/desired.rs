@@ -12,8 +12,8 @@ use arctic_core::{
         Service, ServiceId, Transport, UnixTime,
     },
     routing::{
-        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, Onward, PathState, Paths, PeerPath,
-        choose, is_default_route, sort_routes,
+        ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, InlineTable, Onward, PathState, Paths,
+        PeerPath, choose, is_default_route, sort_routes,
     },
     wire::ip::{TCP, UDP},
 };
@@ -82,6 +82,7 @@ pub struct Desired {
     /// The interfaces that are named as uplinks.
     pub uplinks: Vec<String>,
     pub pause: Pause,
+    pub inline: InlineTable,
 }
 
 impl Desired {

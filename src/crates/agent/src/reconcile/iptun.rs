@@ -3,6 +3,7 @@
 
 use super::{
     desired::{Compiled, Desired, Skipped},
+    inline::routed_services,
     status::{PEER_UNREACHABLE, Reconciler},
 };
 use arctic_cluster::license::IP_TUNNEL;
@@ -17,7 +18,7 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
     let allowed = desired.features.allows(IP_TUNNEL);
     // An agent with a duplicate identity keeps its tunnel closed, or peers could keep their sessions with it, not the original.
     compiled.forwarding.ip_tunnel = allowed && !desired.contested;
-    if !allowed || compiled.forwarding.services.is_empty() {
+    if !allowed || routed_services(compiled).next().is_none() {
         return;
     }
     match tunnel {

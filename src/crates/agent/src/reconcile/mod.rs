@@ -30,6 +30,7 @@ mod features;
 mod firewall;
 mod guests;
 mod held;
+mod inline;
 mod iptun;
 mod lease;
 mod neighbours;

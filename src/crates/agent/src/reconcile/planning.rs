@@ -6,6 +6,7 @@ use super::{
     features::KernelFeatures,
     firewall::{self, FirewallStep},
     guests::ClientNetwork,
+    inline,
     iptun::{self, IpTunnel},
     neighbours,
     pace::Rewrite,
@@ -130,6 +131,7 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
     if let EngineState::Failed(reason) = &observed.engines {
         without_engines(&mut compiled, reason);
     }
+    inline::complete(&mut compiled, desired);
     iptun::complete(&mut compiled, desired, &observed.tunnel);
     tcp_packets::complete(&mut compiled, desired, observed.features.has_labels);
     compiled

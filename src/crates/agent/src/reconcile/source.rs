@@ -150,6 +150,7 @@ impl Source for StoreSource {
                 }
             }
             desired.pause = v.pause()?;
+            desired.inline = v.inline_table(local, &desired.services)?;
             desired.uplinks = v.uplinks()?.into_iter().map(|uplink| uplink.name).collect();
             let record = site_record(v, local)?;
             let offered = record.site.advertise.iter().filter(|net| record.keep_addresses && is_single_address(**net));

@@ -2,6 +2,7 @@
 
 use super::{
     desired::{Compiled, Skipped},
+    inline::routed_services,
     samples::TUNNEL_PREFIX,
     status::Reconciler,
 };
@@ -29,7 +30,7 @@ pub(super) fn device(host: &HostFacts, tunnel: &TunnelState, was_ready: bool) ->
 }
 
 pub(super) fn is_target(compiled: &Compiled) -> bool {
-    compiled.forwarding.services.keys().any(|id| !compiled.outgoing.contains(id))
+    routed_services(compiled).any(|id| !compiled.outgoing.contains(id))
 }
 
 /// Returns whether this host is the target of a service, and its firewall judges what it delivers.

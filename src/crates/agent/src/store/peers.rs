@@ -31,7 +31,11 @@ pub(crate) fn has_session(peer: &PeerRow) -> bool {
 }
 
 fn version_has_session(version: &str) -> bool {
-    version.trim_start_matches('v').split('.').map_while(|number| number.parse::<u64>().ok()).ge([0, 3])
+    is_at_least(version, [0, 3])
+}
+
+pub(super) fn is_at_least(version: &str, major_and_minor: [u64; 2]) -> bool {
+    version.trim_start_matches('v').split('.').map_while(|number| number.parse::<u64>().ok()).ge(major_and_minor)
 }
 
 pub(crate) fn names_of(peers: &[PeerRow]) -> String {

@@ -63,6 +63,8 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("site.carrier", Fail, "the interfaces of the site's networks have a carrier"),
     ("site.offers", Warn, "this host has a route for every offer that it should accept"),
     ("site.duplicate", Warn, "no other site offers the same network as this one"),
+    ("inline.uplink", Warn, "an inline server can capture packets on its interfaces"),
+    ("inline.clear", Warn, "Arctic carries the traffic with the other inline servers"),
     ("policy.rules", Warn, "every rule of the policy names current peers and can match"),
     ("policy.cluster", Fail, "every member enforces the policy of the cluster"),
     ("policy.closed", Warn, "no policy refuses all traffic"),

@@ -17,6 +17,7 @@ mod family;
 mod finding;
 mod flow;
 mod id;
+mod inline;
 mod invitation;
 mod key;
 mod name;
@@ -55,6 +56,7 @@ pub use family::{Family, alias_network, onward_network};
 pub use finding::{Finding, Findings};
 pub use flow::{ExchangeId, FlowCarrier, FlowState, Treatment};
 pub use id::{ClientId, ClusterId, CustomerId, IdError, LicenseId, PeerId, RequestId, ServiceId, looks_like_id};
+pub use inline::{Doubt, INLINE_ADDRESSES_MAX, InlineAddress, InlineSettings, OnWire, is_inline_service};
 pub use invitation::{Invitation, InvitationError};
 pub(crate) use key::base64_bytes;
 #[cfg(debug_assertions)]

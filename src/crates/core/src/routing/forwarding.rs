@@ -1,7 +1,7 @@
 //! The forwarding table, an immutable snapshot that the `tproxy` reconciler publishes and the engines read.
 
 use super::{
-    ClassTable, CompiledRoute, Onward, Owner, Precedence, SiteMap,
+    ClassTable, CompiledRoute, InlineTable, Onward, Owner, Precedence, SiteMap,
     index::{Entered, RouteIndex},
     is_default_route, is_routable_host,
     own::network_of,
@@ -106,6 +106,8 @@ pub struct Forwarding {
     /// The services of the whole cluster that carry TCP as packets. While there is none, the IP tunnel refuses all TCP.
     #[doc(hidden)]
     pub tcp_as_packets: BTreeSet<ServiceId>,
+    #[doc(hidden)]
+    pub inline: InlineTable,
     /// The routes of the services whose source peer is this agent, most preferred first.
     routes: Vec<CompiledRoute>,
     index: RouteIndex,

@@ -8,6 +8,7 @@ mod egress;
 mod explain;
 mod forwarding;
 mod index;
+mod inline;
 mod kernel_routes;
 mod networks;
 mod offerers;
@@ -26,6 +27,7 @@ pub use delivery::{DeliveryLimits, Withheld, is_credible_client};
 pub use egress::{Egress, EgressLink};
 pub use explain::{Criterion, Mismatch};
 pub use forwarding::{ForwardedService, Forwarding, PeerPath};
+pub use inline::{InlineHost, InlinePeer, InlineTable};
 pub use kernel_routes::{KernelRoute, NextHop, conflicting_route};
 pub use networks::{
     internet, is_default_route, is_link_local, is_part_of, is_private, is_private_or_link_local, is_routable_host,

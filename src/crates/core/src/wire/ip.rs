@@ -48,6 +48,20 @@ pub fn fold(mut sum: u32) -> u16 {
     sum as u16
 }
 
+/// One end of a TCP connection, as its SYN or SYN-ACK describes it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct TcpEnd {
+    pub address: std::net::SocketAddr,
+    pub initial_sequence: u32,
+    pub window: u16,
+    pub mss: u16,
+    pub window_scale: Option<u8>,
+    pub permits_sack: bool,
+    pub timestamp: Option<u32>,
+    pub hop_limit: u8,
+    pub dscp: u8,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

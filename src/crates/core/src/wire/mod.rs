@@ -8,6 +8,7 @@ mod compat;
 pub mod detour;
 pub mod gossip;
 pub mod handshake;
+pub mod inline;
 pub mod invitation;
 pub mod ip;
 pub mod lock;

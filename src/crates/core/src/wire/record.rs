@@ -247,6 +247,9 @@ pub struct SiteRecord {
     /// The owner's IPv4 addresses in the networks that another member offers too, each with its prefix length.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<ipnet::IpNet>,
+    /// The settings and addresses of an inline server. They are kept out of `advertise`, for which earlier releases add routes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub inline: Option<crate::model::InlineSettings>,
 }
 
 impl SiteRecord {

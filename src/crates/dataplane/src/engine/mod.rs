@@ -8,6 +8,7 @@ use crate::{
     diagnostics::Prober,
     firewall::Firewall,
     host::Host,
+    inline::Inline,
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
     protocols::Protocols,
@@ -195,6 +196,7 @@ impl Engine {
         let lifecycle = control.lifecycle();
         let counters = Arc::new(Counters::on(platform.clone()));
         arctic_host::env::offer_wait_observer(&config.usage, Arc::<Counters>::downgrade(&counters));
+        let inline_rng = rng.fork();
         let setup = session::Setup {
             platform,
             forwarding,
@@ -214,6 +216,7 @@ impl Engine {
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
+        let is_reload = predecessors.exist;
         predecessors.sessions.into_iter().for_each(|(instance, stream)| sessions.serve_predecessor(instance, stream));
         socket
             .map(|socket| sessions.listen(socket))
@@ -234,9 +237,19 @@ impl Engine {
             )
         });
         let (packets, accepting) = (packets.as_ref().map_or_else(Weak::new, Arc::downgrade), Arc::downgrade(&exit));
+        let inline =
+            ports.map(|_| Inline::start(config, source.clone(), exit.short_cuts.clone(), inline_rng, is_reload));
+        let inline = inline.as_ref().map_or_else(Weak::new, Arc::downgrade);
+        let challenged = inline.clone();
         sessions.start(Callees {
             accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),
-            deliver: Box::new(move |peer, batch| _ = packets.upgrade().map(|tunnel| tunnel.deliver(peer, batch))),
+            deliver: Box::new(move |peer, batch| {
+                inline.upgrade().inspect(|inline| inline.deliver(peer, batch));
+                packets.upgrade().filter(|_| !batch.is_empty()).inspect(|tunnel| tunnel.deliver(peer, batch));
+            }),
+            receive_plain: Box::new(move |way, datagram| {
+                challenged.upgrade().inspect(|inline| inline.receive_plain(way, datagram));
+            }),
             pools: Arc::downgrade(&source.pools),
         });
         lifecycle.spawn_service(maintain(source.clone()));
@@ -415,6 +428,7 @@ fn assemble(
         detours: config.detours.clone(),
         return_routes: ReturnRoutes::new(config.findings.clone()),
         firewall,
+        short_cuts: Arc::default(),
         admission: Admission::default(),
         instance: sessions.instance,
         sessions: sessions.clone(),

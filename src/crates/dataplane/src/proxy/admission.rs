@@ -38,7 +38,7 @@ const SHORTAGE_LASTS: Duration = Duration::from_secs(60);
 const CHECK: &str = "flows.budget";
 
 /// Identifies a client by the peer that it is behind (`None` at this host's own site) and by its address.
-pub(super) type Client = (Option<PeerId>, IpAddr);
+pub(crate) type Client = (Option<PeerId>, IpAddr);
 
 /// The permits that count one flow against the limits of the host, its site and its client, until they are dropped.
 #[expect(dead_code, reason = "the permits are only held")]
@@ -127,7 +127,7 @@ impl FlowAdmission {
         )
     }
 
-    fn admits(&self, client: Client) -> bool {
+    pub fn admits(&self, client: Client) -> bool {
         let ((flows, of_limit, of_memory), own, of_site) =
             (self.usage(), self.clients.count(&client), self.sites.count(&client.0));
         let fits = |used: f64, count_max: usize| {

@@ -7,6 +7,7 @@ use super::{
     copy::{Copier, MAX_FLOWS, Shape, Start, start_small},
     flow_span,
     return_routes::ReturnRoutes,
+    short_cuts::{Proxied, ShortCuts},
     tickets::SeenTickets,
 };
 use crate::{
@@ -33,6 +34,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Detours, FlowEnds, Handshake};
 use arctic_linux::{
+    conntrack::Tuple,
     listener::UplinkListener,
     net::EngineStream,
     ports,
@@ -41,7 +43,7 @@ use arctic_linux::{
 use arctic_transport::{Instance, Role};
 use rustls::ServerConfig;
 use std::{
-    future::poll_fn,
+    future::{pending, poll_fn},
     io,
     net::{IpAddr, SocketAddr},
     sync::{Arc, Mutex},
@@ -74,9 +76,23 @@ const TEST_VERDICT_WITHIN: Duration = Duration::from_secs(2);
 /// Connections that use the client's address and port are not tracked.
 type Dialled = (SocketAddr, SocketAddr);
 
-/// The permits that a connection to a destination server holds while it is open: its entry for loop detection, and its
-/// share of the limit on flows.
-type Taken = (Option<Permit<Dialled>>, Place);
+/// What a connection to a destination server holds while it is open.
+struct Taken {
+    /// Its entry for loop detection.
+    _dialled: Option<Permit<Dialled>>,
+    _place: Place,
+    /// Its entry among the short cuts, if it comes from an inline server.
+    short_cut: Option<Proxied>,
+}
+
+impl Taken {
+    async fn abandoned(&self) {
+        match &self.short_cut {
+            Some(proxied) => proxied.abandoned().await,
+            None => pending().await,
+        }
+    }
+}
 
 /// Serves the streams that peers open: checks each stream, connects to its destination and forwards its data.
 pub(crate) struct Exit {
@@ -96,6 +112,7 @@ pub(crate) struct Exit {
     pub connections: Arc<Connections>,
     pub return_routes: Arc<ReturnRoutes>,
     pub firewall: Arc<Firewall>,
+    pub short_cuts: Arc<ShortCuts>,
 }
 
 /// The concurrency limits and recently seen stream IDs (tickets) by which the target peer admits connections and
@@ -344,7 +361,7 @@ impl Exit {
             // The source peer gave up while the destination was not responding.
             () = carrier.failed() => return None,
         };
-        let (server, _taken, permission) = match opened {
+        let (server, taken, permission) = match opened {
             Ok((server, taken, permission)) => (Arc::new(server), taken, permission),
             Err(refusal) => {
                 drop(delivery);
@@ -367,9 +384,11 @@ impl Exit {
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip()).with_peer(peer);
         let still_valid =
             |f: &Forwarding| f.services.get(&service).is_some_and(|s| s.source == peer && s.target == self.host.id);
+        // The segments of a short cut pass the host's firewall themselves, and no policy applies to them.
+        let is_routed = taken.short_cut.is_none();
         let is_denied = |f: &Forwarding| {
             let checked = f.check_delivery(peer, Some(header.source.ip()), Destination::tcp(header.dest));
-            f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
+            is_routed && f.peers.contains_key(&peer) && checked.is_err_and(|why| why.is_by_policy())
         };
         let limiters = header.limited.then(|| self.shaper.limiters(service));
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
@@ -378,10 +397,11 @@ impl Exit {
         let socket = Arc::downgrade(&server);
         // Boxing keeps this memory out of idle connections that wait for their next stream.
         let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
-        let supervised =
-            self.firewall.supervise(permission, socket, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
+        let is_asked = || is_routed && self.firewall.is_asked(&self.forwarding.borrow());
+        let supervised = self.firewall.supervise(permission, socket, is_asked, copying);
         tokio::select! {
             biased;
+            () = taken.abandoned() => None,
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
                 let _span = span().entered();
                 if is_denied(&self.forwarding.borrow().clone()) {
@@ -433,6 +453,9 @@ impl Exit {
             StreamRefusal::Busy
         })?;
         let _memory = self.copier.reserve_memory(0);
+        if self.forwarding.borrow().inline.services.contains(&header.service) {
+            return self.open_short_cut(peer, header, permit);
+        }
         let forwarding = self.permitting(peer, header).await?;
         if self.host.forbids(header.dest) {
             return Err(StreamRefusal::ForbiddenDestination);
@@ -491,7 +514,24 @@ impl Exit {
         if self.host.forbids_after_nat(&server, header.dest.port()) {
             return Err(StreamRefusal::ForbiddenDestination);
         }
-        Ok((server, (dialled, permit), permission))
+        Ok((server, Taken { _dialled: dialled, _place: permit, short_cut: None }, permission))
+    }
+
+    /// Completes the handshake that the client of an inline peer has begun with a server on this host.
+    fn open_short_cut(
+        &self,
+        peer: PeerId,
+        header: &StreamHeader,
+        place: Place,
+    ) -> Result<(TcpStream, Taken, Permission), StreamRefusal> {
+        let forwarding = self.forwarding.borrow().clone();
+        let own = forwarding.inline.own.as_ref().and_then(|own| own.with_offered(header.dest.ip()));
+        let dest = SocketAddr::new(own.ok_or(StreamRefusal::OutsideRoutes)?.local, header.dest.port());
+
+        let (server, proxied) = self.short_cuts.activate(peer, Tuple { source: header.source, dest })?;
+        start_small(&server).map_err(|e| refusal_of(&e))?;
+        let permission = Permission::assumed(Probe::syn(None, header.source.port(), dest, false));
+        Ok((server, Taken { _dialled: None, _place: place, short_cut: Some(proxied) }, permission))
     }
 
     /// Asks the host's firewall about a new connection. A refusal matches what the client would have seen with plain routing.

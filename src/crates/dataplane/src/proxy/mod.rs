@@ -9,7 +9,8 @@
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
 //! only TCP connections support. `tickets` recognises a stream that arrives twice. `return_routes` finds the servers
-//! whose replies miss this host. On both peers, `admission` admits new flows.
+//! whose replies miss this host. On both peers, `admission` admits new flows, and `short_cuts`
+//! follows the connections that inline servers hand to the proxy.
 
 mod admission;
 mod attempt;
@@ -27,6 +28,7 @@ mod opening;
 mod outages;
 mod reachability;
 mod return_routes;
+pub(crate) mod short_cuts;
 mod source;
 pub(crate) mod synack;
 mod tickets;
@@ -40,6 +42,7 @@ pub(crate) use intercept::{Intercept, ListenError};
 pub(crate) use outages::Outages;
 pub(crate) use reachability::Reachability;
 pub(crate) use return_routes::ReturnRoutes;
+pub(crate) use short_cuts::ShortCuts;
 pub(crate) use source::Source;
 pub(crate) use synack::SynAckGate;
 

@@ -43,6 +43,22 @@ impl<T: Copy + PartialEq> Batch<T> {
         self.parts.iter().map_while(move |&(label, length)| Some((label, rest.split_off_mut(..length)?)))
     }
 
+    /// Passes each datagram to `keep`, and removes those for which it returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(T, &mut [u8]) -> bool) {
+        let (mut read, mut written) = (0, 0);
+        self.parts.retain(|&(label, length)| {
+            let place = read..read + length;
+            read += length;
+            let is_kept = keep(label, &mut self.bytes[place.clone()]);
+            if is_kept {
+                self.bytes.copy_within(place, written);
+                written += length;
+            }
+            is_kept
+        });
+        self.bytes.truncate(written);
+    }
+
     /// Returns each run of datagrams that one system call can send (GSO), with the size of its datagrams.
     pub(super) fn runs(&self) -> impl Iterator<Item = (T, &[u8], usize)> {
         let (mut bytes, mut parts) = (self.bytes.as_slice(), self.parts.as_slice());

@@ -3,10 +3,11 @@
 use super::{Sessions, test_calls::Line};
 use crate::{TunnelRefusal, stats::Refusal};
 use arctic_core::model::{LocalPort, Path, PathChange, PathHealth, PeerId, Way, lock};
-use arctic_core::wire::test_call::TestPacket;
+use arctic_core::wire::{inline::is_plain_message, test_call::TestPacket};
 use arctic_linux::datagram::Buffers;
 use arctic_transport::session::{Addressee, Reject, Transmit, addressee};
 use std::{
+    net::SocketAddr,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -28,6 +29,7 @@ impl Sessions {
                 None if TestPacket::is_one(datagram) => {
                     self.receive_test_packet(Line::Direct { port, uplink, way }, datagram)
                 }
+                None if is_plain_message(datagram) => self.receive_plain(way, datagram),
                 None => has_foreign = true,
             }
         }
@@ -46,10 +48,24 @@ impl Sessions {
         {
             let foreign = buffers
                 .datagrams_with_ecn()
-                .filter(|(.., datagram)| addressee(datagram).is_none() && !TestPacket::is_one(datagram));
+                .filter(|(.., datagram)| addressee(datagram).is_none() && !TestPacket::is_one(datagram))
+                .filter(|(.., datagram)| !is_plain_message(datagram));
             foreign.for_each(|(way, ecn, datagram)| others.receive(way, ecn, datagram));
         }
         count
+    }
+
+    pub(super) fn receive_plain(&self, way: Way, datagram: &[u8]) {
+        self.callees.get().inspect(|callees| (callees.receive_plain)(way, datagram));
+    }
+
+    /// Sends a datagram from the main port by plain routing, outside any session. What cannot be sent counts as packet loss.
+    pub fn send_plain(&self, remote: SocketAddr, datagram: &[u8]) {
+        let path = Path::Udp { uplink: None, local: None, port: LocalPort::Main, remote };
+        let Some(socket) = self.sockets.get(LocalPort::Main) else { return };
+        if let Err(e) = socket.send(None, Way::to(remote), path.into(), datagram, datagram.len()) {
+            tracing::trace!("cannot send a datagram to {remote}: {e}");
+        }
     }
 
     /// Hands a datagram to its peer's task. `sender` is set for a relayed or TCP path, and the datagram must then be from that

@@ -62,11 +62,15 @@ use tokio::{sync::Notify, time::Instant};
 /// Takes the IP packets of a peer, each with whether it was rebuilt from parity.
 pub(crate) type Deliver = Box<dyn Fn(PeerId, &mut Batch<Received>) + Send + Sync>;
 
+/// Takes the messages of inline servers that arrive outside their sessions.
+pub(crate) type ReceivePlain = Box<dyn Fn(Way, &[u8]) + Send + Sync>;
+
 /// The parts of the engine that the sessions call. They own the sessions, so none of these may keep them alive.
 pub(crate) struct Callees {
     /// Takes each stream that a peer opens.
     pub accept: Box<dyn Fn(KcpStream, PeerId) + Send + Sync>,
     pub deliver: Deliver,
+    pub receive_plain: ReceivePlain,
     pub pools: Weak<Pools>,
 }
 

@@ -207,8 +207,16 @@ impl Sessions {
         let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
         let port = self.forwarding.borrow().peers.get(&id).map(|path| self.port_of(path));
         let (neighbour, relays) = (self.detours.neighbour_address(id).zip(port), self.detours.relays(id));
-        let addresses =
+        let mut addresses =
             addresses::distinct(neighbour.map(Into::into).into_iter().chain(lock(&driver.endpoints).clone()));
+        // The offered addresses of an inline peer come first, because any other may lead through a tunnel that Arctic carries.
+        if let Some(inline) = self.forwarding.borrow().inline.peers.get(&id) {
+            addresses.sort_by_key(|address| !inline.addresses.contains(&address.ip()));
+            let offered = inline.addresses.first().copied().zip(port).map(SocketAddr::from);
+            if addresses.first().is_none_or(|first| !inline.addresses.contains(&first.ip())) {
+                addresses.splice(..0, offered);
+            }
+        }
         driver.adjust(|peer, now| {
             peer.set_addresses(now, addresses);
             peer.set_relays(now, relays);

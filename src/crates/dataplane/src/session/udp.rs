@@ -2,7 +2,10 @@
 
 use super::Sessions;
 use crate::platform::{Bound, SimulatedSocket};
-use arctic_core::model::{InterfaceId, LocalPort, Path, Way, lock};
+use arctic_core::{
+    model::{InterfaceId, LocalPort, Path, Way, lock},
+    wire::inline::is_plain_message,
+};
 use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
 use arctic_transport::{
     coalescing::{Coalescing, UNTIL_TICK, affordable_ticks},
@@ -242,7 +245,11 @@ impl Sessions {
             }
             Socket::Simulated(socket) => loop {
                 let (Way { remote, local }, datagram) = socket.receive().await;
-                self.receive(Path::Udp { uplink: None, local, port, remote }, 0, None, &datagram);
+                if is_plain_message(&datagram) {
+                    self.receive_plain(Way { remote, local }, &datagram);
+                } else {
+                    self.receive(Path::Udp { uplink: None, local, port, remote }, 0, None, &datagram);
+                }
             },
         }
     }

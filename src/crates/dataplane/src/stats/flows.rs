@@ -52,6 +52,8 @@ struct Entry {
     opened_at: Instant,
     /// What a TCP flow waits for.
     waits: Mutex<Option<Box<WaitRecorder>>>,
+    /// Why a connection between inline servers travels as packets. It is listed as the flow's reason.
+    explanation: Mutex<Option<&'static str>>,
 }
 
 /// A flow, with the sequence number of its last state change.
@@ -64,7 +66,8 @@ impl Entry {
     }
 
     fn show(&self, now: Instant) -> Flow {
-        Flow { carried: self.meter.read(now), round_trip: (self.round_trip)(), ..self.flow.clone() }
+        let reason = lock(&self.explanation).map(Cow::Borrowed);
+        Flow { carried: self.meter.read(now), round_trip: (self.round_trip)(), reason, ..self.flow.clone() }
     }
 
     fn observe(&self, now: Instant) -> Option<ObservedFlow> {
@@ -76,7 +79,7 @@ impl Entry {
 
     fn ended(&self, at: UnixTime, reason: &'static str) -> Flow {
         let carried = Carried { bps_to_target: 0, bps_to_source: 0, ..self.meter.read(Instant::now()) };
-        let (ended_at, reason) = (Some(at), Some(Cow::Borrowed(reason)));
+        let (ended_at, reason) = (Some(at), Some(Cow::Borrowed(lock(&self.explanation).unwrap_or(reason))));
         Flow { state: FlowState::Ended, carried, ended_at, reason, ..self.flow.clone() }
     }
 }
@@ -142,6 +145,7 @@ impl FlowTable {
             round_trip,
             opened_at: Instant::now(),
             waits: Mutex::default(),
+            explanation: Mutex::default(),
         });
         listed.open.insert(entry.flow.number, entry.clone());
         OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None, reason: CUT }
@@ -287,6 +291,10 @@ impl OpenFlow {
         if let Some((service, times)) = self.connection_of.as_ref().zip(times) {
             *lock(&service.waits) += times;
         }
+    }
+
+    pub fn explain(&self, explanation: &'static str) {
+        *lock(&self.entry.explanation) = Some(explanation);
     }
 
     /// Sets the reason for the flow's end, which the flow table records when the flow is dropped.

@@ -14,6 +14,8 @@ mod saved;
 pub(crate) mod tracking;
 mod treatment;
 
+pub(crate) use treatment::treatment_of;
+
 use crate::{
     firewall::Firewall,
     host::Host,

@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Returns a packet's flow ID, its class, and whether it avoids metered uplinks. The packet must have the client's real address.
 /// Non-first fragments have no ports, so they form a separate flow.
-pub(super) fn treatment_of(
+pub(crate) fn treatment_of(
     forwarding: &Forwarding,
     service: ServiceId,
     to_target: bool,

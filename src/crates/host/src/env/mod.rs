@@ -19,7 +19,7 @@ pub use engines::{
 pub use firewall::{DeliveryProber, delivery_prober, offer_delivery_prober};
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
-pub use usage::{UsageMeter, UsageSource};
+pub use usage::{UsageMeter, UsageSource, inline_status};
 pub use waits::{ObservedFlow, WaitObserver, offer_wait_observer, wait_observer};
 
 use crate::kernel::Kernel;

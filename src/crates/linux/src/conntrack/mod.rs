@@ -2,6 +2,7 @@
 
 mod offloading;
 mod probes;
+pub(crate) mod short_cut;
 
 pub(crate) use offloading::reroute_carried;
 pub use probes::ProbedConnection;
@@ -56,7 +57,7 @@ const SOURCE: [u16; 2] = [1, 3];
 const DEST: [u16; 2] = [2, 4];
 
 /// The addresses and ports of one direction of a flow. The ports are 0 if the protocol has none.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Tuple {
     pub source: SocketAddr,
     pub dest: SocketAddr,

@@ -160,9 +160,10 @@ pub fn changes_foreign_rules(message: &Message) -> bool {
     message.kind >> 8 == SUBSYSTEM && message.kind & 0xff <= DELRULE && is_foreign
 }
 
-/// Returns whether a table is one of Arctic's two, or one of its temporary ones.
+/// Returns whether a table is one of Arctic's, including the temporary ones.
 pub(super) fn is_own_table(name: &str) -> bool {
-    [TABLE_TCP, TABLE_TUNNEL, super::support::TABLE].contains(&name) || super::counters::TRACE_TABLES.contains(&name)
+    [TABLE_TCP, TABLE_TUNNEL, super::inline::TABLE, super::support::TABLE].contains(&name)
+        || super::counters::TRACE_TABLES.contains(&name)
 }
 
 pub fn is_deletion_of_our_table(message: &Message) -> bool {

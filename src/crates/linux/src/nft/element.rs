@@ -11,6 +11,7 @@ use arctic_host::kernel::{
     ANNOUNCED_FOR, Covers, Elements, Family, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
 };
 use ipnet::IpNet;
+use std::time::Duration;
 
 const SET_INTERVAL: u32 = 0x4;
 const SET_MAP: u32 = 0x8;
@@ -60,6 +61,22 @@ impl SetShape {
         let end = (address << 6) | TYPE_INET_SERVICE;
         let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, JUDGED_FOR.as_millis() as u64);
         Self { key_type: (end << 12) | end, key_bytes: 2 * (bytes + 4), flags, timeout_ms, ..Self::default() }
+    }
+
+    pub fn of_addresses(family: Family) -> Self {
+        let (key_type, key_bytes) = address_type(family);
+        Self { key_type, key_bytes, ..Self::default() }
+    }
+
+    /// Returns the shape of a set of addresses that expire unless a rule renews them.
+    pub fn of_leases(family: Family, timeout: Duration) -> Self {
+        let (flags, timeout_ms) = (SET_TIMEOUT | SET_DYNAMIC, timeout.as_millis() as u64);
+        Self { flags, timeout_ms, ..Self::of_addresses(family) }
+    }
+
+    pub fn of_pairs(family: Family) -> Self {
+        let (address, bytes) = address_type(family);
+        Self { key_type: (address << 6) | address, key_bytes: 2 * bytes, ..Self::default() }
     }
 
     pub fn of(elements: &Elements) -> Self {

@@ -12,6 +12,7 @@ mod expression;
 mod firewall_check;
 #[cfg(feature = "fuzzing")]
 pub mod fuzzing;
+pub mod inline;
 mod liveness;
 mod rewrite;
 mod support;

@@ -87,7 +87,9 @@ fn list(rtnl: &Rtnl, family: Family) -> Result<Vec<Listed>, KernelError> {
         Family::V6 => IpVersion::V6,
     };
     let rules = rtnl.list("reading policy rules", |handle| handle.rule().get(version.clone()).execute())?;
-    Ok(rules.into_iter().filter(|rule| rule.header.family == address_family(family)).map(Listed).collect())
+    let of_family = rules.into_iter().filter(|rule| rule.header.family == address_family(family)).map(Listed);
+    // The rule of an inline server has its own owner, and matches none of a gateway's packets.
+    Ok(of_family.filter(|rule| rule.protocol() != crate::wire::RULE_PROTOCOL).collect())
 }
 
 pub fn add(rtnl: &Rtnl, family: Family, priority: u32, rule: PolicyRule) -> Result<(), KernelError> {

@@ -261,7 +261,7 @@ impl Header {
     }
 
     /// Replaces an address both in the packet and in this header.
-    pub(super) fn translate(&mut self, packet: &mut [u8], end: End, new: IpAddr) {
+    pub(crate) fn translate(&mut self, packet: &mut [u8], end: End, new: IpAddr) {
         self.set_address(packet, end, new);
         match end {
             End::Source => self.source = new,

@@ -28,9 +28,8 @@ pub(super) struct HostOffers {
 impl HostOffers {
     /// Adds the addresses of the interfaces `names` to `given`. No names stand for the interfaces with a default route.
     pub async fn read(r: &Request, names: &[String], given: Vec<IpNet>) -> Result<Self, Refused> {
-        let mut links = r.node().env().kernel.read_uplinks().await.map_err(Refused::internal)?;
-        links.retain(|facts| !facts.link.name.starts_with(TUNNEL_PREFIX) && addresses(facts).next().is_some());
-        let chosen = choose(&links, names)?;
+        let links = offerable_links(r).await?;
+        let chosen = choose(&links, names, "--host-to-host")?;
         wait_for_offers(r).await?;
         check_vpn(r, &links, &chosen).await?;
 
@@ -40,12 +39,7 @@ impl HostOffers {
             match public_address(r, &links, &given)? {
                 // The other server's network may use the same private address.
                 Some(public) => own = own.into_iter().map(|ip| if ip == private { public } else { ip }).collect(),
-                None => {
-                    notice = Some(format!(
-                        "this host offers its private address {private}; if other servers reach it through 1:1 NAT, \
-                         repeat the command with --public-address and its public IP address"
-                    ));
-                }
+                None => notice = Some(private_address_notice(private)),
             }
         }
 
@@ -57,17 +51,35 @@ impl HostOffers {
     }
 }
 
+/// Returns the interfaces that have an address which a server could offer.
+pub(super) async fn offerable_links(r: &Request) -> Result<Vec<UplinkFacts>, Refused> {
+    let mut links = r.node().env().kernel.read_uplinks().await.map_err(Refused::internal)?;
+    links.retain(|facts| !facts.link.name.starts_with(TUNNEL_PREFIX) && addresses(facts).next().is_some());
+    Ok(links)
+}
+
+pub(super) fn private_address_notice(private: IpAddr) -> String {
+    format!(
+        "this host offers its private address {private}; if other servers reach it through 1:1 NAT, repeat the command with \
+         --public-address and its public IP address"
+    )
+}
+
 /// The checks of the VPN and the firewalls need the other servers' offers, which may still be on their way after a join.
-async fn wait_for_offers(r: &Request) -> Result<(), Refused> {
+pub(super) async fn wait_for_offers(r: &Request) -> Result<(), Refused> {
     let own = r.identity()?.peer_id;
     let store = r.node().store();
     let mut revision = store.revision();
     let deadline = Instant::now() + OFFERS_WITHIN;
 
     loop {
-        let is_alone = store.read(|v| v.trusted_peers())?.len() <= 1;
-        let has_offers =
-            store.read(|v| membership::sites(v))?.iter().any(|(peer, site)| *peer != own && !site.advertise.is_empty());
+        let members = store.read(|v| v.trusted_peers())?;
+        let is_alone = members.len() <= 1;
+        let mut has_offers = false;
+        for member in members.iter().filter(|member| member.peer_id != own) {
+            let record = store.read(|v| membership::site_record(v, member.peer_id))?;
+            has_offers |= !record.site.advertise.is_empty() || record.inline.is_some();
+        }
         if is_alone || has_offers || !matches!(timeout_at(deadline, revision.changed()).await, Ok(Ok(()))) {
             return Ok(());
         }
@@ -78,10 +90,15 @@ fn addresses(facts: &UplinkFacts) -> impl Iterator<Item = IpAddr> {
     facts.link.set_addresses().map(|net| net.addr()).filter(|ip| is_routable_host(*ip))
 }
 
-fn choose<'a>(links: &'a [UplinkFacts], names: &[String]) -> Result<Vec<&'a UplinkFacts>, Refused> {
+/// Returns the named interfaces, or else those with a default route. `flag` is the option that has named them.
+pub(super) fn choose<'a>(
+    links: &'a [UplinkFacts],
+    names: &[String],
+    flag: &str,
+) -> Result<Vec<&'a UplinkFacts>, Refused> {
     let refusal = |text: String| {
         let known = Vec::from_iter(links.iter().map(|facts| facts.link.name.as_str())).join(", ");
-        invalid(text).with_hint(format!("repeat the command with --host-to-host=INTERFACE, and one of: {known}"))
+        invalid(text).with_hint(format!("repeat the command with {flag}=INTERFACE, and one of: {known}"))
     };
     if let Some(name) = names.iter().find(|name| links.iter().all(|facts| facts.link.name != **name)) {
         return Err(refusal(format!("this host has no interface `{}` with an address", clip(name))));
@@ -99,11 +116,13 @@ fn choose<'a>(links: &'a [UplinkFacts], names: &[String]) -> Result<Vec<&'a Upli
 
 /// Returns the IPv4 address that NAT maps to this host. Only the operator can tell that, because an endpoint which peers have
 /// merely seen may be shared with other machines.
-fn public_address(r: &Request, links: &[UplinkFacts], given: &[IpNet]) -> Result<Option<IpAddr>, Refused> {
+pub(super) fn public_address(r: &Request, links: &[UplinkFacts], given: &[IpNet]) -> Result<Option<IpAddr>, Refused> {
     let own = r.identity()?.peer_id;
     let store = r.node().store();
     let endpoints = store.read(|v| v.peer(own))?.map(|row| row.all_endpoints()).unwrap_or_default();
-    let earlier = store.read(|v| membership::site_record(v, own))?.site.advertise;
+    let record = store.read(|v| membership::site_record(v, own))?;
+    let mut earlier = record.site.advertise;
+    earlier.extend(record.inline.and_then(|inline| inline.public_address).map(IpNet::from));
 
     // An earlier private offer is an address that an interface has had.
     let earlier = earlier.iter().filter(|offer| !is_private(offer.addr()));

@@ -15,6 +15,7 @@ pub(super) mod gossip;
 pub(super) mod health;
 mod host_offers;
 pub(super) mod hosts;
+mod inline;
 pub(super) mod invitations;
 pub(super) mod license;
 pub(super) mod lock;

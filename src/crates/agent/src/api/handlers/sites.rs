@@ -1,6 +1,11 @@
 //! The networks that peers offer, how this agent accepts them, and the grants of restricted members (sites.md).
 
-use super::{host_offers::HostOffers, policy::annotate_sites, services::with_notices};
+use super::{
+    host_offers::HostOffers,
+    inline::{self, InlineChange},
+    policy::annotate_sites,
+    services::with_notices,
+};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
@@ -53,6 +58,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         settings.advertise = Some(offers.networks);
         notices.extend(offers.notice);
     }
+    let inline = InlineChange::read(&r, &options).await?;
+    let checks_inline = inline.turns_on() && !r.dry_run;
     let checks_routes = options.advertise_interfaces.is_some() && !r.dry_run;
     let sets_guard = options.fail_closed == Some(true) && !r.dry_run;
     let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
@@ -61,7 +68,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
         let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
         let keep_addresses = options.keep_addresses.unwrap_or(old.keep_addresses);
-        let new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old.clone() };
+        let mut new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old.clone() };
+        inline.apply(&mut new);
         // The result of `check_editable` matters only if something changes, so that an operator who rebuilds a host can repeat
         // `arctic up` with the same settings.
         if new != old {
@@ -93,6 +101,9 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
         let mut services = r.node().store().read(|v| v.services())?.to_vec();
         services.retain(|service| service.body.automatic && service.body.source_peer_id == own);
         notices.extend(super::route_check::warnings(&r, &services).await);
+    }
+    if checks_inline {
+        notices.extend(inline::notices(&r).await?);
     }
     Ok(with_notices(respond(&r, site)?, notices))
 }
@@ -149,7 +160,7 @@ async fn write_grant(r: &Request, networks: Option<Vec<IpNet>>) -> ApiResult {
 }
 
 fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<SiteView, StoreError> {
-    let SiteRecord { site, options, keep_addresses, .. } = membership::site_record(view, peer.peer_id)?;
+    let SiteRecord { site, options, keep_addresses, inline, .. } = membership::site_record(view, peer.peer_id)?;
     let policy = published_policy(view, peer.peer_id)?;
 
     Ok(SiteView {
@@ -166,6 +177,9 @@ fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<SiteVie
         class: options.class.map(|class| class.text().to_owned()),
         avoid_metered: options.avoid_metered,
         granted: grants.get(&peer.peer_id).cloned(),
+        inline: inline.is_some(),
+        inline_addresses: inline.iter().flat_map(|inline| inline.offered()).map(IpNet::from).collect(),
+        short_cut: inline.is_some_and(|inline| inline.short_cut),
         policy_notes: None,
     })
 }

@@ -34,6 +34,12 @@ view! {
         avoid_metered: bool,
         /// Networks that an administrator allows the restricted member to offer; null if it has no grant
         granted: Option<Vec<IpNet>>,
+        /// Whether the peer is an inline server
+        inline: bool,
+        /// Addresses that the peer offers to other inline servers
+        inline_addresses: Vec<IpNet>,
+        /// Whether the TCP connections of the inline server may take the proxy
+        short_cut: bool,
         ;
         /// Notes on each rule of the peer's policy, in the order of the rules
         policy_notes: Vec<RuleNotesView>,

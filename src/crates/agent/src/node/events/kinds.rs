@@ -68,6 +68,8 @@ events! {
     "policy.conflict" => PolicyConflict(ConflictingEdits),
     "change.reverted" => ChangeReverted(RevertedChange),
     "change.reapplied" => ChangeReapplied(ReappliedChange),
+    "inline.carried" => InlineCarried(InlineChange),
+    "inline.in_clear" => InlineInClear(InlineChange),
 }
 
 #[derive(Serialize)]
@@ -267,6 +269,16 @@ pub(crate) struct RevertedChange {
 pub(crate) struct ReappliedChange {
     pub change: String,
     pub objects: Vec<String>,
+}
+
+#[derive(Serialize)]
+pub(crate) struct InlineChange {
+    pub peer_id: PeerId,
+    pub name: String,
+    pub addresses: Vec<std::net::IpAddr>,
+    /// Why the traffic is in clear.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
 }
 
 #[cfg(test)]

@@ -10,7 +10,7 @@ const EXAMPLES: &[(&str, &[&str])] = &[
         "up",
         &[
             "--name london",
-            "--name london --host-to-host",
+            "--name london --inline",
             "--name london --license-file license.json",
             "--name tokyo --join INVITATION",
             "--join INVITATION --advertise 10.71.2.0/24 --accept-routes",

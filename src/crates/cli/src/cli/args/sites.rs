@@ -66,6 +66,10 @@ pub struct SitesUpdateArgs {
     pub class: super::ClassArg,
     #[command(flatten)]
     pub avoid_metered: super::AvoidMetered,
+    #[command(flatten)]
+    pub inline: super::Inline,
+    #[command(flatten)]
+    pub short_cut: super::ShortCut,
 }
 
 #[derive(Args, Clone)]

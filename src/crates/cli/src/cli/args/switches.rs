@@ -60,6 +60,13 @@ switch!(
     no_keep_addresses,
     "Show this site's servers the real addresses of clients at other sites, instead of this host's"
 );
+switch!(Inline, inline, no_inline, "Whether this host is an inline server, as after `arctic up --inline`");
+switch!(
+    ShortCut,
+    short_cut,
+    no_short_cut,
+    "Let an inline server's TCP take the proxy where that changes nothing; --no-short-cut carries all of it as packets"
+);
 switch!(
     FailOpen,
     fail_open,

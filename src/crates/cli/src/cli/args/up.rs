@@ -20,8 +20,12 @@ pub struct UpArgs {
     /// may be repeated
     #[arg(long, value_name = "HOST[:PORT]", value_parser = Endpoint::of_peer)]
     pub public_address: Vec<Endpoint>,
-    /// Carry all traffic between this server and the others that have this flag, with their real addresses; name
-    /// interfaces, such as that of a VPN, to use their addresses instead of the uplink's
+    /// Speed up all traffic between this server and the others that have this flag, and leave it to plain routing
+    /// whenever Arctic cannot carry it; name interfaces, such as that of a VPN, to use them instead of the uplink
+    #[arg(long, value_name = "INTERFACE", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
+    #[arg(conflicts_with = "host_to_host")]
+    pub inline: Option<Vec<String>>,
+    /// Like --inline, but through a tunnel, which can fail closed and which programs and firewalls notice
     #[arg(long, value_name = "INTERFACE", num_args = 0..=1, require_equals = true, value_delimiter = ',')]
     pub host_to_host: Option<Vec<String>>,
     /// Networks at this site to offer to the other hosts, separated by commas; they replace earlier offers
@@ -46,12 +50,18 @@ pub struct UpArgs {
 }
 
 impl UpArgs {
+    /// Returns the flag that makes this host a server, with the interfaces that it names.
+    pub fn server_flag(&self) -> Option<(&'static str, &[String])> {
+        let inline = self.inline.as_deref().map(|interfaces| ("--inline", interfaces));
+        inline.or(self.host_to_host.as_deref().map(|interfaces| ("--host-to-host", interfaces)))
+    }
+
     pub fn has_flags(&self) -> bool {
         let Self { name, join, license_file, public_address, advertise, accept_routes, uplinks, invite, .. } = self;
         let values = [name.is_some(), join.is_some(), license_file.is_some(), *accept_routes, *invite];
         let lists = [public_address.len(), advertise.len(), uplinks.len()];
         values.contains(&true)
-            || self.host_to_host.is_some()
+            || self.server_flag().is_some()
             || lists != [0; 3]
             || self.fail_closed.given().or(self.keep_addresses.given()).is_some()
     }

@@ -217,10 +217,13 @@ pub fn explain_missing_sites(error: CliError) -> CliError {
 
 /// Explains how release 0.2.0 refuses the paths and fields that came later.
 pub fn explain_missing_site_limits(error: CliError) -> CliError {
-    if error.text.contains("unknown field `advertise_interfaces`") {
-        return error
-            .with_text("the agent is too old to support --host-to-host")
-            .with_hint("upgrade Arctic on the agent's host");
+    for (field, flag) in
+        [("advertise_interfaces", "--host-to-host"), ("inline", "--inline"), ("short_cut", "--short-cut")]
+    {
+        if error.text.contains(&format!("unknown field `{field}")) {
+            let text = format!("the agent is too old to support {flag}");
+            return error.with_text(&text).with_hint("upgrade Arctic on the agent's host");
+        }
     }
     let is_unknown_path =
         ["NOT_FOUND", "METHOD_NOT_ALLOWED"].contains(&error.code.as_str()) && !error.text.starts_with("peer ");

@@ -38,6 +38,7 @@ const BYTES: Column<Flow> = Column::new("BYTES", "bytes", |flow, _, _| bytes_tex
 const RATE: Column<Flow> = Column::new("RATE", "rate", |flow, _, _| rate_text(flow_rate(flow)));
 const WAITS_FOR: Column<Flow> =
     Column::new("WAITS-FOR", key!(Flow.waits_for), |flow, _, _| verdict_of(flow).unwrap_or_else(|| "none".to_owned()));
+const WAY: Column<Flow> = Column::wide("WAY", key!(Flow.way), cell_plain);
 
 const FLOW: Noun<Flow> = Noun {
     keys: FlowView::KEYS,
@@ -52,6 +53,7 @@ const FLOW: Noun<Flow> = Noun {
         Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
         Column::new("TREATMENT", key!(Flow.treatment), cell_plain),
         WAITS_FOR,
+        WAY,
         Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
         Column::wide("TARGET", key!(Flow.target_peer_name), cell_plain),
         Column::wide("RTT", key!(Flow.rtt_ms), cell_rtt),
@@ -101,11 +103,12 @@ pub fn verdict_or_protocol(flow: &Flow) -> String {
 /// Renders the flows. In a terminal that is too narrow for all columns, the state, the reason and the protocol move into
 /// other cells, and then the service is left out.
 fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
+    let full_view = with_way(&flows, view);
     let Some(width) = view.width.filter(|_| view.columns.is_empty()) else {
-        return output::render_list(&FLOW, flows, view);
+        return output::render_list(&FLOW, flows, &full_view);
     };
     let fits = |text: &str| text.lines().all(|line| line.chars().count() <= width);
-    let whole = output::render_list(&FLOW, flows.clone(), &View { width: None, ..view.clone() })?;
+    let whole = output::render_list(&FLOW, flows.clone(), &View { width: None, ..full_view })?;
     if fits(&whole) {
         return Ok(whole);
     }
@@ -119,14 +122,24 @@ fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
         output::lines(&[], &Vec::from_iter(rows.map(cells)))
     };
     let table = Some(table(true)).filter(|text| fits(text)).unwrap_or_else(|| table(false));
-    // A reason is too long for a cell, so it gets a line of its own. A normal close needs none.
-    let reasons = flows.iter().map(|flow| flow.reason.as_deref().filter(|reason| *reason != "closed"));
+    // A reason or a way is too long for a cell, so it gets a line of its own. A normal close needs none.
+    let reasons = flows.iter().map(|flow| flow.reason.as_deref().filter(|reason| *reason != "closed").or(flow.way.as_deref()));
     let mut text = String::new();
     for (line, reason) in table.lines().zip(view.headers.then_some(None).into_iter().chain(reasons)) {
         text += &format!("{line}\n");
         text.extend(reason.map(|reason| format!("  {}\n", output::visible(reason))));
     }
     Ok(fit(&text, Some(width)))
+}
+
+/// Adds the column WAY to the default table if there are flows between inline servers.
+fn with_way(flows: &[Flow], view: &View) -> View {
+    let is_default = view.format == Format::Table && view.columns.is_empty();
+    if !is_default || flows.iter().all(|flow| flow.way.is_none()) {
+        return view.clone();
+    }
+    let shown = FLOW.columns.iter().filter(|column| !column.wide).chain([&WAY]);
+    View { columns: shown.map(|column| column.heading.to_owned()).collect(), ..view.clone() }
 }
 
 /// Applies `--filter` and `--sort-by`, which may name any column.
@@ -176,6 +189,7 @@ fn details(flow: &Flow) -> String {
         ("State", format!("{}, {state}", flow.state)),
         ("Carried", format!("{to_target} from the client, {to_source} from the server")),
     ];
+    rows.extend(flow.way.clone().map(|way| ("Way", way)));
     rows.extend(flow.rtt_ms.map(|rtt| ("RTT", format!("{} between the gateways", ms(Some(rtt))))));
     rows.extend(flow.server_response_ms.map(|time| ("Server", format!("responds in {}", ms(Some(time))))));
     let period = if is_open { " of the last few seconds" } else { " of its active time" };

@@ -35,6 +35,8 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             "transport_type": args.transport,
             "bandwidth_limit_mbps": args.bandwidth_limit,
             "avoid_metered": args.avoid_metered.given(),
+            "inline": args.inline.given(),
+            "short_cut": args.short_cut.given(),
         }));
         args.class.given().into_iter().for_each(|class| options["class"] = json!(class));
         if options == json!({}) {
@@ -127,8 +129,12 @@ pub(super) async fn update(session: &CliSession, settings: &SiteSettings, option
     let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
     let site: Site = session.write(ApiRequest::put("/v1/site", &body)).await.map_err(explain)?;
     // Without offers, `keep_addresses` still applies to the host itself.
-    let needs_offers = |key: &String| key != key!(Site.keep_addresses) || !site.advertise.is_empty();
-    if options.as_object().is_some_and(|options| options.keys().any(needs_offers)) && !site.accept_routes {
+    let needs_offers =
+        |key: &String| key != key!(Site.inline) && (key != key!(Site.keep_addresses) || !site.advertise.is_empty());
+    if options.as_object().is_some_and(|options| options.keys().any(needs_offers))
+        && !site.accept_routes
+        && !site.inline
+    {
         session
             .log
             .warn("these options have no effect until this host accepts routes; run: arctic sites accept-routes");
@@ -186,13 +192,18 @@ pub(super) async fn review_offers(
 pub(super) fn describe(site: &Site) -> String {
     let listed = |networks: &[String]| if networks.is_empty() { "nothing".to_owned() } else { networks.join(", ") };
     let yes_or_no = |flag| if flag { "yes" } else { "no" }.to_owned();
-    let mut lines = vec![
-        ("Peer", site.peer_name.clone()),
-        ("Offers", listed(&site.advertise)),
-        ("Accepts routes", yes_or_no(site.accept_routes)),
-        ("Fails closed", yes_or_no(site.fail_closed)),
-        ("Keeps addresses", yes_or_no(site.keep_addresses)),
-    ];
+    let mut lines = vec![("Peer", site.peer_name.clone())];
+    if site.inline {
+        lines.extend([("Inline", listed(&site.inline_addresses)), ("Short cut", yes_or_no(site.short_cut))]);
+    }
+    if !site.inline || site.accept_routes || !site.advertise.is_empty() {
+        lines.extend([
+            ("Offers", listed(&site.advertise)),
+            ("Accepts routes", yes_or_no(site.accept_routes)),
+            ("Fails closed", yes_or_no(site.fail_closed)),
+            ("Keeps addresses", yes_or_no(site.keep_addresses)),
+        ]);
+    }
     lines.extend(Some(("Transport", site.transport_type.clone())).filter(|(_, transport)| !transport.is_empty()));
     let limit = site.bandwidth_limit_mbps;
     lines.extend((limit > 0).then(|| ("Bandwidth limit", format!("{limit} Mbit/s for each site"))));

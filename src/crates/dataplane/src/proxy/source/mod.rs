@@ -16,6 +16,7 @@ use super::{
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
+    short_cuts::Proxied,
 };
 use crate::{
     buffers::WINDOW_MIN_BYTES,
@@ -90,6 +91,13 @@ pub(super) struct Opened {
     progress: Progress,
 }
 
+/// What a flow holds from its admission on.
+struct Admitted {
+    place: Place,
+    memory: Share,
+    delivery: Delivery,
+}
+
 /// The result of opening a stream for a client whose SYN-ACK is held back.
 pub(super) enum Ahead {
     Opened(Box<Opened>),
@@ -117,13 +125,41 @@ impl Source {
         dest: SocketAddr,
         opened: Option<Box<Opened>>,
     ) {
-        // Count the flow before spawning its task, because many clients can be accepted before any of their tasks runs.
-        let place = match self.copier.admission.take((None, source.ip())) {
-            Ok(place) => (place, self.copier.reserve_memory(WINDOW_MIN_BYTES)),
-            Err(cause) => return self.counters.refuse(Refusal::Busy, format_args!("{source} to {dest}: {cause}")),
-        };
-        let delivery = self.copier.deliveries.track(source, dest);
-        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, opened, delivery, place));
+        let Some(admitted) = self.admit(source, dest) else { return };
+        let service = opened.as_ref().map(|opened| opened.service);
+        self.lifecycle.spawn_flow(self.clone().carry(client, source, dest, service, opened, admitted));
+    }
+
+    /// Like [`Self::spawn`], for a connection to an inline server, which no route covers.
+    pub fn spawn_short_cut(
+        self: &Arc<Self>,
+        client: TcpStream,
+        source: SocketAddr,
+        dest: SocketAddr,
+        service: ServiceId,
+        proxied: Proxied,
+    ) {
+        let Some(admitted) = self.admit(source, dest) else { return };
+        let carrying = self.clone().carry(client, source, dest, Some(service), None, admitted);
+        self.lifecycle.spawn_flow(async move {
+            tokio::select! {
+                biased;
+                () = proxied.abandoned() => {}
+                () = carrying => {}
+            }
+        });
+    }
+
+    /// Counts a flow before its task is spawned, because many clients can be accepted before any of their tasks runs.
+    fn admit(&self, source: SocketAddr, dest: SocketAddr) -> Option<Admitted> {
+        let place = self.copier.admission.take((None, source.ip())).inspect_err(|cause| {
+            self.counters.refuse(Refusal::Busy, format_args!("{source} to {dest}: {cause}"));
+        });
+        Some(Admitted {
+            place: place.ok()?,
+            memory: self.copier.reserve_memory(WINDOW_MIN_BYTES),
+            delivery: self.copier.deliveries.track(source, dest),
+        })
     }
 
     /// Aborts a stream that was opened at the target peer but will not be used, for example because its client never
@@ -139,22 +175,16 @@ impl Source {
         client: TcpStream,
         source: SocketAddr,
         dest: SocketAddr,
+        service: Option<ServiceId>,
         opened: Option<Box<Opened>>,
-        delivery: Delivery,
-        (_place, memory): (Place, Share),
+        Admitted { place: _place, memory, delivery }: Admitted,
     ) {
         let forwarding = self.forwarding.borrow().clone();
         let span = || flow_span(source, dest);
-        let service = opened
-            .as_ref()
-            .map(|opened| opened.service)
-            .or_else(|| self.service_of_syn(&forwarding, source, dest))
-            .or_else(|| {
-                let interface = entered_by(&forwarding, &client);
-                forwarding
-                    .route_for(source.ip(), Destination::tcp(dest), interface.as_deref())
-                    .map(|route| route.service)
-            });
+        let service = service.or_else(|| self.service_of_syn(&forwarding, source, dest)).or_else(|| {
+            let interface = entered_by(&forwarding, &client);
+            forwarding.route_for(source.ip(), Destination::tcp(dest), interface.as_deref()).map(|route| route.service)
+        });
         let Some((service, known)) = service.and_then(|id| Some((id, forwarding.services.get(&id)?))) else {
             return self.counters.refuse(Refusal::NoRoute, format_args!("{source} to {dest}"));
         };

@@ -1,9 +1,11 @@
 //! Encodes the expressions of nftables rules, in exactly the bytes that the kernel returns in a dump.
 
 mod connections;
+mod inline;
 mod repeating;
 mod saving;
 
+pub use inline::RuleBuilder;
 pub use repeating::repeating;
 
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HELPER, TFTP_HELPER};

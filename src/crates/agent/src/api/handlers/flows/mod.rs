@@ -22,8 +22,10 @@ use crate::{
 };
 use advice::Wording;
 use arctic_core::{
-    model::{CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId},
-    wire::stream::StreamRefusal,
+    model::{
+        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId, is_inline_service,
+    },
+    wire::{ip::TCP, stream::StreamRefusal},
 };
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, ServiceTraffic};
 use arctic_waits::{Observation, Verdict, triage};
@@ -134,7 +136,11 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
     let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
-    let show = |flow: Flow| {
+    let show = |mut flow: Flow| {
+        let way = services
+            .get(&flow.ends.service)
+            .filter(|service| is_inline_service(service))
+            .and_then(|_| take_way(&mut flow));
         let judged = verdicts.get(&flow.number);
         let explained = judged.map(|judged| {
             let wording = Wording {
@@ -190,10 +196,20 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             silent_ms: silence.map(|silence| silence.length.as_millis() as u64),
             advice,
             caveat: judged.and_then(|judged| judged.missing).map(|(peer, why)| advice::caveat(why, name_of(peer))),
+            way,
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();
     ApiAnswer::ok(&FlowListView { flows, open: found.open })
+}
+
+/// Says which way a TCP connection between inline servers has taken. For packets, the data plane lists the cause as the reason.
+fn take_way(flow: &mut Flow) -> Option<String> {
+    match flow.ends.carrier {
+        _ if flow.ends.protocol != TCP => None,
+        FlowCarrier::Tunnel => Some(format!("packets, because {}", flow.reason.take()?)),
+        FlowCarrier::Tcp | FlowCarrier::Kcp => Some("proxy, because it changes nothing".to_owned()),
+    }
 }
 
 fn shares(verdict: &Verdict, wording: &Wording) -> Vec<WaitShareView> {

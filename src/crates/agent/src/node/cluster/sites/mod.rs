@@ -3,6 +3,7 @@
 
 mod duplicates;
 mod guard_checks;
+mod inline;
 mod notes;
 mod plan;
 mod policy;
@@ -10,11 +11,13 @@ mod report;
 mod routing;
 
 pub(crate) use notes::hiding_warnings;
+pub(crate) use plan::inline_addresses_for;
 pub(crate) use policy::RuleContext;
 pub use report::{OfferStatus, SeenOffer};
 
 use crate::{
     node::{
+        events::Events,
         reachability::Reachability,
         state::{Ids, LocalPeer, Shared, SharedMember},
     },
@@ -25,7 +28,7 @@ use arctic_core::{
     model::{Findings, PeerId, Refused},
     wire::record::{Record, kind},
 };
-use arctic_host::env::Env;
+use arctic_host::env::{Env, UsageMeter};
 use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -52,6 +55,8 @@ pub struct Sites {
     member: Arc<SharedMember>,
     ids: Arc<Ids>,
     findings: Findings,
+    events: Arc<Events>,
+    usage: Arc<UsageMeter>,
     routing: RoutingWatch,
 }
 
@@ -66,11 +71,21 @@ impl Sites {
             member: shared.member.clone(),
             ids: ids.clone(),
             findings: findings.clone(),
+            events: shared.events.clone(),
+            usage: shared.usage.clone(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
         })
     }
 
     pub async fn drive_sites(self: Arc<Self>, stop: CancellationToken) {
+        tokio::select! {
+            biased;
+            () = self.follow_changes(stop) => {}
+            never = self.report_inline() => match never {},
+        }
+    }
+
+    async fn follow_changes(&self, stop: CancellationToken) {
         let (mut revision, mut license) = (self.store.revision(), self.local.entitlement_watch());
         let mut host = self.env.kernel.changes();
         let (mut routes, mut proven) = (self.env.kernel.route_changes(), self.routing.proven.clone());
@@ -154,7 +169,11 @@ impl Sites {
         let (attached, proven) = (facts.networks(), self.routing.proven.borrow().clone());
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
         let tunnels = facts.links.iter().filter(|(_, link)| link.mac.is_none()).map(|(index, _)| *index).collect();
-        Ok(Host { attached, addresses, tunnels, routing, judged, proven })
+        let mut links = None;
+        if self.store.read(|v| v.inline_settings(own))?.is_some() {
+            links = Some(self.env.kernel.read_uplinks().await.map_err(Refused::internal)?);
+        }
+        Ok(Host { attached, addresses, tunnels, routing, judged, proven, links })
     }
 }
 

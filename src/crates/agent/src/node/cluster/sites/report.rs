@@ -54,6 +54,7 @@ impl Sites {
         }
         notes::mark_paused(&mut seen, own, &services, &self.store.read(|v| v.pause())?);
         notes::annotate(&mut seen, own, &services, &planned.state.site, &host.attached);
+        self.inline_report()?.add_to(&mut seen, own);
         Ok(seen)
     }
 

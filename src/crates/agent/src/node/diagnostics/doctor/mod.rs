@@ -521,7 +521,7 @@ fn pause_checks(pause: &crate::store::Pause, ours: &[&Service]) -> Vec<Check> {
 /// The services in `stored` still have them.
 fn route_checks(ours: &[&Service], stored: &[Service]) -> Vec<Check> {
     let name = |route: &CompiledRoute| ours.iter().find(|s| s.id == route.service).map_or("", |s| s.body.name.as_str());
-    let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface);
+    let empty = ours.iter().filter(|s| s.body.routes.is_empty() && !s.body.requires_interface && !s.body.automatic);
     let mut found: Vec<Check> = empty
         .map(|service| {
             let name = &service.body.name;

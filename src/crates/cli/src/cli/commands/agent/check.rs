@@ -28,7 +28,7 @@ use arctic_host::{
     env::{Clock, SystemClock},
     kernel::KernelError,
 };
-use arctic_linux::{LinuxKernel, capability, tun};
+use arctic_linux::{LinuxKernel, capability, tun, wire};
 use serde_json::{Value, json};
 use std::{fs, io, net::SocketAddr, time::Duration};
 
@@ -144,6 +144,10 @@ async fn examine(roots: &TrustRoots) -> Vec<Line> {
     if may_ask {
         lines.extend(expressions(lacks().await));
         lines.extend(examine_buffers().map(|limit| Line::ok("buffers", format!("{}. {}", limit.cause, limit.fix))));
+        lines.extend(
+            wire::check_support()
+                .map(|lack| Line::ok("feature", format!("{}. {}", lack.cause, Finding::labelled(&lack.fix)))),
+        );
         // Only one process can intercept the SYN-ACKs, so skip this check while an agent is running.
         let finding = if runs { None } else { examine_answers(config.fwmark_mask.own()) };
         lines.push(match finding {

@@ -47,6 +47,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
     if let Some(name) = given(&args.name) {
         names::check_name(name, check_peer_name)?;
     }
+    site::check_flags(args)?;
     let invitation = args.join.as_deref().map(read_invitation).transpose()?;
     let agent = match given(&globals.url) {
         Some(url) => agent_address(url)?,
@@ -78,7 +79,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
 
     // A gateway's guards are in force before it learns of any offer. A server must first know how it reaches its peers.
     let mut applied = site::Applied::default();
-    if args.host_to_host.is_none() {
+    if args.server_flag().is_none() {
         applied = site::apply(&session, args, is_new).await?;
     }
     let has_resumed = !is_new && pause::resume(&session).await?;
@@ -86,7 +87,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
         Some(invitation) => Some(join(&session, invitation).await?),
         None => None,
     };
-    if args.host_to_host.is_some() {
+    if args.server_flag().is_some() {
         applied = site::apply(&session, args, is_new).await?;
     }
 
@@ -113,6 +114,7 @@ pub async fn run(globals: &Globals, args: &UpArgs) -> Result<(), CliError> {
             report_membership(&session, &change, site.as_ref(), inviting, args).await?;
         }
     }
+    site::explain(&session, args);
     if let Some(path) = session.config_path.as_ref().filter(|_| is_here && session.config.this_host_has_left) {
         let own = session.own_peer().await?.id;
         Config::update(path, |config| config.note_return(&own))?;
@@ -460,10 +462,10 @@ async fn report_membership(
     let made = invitations::make(session).await.map_err(|e| e.with_fact("done", &text))?;
     let object = json!({ "peer_id": own.id, "name": name, "cluster_id": cluster, "joined": null,
         "invitation": made.invitation, "expires_at": made.expires_at, "changed": *change != Change::Nothing });
-    let flags = match args.host_to_host.as_deref() {
+    let flags = match args.server_flag() {
         None => "--join".to_owned(),
-        Some([]) => "--host-to-host --join".to_owned(),
-        Some(interfaces) => format!("--host-to-host={} --join", shell_word(&interfaces.join(","))),
+        Some((flag, [])) => format!("{flag} --join"),
+        Some((flag, interfaces)) => format!("{flag}={} --join", shell_word(&interfaces.join(","))),
     };
     let line = invitations::line_of(&made).replacen("--join", &flags, 1);
     session.print_result(&format!("{text}\n\n{NEXT_HOST}\n  {line}\n\n"), object)?;

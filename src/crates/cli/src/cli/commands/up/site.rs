@@ -11,6 +11,17 @@ use arctic_agent::api::responses::Site;
 use arctic_core::{model::SiteSettings, routing::is_single_address};
 use ipnet::IpNet;
 use serde_json::json;
+use std::net::IpAddr;
+
+const ABOUT_INLINE: &str = "\
+Inline is for speed. Whoever blocks Arctic's ports gets the traffic in clear, a policy is no access control for it, and a \
+provider's firewall no longer sees its ports. To enforce encryption, use --host-to-host --fail-closed.";
+const ABOUT_TUNNEL: &str = "\
+A tunnel changes what the servers see:
+  - The other server's packets arrive on arctic-tun*, so rules and programs that are bound to the uplink miss them.
+  - While one agent is stopped, the other server cannot reach that host until you run `arctic down` there.
+  - IP forwarding is on, and a closed port can look open for a moment.
+Unless the traffic must fail closed, use --inline, which changes none of this.";
 
 #[derive(Default)]
 pub(super) struct Applied {
@@ -26,12 +37,14 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
         "fail_closed": args.fail_closed.given(),
         "keep_addresses": args.keep_addresses.given().or(is_server.then_some(true)),
         "advertise_interfaces": args.host_to_host,
+        "inline_interfaces": args.inline,
+        "public_address": public_addresses(args).find(IpAddr::is_ipv4).filter(|_| args.inline.is_some()),
     }));
     if args.advertise.is_empty() && accept_routes.is_none() && options == json!({}) {
         return Ok(Applied::default());
     }
 
-    if is_server && args.join.is_some() {
+    if args.server_flag().is_some() && args.join.is_some() {
         // The agent checks this host's addresses against the offers of the other servers.
         access::sync_cluster(session, None).await;
     }
@@ -40,6 +53,34 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
     let settings = SiteSettings { advertise: offers(args, &before, is_new), accept_routes };
     let site = sites::update(session, &settings, &options).await?;
     Ok(Applied { is_changed: sites::describe(&site) != sites::describe(&before), site: Some(site) })
+}
+
+/// Refuses flags that contradict each other, before anything is changed.
+pub(super) fn check_flags(args: &UpArgs) -> Result<(), CliError> {
+    if args.inline.is_some() && args.fail_closed.given() == Some(true) {
+        let text =
+            "--inline excludes --fail-closed, because inline traffic travels in clear whenever Arctic cannot carry it";
+        return Err(
+            CliError::usage(text).with_hint("for a tunnel that can fail closed, use --host-to-host on both servers")
+        );
+    }
+    Ok(())
+}
+
+/// Says what the chosen way between servers means for them.
+pub(super) fn explain(session: &CliSession, args: &UpArgs) {
+    let Some((_, interfaces)) = args.server_flag() else { return };
+    session.log.hint(if args.inline.is_some() { ABOUT_INLINE } else { ABOUT_TUNNEL });
+    for public in public_addresses(args).filter(|public| public.is_ipv4() && interfaces.is_empty()) {
+        session.log.warn(&format!(
+            "all traffic for {public} now goes to this host; --public-address is wrong for an address with other machines or \
+             port forwards behind it"
+        ));
+    }
+}
+
+fn public_addresses(args: &UpArgs) -> impl Iterator<Item = IpAddr> {
+    args.public_address.iter().filter_map(|endpoint| endpoint.ip())
 }
 
 /// Returns what the host is to offer besides the addresses of its interfaces, unless its offers stay as they are.
@@ -54,7 +95,7 @@ fn offers(args: &UpArgs, before: &Site, is_new: bool) -> Option<Vec<IpNet>> {
     let mut offers = args.advertise.clone();
     offers.extend(earlier.filter(|offer| !args.advertise.contains(offer)));
     if args.host_to_host.as_ref().is_some_and(Vec::is_empty) {
-        offers.extend(args.public_address.iter().filter_map(|endpoint| endpoint.ip()).map(IpNet::from));
+        offers.extend(public_addresses(args).map(IpNet::from));
     }
     Some(offers)
 }

@@ -1,30 +1,37 @@
 //! Plans what this host does with the offers of others, and writes the result to the store.
 
+use super::inline::tunnel_server_offers;
 use crate::{
     node::state::Participant,
     store::{Author, StoreError, Tx, View, default_service_name, mint_service_id},
 };
 use arctic_cluster::{
-    license::EndpointGroup,
+    license::{EndpointGroup, IP_TUNNEL},
     membership::{self, AutomaticPlan, Barred, Grants, HostRouting, OfferState, PlanOptions, Verdicts},
 };
 use arctic_core::{
     model::{
         CollectMap, OFFERS_MAX, PeerId, Refused, Rng, Service, ServiceBody, ServiceOptions, ServiceRecord, UnixTime,
+        is_inline_service,
     },
     routing::{
         HostNetworks, Offer, OfferFacts, OwnSite, is_default_route, is_part_of, is_private, is_single_address, overlap,
     },
     wire::record::{SiteBody, SiteRecord, kind},
 };
+use arctic_host::kernel::UplinkFacts;
+use inline::InlineServices;
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
+mod inline;
 #[cfg(test)]
 mod tests;
+
+pub(crate) use inline::addresses_for as inline_addresses_for;
 
 /// What the kernel contributes to a plan.
 #[derive(Default)]
@@ -38,6 +45,8 @@ pub(super) struct Host {
     pub judged: BTreeSet<PeerId>,
     /// The address at which each member has last proved its key.
     pub proven: BTreeMap<PeerId, Option<IpAddr>>,
+    /// The interfaces with their default routes. They are read only on an inline server.
+    pub links: Option<Vec<UplinkFacts>>,
 }
 
 /// What a plan writes besides services.
@@ -91,6 +100,8 @@ pub(super) fn plan(
     };
     let services =
         Vec::from_iter(all.iter().map(|s| &s.service).filter(|s| counts(&s.body) && !surplus.contains(&s.id)).cloned());
+    let (inline_services, routed): (Vec<_>, Vec<_>) =
+        services.iter().cloned().partition(|s| is_inline_service(&s.body));
     let (mut records, mut silent) = (BTreeMap::new(), BTreeSet::new());
     for member in view.trusted_peers()? {
         records.insert(member.peer_id, membership::site_record(view, member.peer_id)?);
@@ -104,16 +115,15 @@ pub(super) fn plan(
         held: view.held_networks()?,
         exempt: view.exempt_from_hold()?,
     };
-    let stored = Stored {
-        records,
-        silent,
-        was_downgraded,
-        grants: membership::grants(view)?,
-        services: &services,
-        spare,
-        state,
-    };
+    let stored =
+        Stored { records, silent, was_downgraded, grants: membership::grants(view)?, services: &routed, spare, state };
     let mut planned = stored.plan(own, host, now);
+    let is_inline = stored.state.record.inline.is_some() && license.document.features().allows(IP_TUNNEL);
+    let offers = if is_inline { view.inline_offers(own)? } else { Default::default() };
+    let existing = Vec::from_iter(inline_services.into_iter().filter(|s| s.body.source_peer_id == own));
+    let inline = InlineServices { own, offers: &offers, existing: &existing, options: stored.state.record.options };
+    inline.add_to(&mut planned.services, spare, now);
+
     let AutomaticPlan { update, delete, .. } = &mut planned.services;
     delete.extend(surplus);
     for Service { id, body, .. } in services.iter().filter(|s| s.body.automatic && s.body.source_peer_id == own) {
@@ -142,9 +152,15 @@ impl Stored<'_> {
         let networks = HostNetworks { offers: &offers, addresses: &host.addresses, routes, default_hops };
         record.inside = self.members_inside(host, &networks);
         record.addresses = self.addresses_in_shared_offers(own, &networks);
+        if let Some((settings, links)) = record.inline.as_mut().zip(host.links.as_ref()) {
+            settings.addresses = inline::addresses_for(settings, links);
+        }
         let mut site = networks.survey(&old.site.used);
 
         let mut sites = self.records.iter().map(|(peer, record)| (*peer, record.site.clone())).collect_map();
+        for (peer, site) in sites.iter_mut().filter(|(peer, _)| record.inline.is_some() && **peer != own) {
+            site.advertise.retain(|offer| !tunnel_server_offers(&self.records[peer]).contains(offer));
+        }
         let (mut protected, mut barred) = Default::default();
         if accepts && fail_closed {
             protected = membership::protected_offers(own, &old.held.clone().unwrap_or_default(), services);

@@ -1,0 +1,131 @@
+//! The kernel's side of an inline server, which outlives the agent: a lease, a queue of captured packets, and an uplink.
+
+use super::lan::frame;
+use arctic_core::{
+    model::{Finding, Mono, lock},
+    wire::inline::CAPTURE_PROBE,
+};
+use arctic_host::{
+    env::BoxFuture,
+    inline::{LEASE, Wire, WirePlan},
+};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    future::pending,
+    io,
+    net::{IpAddr, SocketAddr},
+    sync::{Arc, Mutex},
+    task::{Context, Poll, Waker},
+};
+
+#[derive(Default)]
+pub(crate) struct WireState {
+    /// The frames that the agent has made arrive on the uplink.
+    pub arrived: Vec<Vec<u8>>,
+    pub now: Mono,
+    plan: WirePlan,
+    /// When the capture for each remote address ends.
+    leases: BTreeMap<IpAddr, Mono>,
+    captured: VecDeque<Vec<u8>>,
+    reader: Option<Waker>,
+    /// The number of the process that has opened the wire last.
+    owner: u64,
+}
+
+impl WireState {
+    /// Returns whether a program's frame is captured. If not, it takes plain routing.
+    pub fn send(&mut self, from: IpAddr, to: IpAddr, frame: Vec<u8>) -> bool {
+        let is_captured = self.plan.taken.contains(&(from, to)) && self.is_leased(to);
+        if is_captured {
+            self.capture(frame);
+        }
+        is_captured
+    }
+
+    /// Returns whether one of the agent's own datagrams is captured, which renews the lease.
+    pub fn send_own(&mut self, from: SocketAddr, to: SocketAddr, datagram: &[u8]) -> bool {
+        let is_captured = datagram == CAPTURE_PROBE && self.plan.remote.contains(&to.ip());
+        if is_captured {
+            self.leases.insert(to.ip(), self.now + LEASE);
+            self.capture(frame(from, to, datagram));
+        }
+        is_captured
+    }
+
+    fn is_leased(&self, address: IpAddr) -> bool {
+        self.leases.get(&address).is_some_and(|end| self.now < *end)
+    }
+
+    fn capture(&mut self, frame: Vec<u8>) {
+        self.captured.push_back(frame);
+        self.reader.take().into_iter().for_each(Waker::wake);
+    }
+}
+
+/// One process's handle to the wire.
+pub(super) struct FakeWire {
+    state: Arc<Mutex<WireState>>,
+    process: u64,
+}
+
+impl FakeWire {
+    pub fn open(state: Arc<Mutex<WireState>>) -> Self {
+        let mut opened = lock(&state);
+        opened.owner += 1;
+        let process = opened.owner;
+        drop(opened);
+        Self { state, process }
+    }
+}
+
+impl Wire for FakeWire {
+    fn apply(&self, plan: &WirePlan) -> Vec<Finding> {
+        lock(&self.state).plan.clone_from(plan);
+        vec![]
+    }
+
+    fn damaged(&self) -> BoxFuture<'_, ()> {
+        Box::pin(pending())
+    }
+
+    fn inherited(&self) -> BTreeSet<IpAddr> {
+        let state = lock(&self.state);
+        state.plan.taken.iter().map(|(_, remote)| *remote).filter(|remote| state.is_leased(*remote)).collect()
+    }
+
+    fn leads_to(&self, _: IpAddr) -> bool {
+        true
+    }
+
+    fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize> {
+        let mut state = lock(&self.state);
+        let Some(captured) = state.captured.pop_front() else {
+            state.reader = Some(cx.waker().clone());
+            return Poll::Pending;
+        };
+        frame[..captured.len()].copy_from_slice(&captured);
+        Poll::Ready(captured.len())
+    }
+
+    fn write(&self, frame: &[u8]) -> io::Result<()> {
+        lock(&self.state).arrived.push(frame.to_vec());
+        Ok(())
+    }
+
+    fn joins_datagrams(&self) -> bool {
+        false
+    }
+
+    fn park(&self) {}
+
+    fn has_successor(&self) -> bool {
+        lock(&self.state).owner != self.process
+    }
+
+    fn remove(&self) {
+        let mut state = lock(&self.state);
+        state.plan = WirePlan::default();
+        state.leases.clear();
+        state.captured.clear();
+    }
+}

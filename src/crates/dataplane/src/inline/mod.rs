@@ -1,0 +1,209 @@
+//! Carries the traffic between inline servers (docs/internals/inline.md).
+//!
+//! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` decides
+//! which addresses are taken, `packets` moves the packets, `flows` lists and counts them, and `short_cut` hands TCP connections to
+//! the proxy.
+
+mod control;
+mod flows;
+mod packets;
+mod short_cut;
+
+use crate::{
+    lifecycle::Phase,
+    platform::OpenedWire,
+    protocols::Protocols,
+    proxy::{ShortCuts, Source},
+    session::{Batch, Sessions},
+    snapshots,
+};
+use arctic_core::model::{Finding, PeerId, Rng, Way, lock};
+use arctic_host::{
+    env::{EngineSetup, UsageMeter, inline_status},
+    inline::{InlineStatus, WIRE_CHECK, Wire, WirePlan},
+};
+use arctic_transport::datagrams::Received;
+use control::Control;
+use packets::Packets;
+use std::{
+    collections::BTreeSet,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::{
+    sync::{Notify, mpsc, watch},
+    time::sleep,
+};
+
+/// How often the kernel's state is compared with the plan. A change of the nftables table is repaired at once.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
+const OPEN_RETRY: Duration = Duration::from_secs(5);
+/// How long the old process of a reload waits for the new one to take over the wire, and how often it looks.
+const SUCCESSOR_WITHIN: Duration = Duration::from_secs(10);
+const SUCCESSOR_POLL: Duration = Duration::from_millis(200);
+
+pub(crate) struct Inline {
+    source: Arc<Source>,
+    short_cuts: Arc<ShortCuts>,
+    usage: Arc<UsageMeter>,
+    own_ports: BTreeSet<(u8, u16)>,
+    running: Mutex<Option<Arc<Running>>>,
+}
+
+/// The state while this host is an inline server.
+struct Running {
+    source: Arc<Source>,
+    short_cuts: Arc<ShortCuts>,
+    usage: Arc<UsageMeter>,
+    wire: Arc<dyn Wire>,
+    /// `None` in the simulator, which has no TCP proxy.
+    splicer: Option<short_cut::Splicer>,
+    control: Mutex<Control>,
+    /// Wakes `control`, because a report or a capture probe may have changed what is taken.
+    news: Notify,
+    packets: Mutex<Packets>,
+}
+
+impl Inline {
+    /// Starts a task that waits until this host is an inline server. `is_reload` says whether an older process hands over.
+    pub fn start(
+        config: &EngineSetup,
+        source: Arc<Source>,
+        short_cuts: Arc<ShortCuts>,
+        rng: Rng,
+        is_reload: bool,
+    ) -> Arc<Self> {
+        let own_ports = control::own_ports(config);
+        let inline =
+            Arc::new(Self { source, short_cuts, usage: config.usage.clone(), own_ports, running: Mutex::default() });
+        inline.source.lifecycle.spawn_service(inline.clone().serve(rng, is_reload));
+        inline
+    }
+
+    /// Takes the inline packets and the reports out of a batch of a peer's datagrams.
+    pub fn deliver(&self, peer: PeerId, batch: &mut Batch<Received>) {
+        let running = lock(&self.running).clone();
+        running.inspect(|running| running.deliver(peer, batch));
+    }
+
+    /// Handles a challenge that has arrived by plain routing.
+    pub fn receive_plain(&self, way: Way, datagram: &[u8]) {
+        let running = lock(&self.running).clone();
+        running.inspect(|running| running.answer_challenge(way, datagram));
+    }
+
+    async fn serve(self: Arc<Self>, mut rng: Rng, mut is_reload: bool) {
+        let Source { lifecycle, forwarding, protocols, .. } = &*self.source;
+        let platform = &protocols.sessions.platform;
+        let first_snapshot = snapshots::until(forwarding, |f| f.revision > 0 || !f.peers.is_empty());
+        if lifecycle.run_until(Phase::is_retired, first_snapshot).await.is_some()
+            && forwarding.borrow().inline.own.is_none()
+        {
+            platform.remove_wire().await;
+        }
+
+        while lifecycle
+            .run_until(Phase::is_retired, snapshots::until(forwarding, |f| f.inline.own.is_some()))
+            .await
+            .is_some()
+        {
+            match platform.open_wire(protocols.sessions.sockets.mark) {
+                Ok(wire) => self.run(wire, rng.fork(), std::mem::take(&mut is_reload)).await,
+                Err(e) => {
+                    let cause = format!("inline traffic takes plain routing: cannot open a netlink socket: {e}");
+                    let fault = Finding::new(WIRE_CHECK, cause, "arctic agent check");
+                    inline_status(&self.usage).send_modify(|status| status.faults = Some(vec![fault]));
+                    lifecycle.run_until(Phase::is_retired, sleep(OPEN_RETRY)).await;
+                }
+            }
+            inline_status(&self.usage).send_replace(InlineStatus::default());
+        }
+    }
+
+    /// Runs until the host is no inline server any more, or the engine retires.
+    async fn run(&self, OpenedWire { wire, linux }: OpenedWire, rng: Rng, is_reload: bool) {
+        let Source { lifecycle, forwarding, .. } = &*self.source;
+        // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
+        let (admit, admitted) = mpsc::unbounded_channel();
+        let running = Arc::new(Running {
+            source: self.source.clone(),
+            short_cuts: self.short_cuts.clone(),
+            usage: self.usage.clone(),
+            splicer: linux.map(short_cut::Splicer::new),
+            control: Mutex::new(Control::new(rng, self.own_ports.clone(), is_reload.then(|| wire.inherited()))),
+            news: Notify::new(),
+            packets: Mutex::new(Packets::new(admit)),
+            wire,
+        });
+        *lock(&self.running) = Some(running.clone());
+
+        let (plans, planned) = watch::channel(None);
+        let serving = async {
+            let working = async {
+                tokio::select! {
+                    biased;
+                    () = snapshots::until(forwarding, |f| f.inline.own.is_none()) => running.say_goodbye(),
+                    never = running.control(&plans) => match never {},
+                    never = running.carry(admitted) => match never {},
+                }
+            };
+            lifecycle.run_until(Phase::is_retired, working).await;
+            drop(plans);
+        };
+        // The kernel's state is not touched again until the last change has been completed.
+        tokio::join!(serving, running.keep_applied(planned));
+        *lock(&self.running) = None;
+
+        let phase = lifecycle.phase();
+        if phase.is_retired() && !phase.is_stopping() {
+            running.wire.park();
+            lifecycle.spawn_flow(running.outlast_reload());
+        } else {
+            running.remove().await;
+        }
+    }
+}
+
+impl Running {
+    fn protocols(&self) -> &Protocols {
+        &self.source.protocols
+    }
+
+    fn sessions(&self) -> &Arc<Sessions> {
+        &self.source.protocols.sessions
+    }
+
+    async fn keep_applied(&self, mut planned: watch::Receiver<Option<WirePlan>>) {
+        loop {
+            tokio::select! {
+                biased;
+                changed = planned.changed() => if changed.is_err() { return },
+                () = self.wire.damaged() => {}
+                () = sleep(REPAIR_INTERVAL) => {}
+            }
+            let Some(plan) = planned.borrow_and_update().clone() else { continue };
+            let wire = self.wire.clone();
+            let faults = Some(self.sessions().platform.blocking(move || wire.apply(&plan)).await);
+            inline_status(&self.usage)
+                .send_if_modified(|status| std::mem::replace(&mut status.faults, faults) != status.faults);
+        }
+    }
+
+    async fn remove(&self) {
+        let wire = self.wire.clone();
+        self.sessions().platform.blocking(move || wire.remove()).await;
+    }
+
+    /// Cleans up after a reload into a release that knows nothing of the wire, once the last proxied connection has ended. The
+    /// lease has stopped the capture long before.
+    async fn outlast_reload(self: Arc<Self>) {
+        self.source.lifecycle.reached(Phase::is_draining).await;
+        let deadline = tokio::time::Instant::now() + SUCCESSOR_WITHIN;
+        while !self.wire.has_successor() {
+            if tokio::time::Instant::now() >= deadline && !self.short_cuts.has_proxied() {
+                return self.remove().await;
+            }
+            sleep(SUCCESSOR_POLL).await;
+        }
+    }
+}

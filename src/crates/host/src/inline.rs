@@ -1,0 +1,69 @@
+//! The place between a host's network stack and its uplinks, in which an inline server sits (docs/internals/inline.md).
+
+use crate::env::BoxFuture;
+use arctic_core::model::{Finding, InlineAddress, OnWire, PeerId};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    net::{IpAddr, SocketAddr},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+/// How long the kernel goes on capturing the packets for an address after the last capture probe for it.
+pub const LEASE: Duration = Duration::from_secs(4);
+
+/// The check that reports why a [`Wire`] cannot capture.
+pub const WIRE_CHECK: &str = "inline.uplink";
+
+/// What a [`Wire`] is to capture.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct WirePlan {
+    pub own: Vec<InlineAddress>,
+    /// The addresses of all inline peers. A capture probe for one of them is always captured.
+    pub remote: BTreeSet<IpAddr>,
+    /// The local and the remote address of the packets to capture.
+    pub taken: BTreeSet<(IpAddr, IpAddr)>,
+    /// The protocols and ports of this agent, whose packets stay on the wire.
+    pub own_ports: BTreeSet<(u8, u16)>,
+    /// The same for the agents of the peers.
+    pub peer_ports: BTreeSet<(u8, SocketAddr)>,
+    /// Whether connections may be handed to the proxy.
+    pub has_short_cut: bool,
+}
+
+/// Takes packets as they leave an interface, and makes packets arrive on it.
+///
+/// Each packet is preceded by a `virtio_net_hdr`. Capture is a lease: it ends [`LEASE`] after the last capture probe.
+pub trait Wire: Send + Sync {
+    /// Makes the kernel match the plan, and repairs what other programs have changed. Returns what does not work. It may block.
+    fn apply(&self, plan: &WirePlan) -> Vec<Finding>;
+    /// Waits until another program has changed something that [`Self::apply`] must repair at once.
+    fn damaged(&self) -> BoxFuture<'_, ()>;
+    /// Returns the remote addresses whose packets the previous process of a reload has been capturing.
+    fn inherited(&self) -> BTreeSet<IpAddr>;
+    /// Returns whether plain routing leads to an address by one of the plan's interfaces.
+    fn leads_to(&self, address: IpAddr) -> bool;
+
+    fn poll_read(&self, cx: &mut Context<'_>, frame: &mut [u8]) -> Poll<usize>;
+    /// Makes a packet arrive on the interface of its destination.
+    fn write(&self, frame: &[u8]) -> io::Result<()>;
+    /// Returns whether one frame may hold several UDP datagrams.
+    fn joins_datagrams(&self) -> bool;
+
+    /// Leaves everything in place for the next process of a reload. Captured packets wait for it.
+    fn park(&self);
+    /// Returns whether another process has taken over.
+    fn has_successor(&self) -> bool;
+    /// Removes everything from the kernel, including what an earlier process has left.
+    fn remove(&self);
+}
+
+/// What the data plane of an inline server is doing.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct InlineStatus {
+    /// What keeps the wire from working, or `None` until it has been set up.
+    pub faults: Option<Vec<Finding>>,
+    /// The addresses of each peer, with the reason why their traffic is not carried, if there is one.
+    pub addresses: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
+}

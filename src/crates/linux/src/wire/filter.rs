@@ -1,0 +1,306 @@
+//! The traffic control filters that redirect packets. The constants come from `linux/pkt_cls.h` and `linux/filter.h`.
+//!
+//! The filters use classic BPF, which needs no `bpf()` call, and can match a mark where `u32` was built without that.
+
+use crate::netlink::{Message, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute, text};
+use arctic_core::wire::ip::octets;
+use arctic_host::kernel::{KernelError, MarkMask};
+use std::net::IpAddr;
+
+/// Nearly the last priority, so that other programs' filters see each packet first, as they would without Arctic.
+const PRIORITY: u32 = 65_097;
+const QDISC_HANDLE: u32 = 0xffff_0000;
+const QDISC_PARENT: u32 = 0xffff_fff1;
+const QDISC_KIND: &str = "clsact";
+const FILTER_KIND: &str = "bpf";
+/// The class of a filter that was added together with its qdisc. It tells a later process to remove the qdisc too.
+const CLASS_WITH_QDISC: u32 = 0x0001_0097;
+const MESSAGE_BYTES: usize = 20;
+const KIND: u16 = 1;
+const OPTIONS: u16 = 2;
+const BPF_ACTIONS: u16 = 1;
+const BPF_CLASS: u16 = 3;
+const BPF_LENGTH: u16 = 4;
+const BPF_PROGRAM: u16 = 5;
+const MIRRED_PARAMETERS: u16 = 2;
+const ACTION_STOLEN: u32 = 4;
+
+const LOAD_WORD: u16 = 0x20;
+const LOAD_HALF_WORD: u16 = 0x28;
+const AND: u16 = 0x54;
+const JUMP_IF_EQUAL: u16 = 0x15;
+const RETURN: u16 = 0x06;
+/// The pseudo offset of the packet's mark.
+const MARK: u32 = 0xffff_f014;
+/// The offsets in an Ethernet frame, which loopback has too.
+const ETHER_TYPE: u32 = 12;
+const IPV4_DEST: u32 = 14 + 16;
+const IPV6_DEST: u32 = 14 + 24;
+const MATCH: Instruction = Instruction::new(RETURN, u32::MAX);
+const NO_MATCH: Instruction = Instruction::new(RETURN, 0);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Direction {
+    Ingress,
+    Egress,
+}
+
+impl Direction {
+    const fn parent(self) -> u32 {
+        match self {
+            Self::Ingress => 0xffff_fff2,
+            Self::Egress => 0xffff_fff3,
+        }
+    }
+
+    /// Returns the action of `mirred` that redirects a packet in this direction.
+    const fn redirection(self) -> u32 {
+        match self {
+            Self::Egress => 1,
+            Self::Ingress => 3,
+        }
+    }
+}
+
+/// One side of an interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Place {
+    pub link: u32,
+    pub direction: Direction,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Selection {
+    All,
+    Marked(MarkMask),
+    /// The marked frames for one of these addresses.
+    MarkedFor(MarkMask, Vec<IpAddr>),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Filter {
+    pub from: Place,
+    /// Tells Arctic's filters in one place apart. A new filter replaces the one with the same handle at once.
+    pub handle: u32,
+    pub selection: Selection,
+    pub to: Place,
+}
+
+#[derive(Debug)]
+pub enum FilterError {
+    /// The interface has an `ingress` qdisc, which occupies the place of `clsact`.
+    IngressQdisc,
+    Kernel(KernelError),
+}
+
+impl From<KernelError> for FilterError {
+    fn from(error: KernelError) -> Self {
+        Self::Kernel(error)
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Instruction {
+    code: u16,
+    /// The number of instructions that a comparison skips if it holds, and if it does not.
+    skips: [u8; 2],
+    value: u32,
+}
+
+impl Instruction {
+    const fn new(code: u16, value: u32) -> Self {
+        Self { code, skips: [0, 0], value }
+    }
+
+    const fn compare(value: u32, skips: [u8; 2]) -> Self {
+        Self { code: JUMP_IF_EQUAL, skips, value }
+    }
+
+    fn encode(self) -> Vec<u8> {
+        [&self.code.to_ne_bytes()[..], &self.skips, &self.value.to_ne_bytes()].concat()
+    }
+}
+
+impl Selection {
+    fn program(&self) -> Vec<Instruction> {
+        let require_mark = |mask: &MarkMask| {
+            let compare = Instruction::compare(super::mark(*mask), [1, 0]);
+            vec![Instruction::new(LOAD_WORD, MARK), Instruction::new(AND, mask.bits()), compare, NO_MATCH]
+        };
+        match self {
+            Self::All => vec![MATCH],
+            Self::Marked(mask) => [require_mark(mask), vec![MATCH]].concat(),
+            Self::MarkedFor(mask, addresses) => {
+                let tests = addresses.iter().flat_map(|address| match_dest(*address));
+                require_mark(mask).into_iter().chain(tests).chain([NO_MATCH]).collect()
+            }
+        }
+    }
+}
+
+/// Returns instructions that match a frame for this address, and otherwise continue after their end.
+fn match_dest(address: IpAddr) -> Vec<Instruction> {
+    let (ether_type, start) =
+        if address.is_ipv4() { (libc::ETH_P_IP, IPV4_DEST) } else { (libc::ETH_P_IPV6, IPV6_DEST) };
+    let mut tests = vec![(Instruction::new(LOAD_HALF_WORD, ETHER_TYPE), ether_type.cast_unsigned())];
+    for (word, offset) in octets(address).as_chunks().0.iter().zip((start..).step_by(4)) {
+        tests.push((Instruction::new(LOAD_WORD, offset), u32::from_be_bytes(*word)));
+    }
+
+    let mut program = vec![];
+    for (later_tests, (load, value)) in (0..tests.len() as u8).rev().zip(tests) {
+        program.extend([load, Instruction::compare(value, [0, 2 * later_tests + 1])]);
+    }
+    program.push(MATCH);
+    program
+}
+
+fn write_header(w: &mut Writer, link: u32, handle: u32, parent: u32, info: u32) {
+    w.raw(&[0, link, handle, parent, info].map(u32::to_ne_bytes).concat());
+}
+
+fn write_filter_header(w: &mut Writer, place: Place, handle: u32) {
+    let info = (PRIORITY << 16) | u32::from((libc::ETH_P_ALL as u16).to_be());
+    write_header(w, place.link, handle, place.direction.parent(), info);
+    w.string(KIND, FILTER_KIND);
+}
+
+/// A qdisc or a filter, as the kernel lists it.
+struct Listed {
+    link: u32,
+    handle: u32,
+    parent: u32,
+    priority: u32,
+    kind: String,
+    /// The class of a BPF filter.
+    class: Option<u32>,
+}
+
+impl Listed {
+    fn parse(message: &Message) -> Option<Self> {
+        let (header, attributes) = message.payload.split_first_chunk::<MESSAGE_BYTES>()?;
+        let word = |place: usize| u32::from_ne_bytes(header.as_chunks().0[place]);
+        let class = attribute(attributes, OPTIONS).and_then(|options| attribute(options, BPF_CLASS)?.try_into().ok());
+        Some(Self {
+            link: word(1),
+            handle: word(2),
+            parent: word(3),
+            priority: word(4) >> 16,
+            kind: text(attribute(attributes, KIND)?),
+            class: class.map(u32::from_ne_bytes),
+        })
+    }
+
+    /// The kernel also lists the head of each priority, which has no handle.
+    fn is_our_filter(&self) -> bool {
+        self.priority == PRIORITY && self.kind == FILTER_KIND && self.handle != 0
+    }
+
+    fn came_with_qdisc(&self) -> bool {
+        self.is_our_filter() && self.class == Some(CLASS_WITH_QDISC)
+    }
+}
+
+/// Lists the `clsact` and `ingress` qdiscs of all interfaces.
+fn list_qdiscs(netlink: &Netlink) -> Result<Vec<Listed>, KernelError> {
+    let listed = netlink.list(libc::RTM_GETQDISC, NLM_F_DUMP, "listing qdiscs", |w| write_header(w, 0, 0, 0, 0))?;
+    let is_hook = |qdisc: &Listed| qdisc.parent == QDISC_PARENT && qdisc.handle == QDISC_HANDLE;
+    Ok(listed.iter().filter_map(Listed::parse).filter(is_hook).collect())
+}
+
+fn list_filters(netlink: &Netlink, place: Place) -> Result<Vec<Listed>, KernelError> {
+    let listed = netlink.list(libc::RTM_GETTFILTER, NLM_F_DUMP, "listing traffic control filters", |w| {
+        write_header(w, place.link, 0, place.direction.parent(), 0);
+    })?;
+    Ok(listed.iter().filter_map(Listed::parse).collect())
+}
+
+impl Filter {
+    pub fn exists(&self, netlink: &Netlink) -> Result<bool, KernelError> {
+        Ok(list_filters(netlink, self.from)?
+            .iter()
+            .any(|listed| listed.is_our_filter() && listed.handle == self.handle))
+    }
+
+    pub fn install(&self, netlink: &Netlink) -> Result<(), FilterError> {
+        let has_own_qdisc = self.prepare_qdisc(netlink)?;
+        let program = self.selection.program();
+        let attempted = "adding a traffic control filter, which needs the kernel modules cls_bpf and act_mirred";
+        let added = netlink.change(libc::RTM_NEWTFILTER, NLM_F_CREATE, attempted.to_owned(), |w| {
+            write_filter_header(w, self.from, self.handle);
+            w.nested(OPTIONS, |w| {
+                w.bytes(BPF_LENGTH, &(program.len() as u16).to_ne_bytes());
+                w.bytes(BPF_PROGRAM, &Vec::from_iter(program.iter().flat_map(|instruction| instruction.encode())));
+                if has_own_qdisc {
+                    w.bytes(BPF_CLASS, &CLASS_WITH_QDISC.to_ne_bytes());
+                }
+                w.nested(BPF_ACTIONS, |w| w.nested(1, |w| self.write_action(w)));
+            });
+        });
+        if added.is_err() && has_own_qdisc {
+            remove_qdisc_if_empty(netlink, self.from.link)?;
+        }
+        Ok(added?)
+    }
+
+    /// Adds the qdisc unless there is one, and returns whether it is Arctic's.
+    fn prepare_qdisc(&self, netlink: &Netlink) -> Result<bool, FilterError> {
+        match list_qdiscs(netlink)?.into_iter().find(|qdisc| qdisc.link == self.from.link) {
+            Some(qdisc) if qdisc.kind != QDISC_KIND => Err(FilterError::IngressQdisc),
+            Some(_) => Ok(list_filters(netlink, self.from)?.iter().any(Listed::came_with_qdisc)),
+            None => {
+                let attempted = "adding a clsact qdisc, which needs the kernel module sch_ingress".to_owned();
+                netlink.change(libc::RTM_NEWQDISC, NLM_F_CREATE | NLM_F_EXCL, attempted, |w| {
+                    write_header(w, self.from.link, QDISC_HANDLE, QDISC_PARENT, 0);
+                    w.string(KIND, QDISC_KIND);
+                })?;
+                Ok(true)
+            }
+        }
+    }
+
+    fn write_action(&self, w: &mut Writer) {
+        let parameters = [0, 0, ACTION_STOLEN, 0, 0, self.to.direction.redirection(), self.to.link];
+        w.string(KIND, "mirred");
+        w.nested(OPTIONS, |w| w.bytes(MIRRED_PARAMETERS, &parameters.map(u32::to_ne_bytes).concat()));
+    }
+
+    pub fn remove(&self, netlink: &Netlink) -> Result<(), KernelError> {
+        remove_where(netlink, self.from, |handle| handle == self.handle)
+    }
+}
+
+fn remove_where(netlink: &Netlink, place: Place, is_selected: impl Fn(u32) -> bool) -> Result<(), KernelError> {
+    let mut ours = list_filters(netlink, place)?;
+    ours.retain(|filter| filter.is_our_filter() && is_selected(filter.handle));
+    for filter in &ours {
+        let attempted = "deleting a traffic control filter".to_owned();
+        netlink.change(libc::RTM_DELTFILTER, 0, attempted, |w| write_filter_header(w, place, filter.handle))?;
+    }
+    if ours.iter().any(Listed::came_with_qdisc) { remove_qdisc_if_empty(netlink, place.link) } else { Ok(()) }
+}
+
+fn remove_qdisc_if_empty(netlink: &Netlink, link: u32) -> Result<(), KernelError> {
+    for direction in [Direction::Ingress, Direction::Egress] {
+        let is_in_use = |filter: &Listed| filter.handle != 0 || filter.priority != PRIORITY;
+        if list_filters(netlink, Place { link, direction })?.iter().any(is_in_use) {
+            return Ok(());
+        }
+    }
+    netlink.change(libc::RTM_DELQDISC, 0, "deleting a clsact qdisc".to_owned(), |w| {
+        write_header(w, link, QDISC_HANDLE, QDISC_PARENT, 0);
+    })
+}
+
+/// Removes Arctic's filters from the egress of every interface. Those on the ingress of its own devices go with the devices.
+pub fn remove_all(netlink: &Netlink) -> Result<(), KernelError> {
+    let qdiscs = match list_qdiscs(netlink) {
+        // A kernel without traffic control has no filters.
+        Err(e) if e.errno == Some(libc::EOPNOTSUPP) => vec![],
+        listed => listed?,
+    };
+    for qdisc in qdiscs.into_iter().filter(|qdisc| qdisc.kind == QDISC_KIND) {
+        remove_where(netlink, Place { link: qdisc.link, direction: Direction::Egress }, |_| true)?;
+    }
+    Ok(())
+}
