@@ -100,7 +100,7 @@ fn the_three_commands_of_the_readme_carry_a_clients_traffic() {
 
     // Repeating the commands changes nothing.
     assert!(tokyo.run_line(&line, "tokyo").ok().unwrap().contains("already; nothing was changed"));
-    let plain = tokyo.run_line(&line.replace(" --host-to-host", ""), "tokyo");
+    let plain = tokyo.run_line(&line.replace(" --inline", ""), "tokyo");
     assert!(plain.stderr.contains("arctic routes add NETWORK --via london"), "{plain:?}");
     let again = london.run_line("arctic up --name NAME --invite", "london").ok().unwrap();
     assert!(again.starts_with("london is a member of cluster") && join_command(&again) != line, "{again}");

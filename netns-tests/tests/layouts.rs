@@ -113,6 +113,14 @@ fn a_cloud_server_behind_nat_is_reached_through_arctic_at_both_of_its_addresses(
     let _near_mirror = Mirror::start(&london, "172.16.1.2").unwrap();
     wait_for_source(&london, "203.0.113.20", "198.51.100.10");
     wait_for_source(&tokyo, "198.51.100.10", "203.0.113.20");
+    assert!(cli.ok(&["up", "--inline"]).unwrap().contains("nothing was changed"));
+
+    // So does a tunnel.
+    for (cli, own) in [(&cli, "198.51.100.10"), (&tokyo_cli, "203.0.113.20")] {
+        cli.ok(&["up", "--host-to-host", "--public-address", own]).unwrap();
+    }
+    wait_for_source(&london, "203.0.113.20", "198.51.100.10");
+    wait_for_source(&tokyo, "198.51.100.10", "203.0.113.20");
     assert!(cli.ok(&["up", "--host-to-host"]).unwrap().contains("nothing was changed"));
 
     // Manual routes do the same.

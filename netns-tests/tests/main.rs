@@ -47,6 +47,7 @@ mod harness;
 mod history;
 mod https;
 mod images;
+mod inline;
 mod installed_rules;
 mod iptun;
 mod kcp;

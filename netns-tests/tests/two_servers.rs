@@ -9,15 +9,15 @@ use serde_json::Value;
 pub const IPV4: [&str; 2] = ["198.51.100.10", "203.0.113.20"];
 pub const IPV6: [&str; 2] = ["2001:db8:1::10", "2001:db8:2::20"];
 pub const VPN: [&str; 2] = ["100.64.0.1", "100.64.0.2"];
-const NAMES: [&str; 2] = ["london", "tokyo"];
+pub const NAMES: [&str; 2] = ["london", "tokyo"];
 
 /// Drops what matches in the Internet between the servers.
-fn block(way: &Way, matching: &str) {
+pub fn block(way: &Way, matching: &str) {
     let chain = format!("type filter hook forward priority 0; meta l4proto {{ tcp, udp }} {matching} reject");
     way.internet().sh(&format!("nft 'table inet closed {{ chain forward {{ {chain}; }}; }}'")).unwrap();
 }
 
-fn wait_until_each_sees_the_other(way: &Way, addresses: [&str; 2]) {
+pub fn wait_until_each_sees_the_other(way: &Way, addresses: [&str; 2]) {
     for (client, server) in [(0, 1), (1, 0)] {
         let _mirror = Mirror::start(way.shell(NAMES[server]).host(), addresses[server]).unwrap();
         wait_for_source(way.shell(NAMES[client]).host(), addresses[server], addresses[client]);
@@ -114,6 +114,15 @@ mod slow {
         way.add_wireguard().unwrap();
         way.set_up_section("two-servers.md", "Inside a WireGuard").unwrap();
         way.check_health().unwrap();
+    }
+
+    #[test]
+    fn the_guide_shows_the_real_output_for_a_tunnel() {
+        require!(PRODUCT);
+        let mut way = Way::two_servers(false).unwrap();
+        way.set_up_section("two-servers.md", "A tunnel").unwrap();
+        block(&way, &format!("th dport {PORT}"));
+        wait_until_each_sees_the_other(&way, IPV4);
     }
 
     #[test]

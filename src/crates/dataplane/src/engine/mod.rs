@@ -308,6 +308,9 @@ impl Engine {
 
     /// Releases all listening ports during a reload, so that the new process's engine can bind them. Existing flows continue.
     pub async fn retire(&self) {
+        if !self.control.lifecycle().phase().is_stopping() {
+            self.exit.short_cuts.settle().await;
+        }
         self.control.hand_over(Duty::Retired);
         self.source.shaper.forget();
         self.control.services_ended().await;

@@ -14,26 +14,22 @@ use arctic_host::{
     env::{EngineSetup, inline_status},
     inline::WirePlan,
 };
-use arctic_linux::sockets;
 use arctic_transport::inline::neighbour::{Neighbour, TICK};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
-    io,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
 };
 use tokio::{
     sync::watch,
-    time::{MissedTickBehavior, interval, sleep, timeout},
+    time::{MissedTickBehavior, interval},
 };
 
 /// The flow of the reports in a session. The IDs of IP flows have only 32 bits.
 const REPORT_FLOW: u64 = 1 << 41;
 const SECOND: Duration = Duration::from_secs(1);
-/// How often a host with proxied connections asks a silent peer's host whether its agent is still there.
-const GONE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 pub(super) struct Control {
     peers: BTreeMap<PeerId, Peer>,
@@ -51,7 +47,6 @@ struct Peer {
     neighbour: Neighbour,
     /// The last report that the peer was sent without a challenge.
     told: Report,
-    checked_at: Option<Mono>,
 }
 
 /// What one step of the control loop has decided.
@@ -63,7 +58,6 @@ struct Step {
     states: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
     /// The remote addresses from which packets are accepted.
     credible: BTreeSet<IpAddr>,
-    silent: Vec<PeerId>,
 }
 
 pub(super) fn own_ports(config: &EngineSetup) -> BTreeSet<(u8, u16)> {
@@ -128,11 +122,6 @@ impl Control {
                     step.plan.taken.extend(sources.map(|local| (local, remote)));
                 }
             }
-
-            if peer.neighbour.is_silent(now) && peer.checked_at.is_none_or(|at| now >= at + GONE_CHECK_INTERVAL) {
-                peer.checked_at = Some(now);
-                step.silent.push(id);
-            }
         }
         step
     }
@@ -187,7 +176,6 @@ impl Running {
             self.sessions().send_plain(remote, &challenge.encode());
         }
         step.reports.iter().for_each(|(peer, report)| self.send_report(*peer, report));
-        step.silent.into_iter().for_each(|peer| self.check_whether_gone(peer, &forwarding));
     }
 
     /// Tells the peers to use the wire from now on.
@@ -252,27 +240,5 @@ impl Running {
         if let Some(known) = lock(&self.control).peers.get_mut(&peer) {
             known.neighbour.handle_capture_probe(self.sessions().now(), address);
         }
-    }
-
-    /// Resets the proxied connections with a silent peer if its host refuses connections to the agent. They outlast an outage of
-    /// the path, as they would without Arctic, but nothing can continue them after a crash.
-    fn check_whether_gone(&self, peer: PeerId, forwarding: &Forwarding) {
-        let port = forwarding.peers.get(&peer).and_then(|path| Some(path.endpoints.first()?.port()));
-        let Some(api) = self.short_cuts.address_in_use(peer).zip(port).map(SocketAddr::from) else { return };
-        let (short_cuts, mark) = (self.short_cuts.clone(), self.sessions().sockets.mark);
-        let is_refused = async move || {
-            let connected = timeout(GONE_CHECK_INTERVAL, sockets::connect_wan(api, mark)).await;
-            matches!(connected, Ok(Err(e)) if e.kind() == io::ErrorKind::ConnectionRefused)
-        };
-
-        self.source.lifecycle.spawn_background(async move {
-            if is_refused().await {
-                // The port is also closed for a moment during a reload.
-                sleep(SECOND).await;
-                if is_refused().await {
-                    short_cuts.abandon(peer);
-                }
-            }
-        });
     }
 }

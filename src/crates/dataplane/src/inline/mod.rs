@@ -1,10 +1,11 @@
 //! Carries the traffic between inline servers (docs/internals/inline.md).
 //!
 //! This module opens the [`Wire`] while the host is an inline server, and takes it through a reload or a stop. `control` decides
-//! which addresses are taken, `packets` moves the packets, `flows` lists and counts them, and `short_cut` hands TCP connections to
-//! the proxy.
+//! which addresses are taken, `packets` moves the packets, `flows` lists and counts them, `short_cut` hands TCP connections to
+//! the proxy, and `departures` ends those whose other end has gone.
 
 mod control;
+mod departures;
 mod flows;
 mod packets;
 mod short_cut;
@@ -24,6 +25,7 @@ use arctic_host::{
 };
 use arctic_transport::datagrams::Received;
 use control::Control;
+use departures::Departures;
 use packets::Packets;
 use std::{
     collections::BTreeSet,
@@ -136,6 +138,11 @@ impl Inline {
             wire,
         });
         *lock(&self.running) = Some(running.clone());
+
+        if running.splicer.is_some() {
+            let departures = Departures { source: self.source.clone(), short_cuts: self.short_cuts.clone() };
+            lifecycle.spawn_background(departures.watch());
+        }
 
         let (plans, planned) = watch::channel(None);
         let serving = async {

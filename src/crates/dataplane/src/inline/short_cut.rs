@@ -1,8 +1,8 @@
 //! Hands a TCP connection to the proxy once its real handshake has shown that this changes nothing.
 //!
 //! The SYN and the SYN-ACK travel as packets. Each agent then creates a *stand-in*, which is a socket in the state of the remote
-//! end, and tests that it can exchange segments with the local program's socket. Until the client's agent opens the stream, no
-//! stand-in has acknowledged anything, so the connection can still go on as packets.
+//! end, and tests that it can exchange segments with the local program's socket. A stand-in that fails its test has
+//! acknowledged nothing, so the connection can still go on as packets.
 
 use super::{
     Running,
@@ -120,7 +120,8 @@ impl Splicer {
 
     /// Creates and tests the stand-in for a remote client. The connection stays unlabelled, so that it can still do without.
     async fn prepare_client(&self, client: TcpEnd, server: TcpEnd) -> Result<StandIn, Doubt> {
-        let stand_in = StandIn::for_client(client, server, self.wire.proxy_mark()).map_err(doubt_of)?;
+        let create = || StandIn::for_client(client, server, self.wire.proxy_mark()).map_err(doubt_of);
+        let stand_in = create()?;
         self.set_proxied(stand_in.ends(), true)?;
         let tested = async {
             stand_in.probe().map_err(doubt_of)?;
@@ -129,7 +130,14 @@ impl Splicer {
         let tested = tested.await;
 
         self.set_proxied(stand_in.ends(), false)?;
-        if tested?.is_established { Ok(stand_in) } else { Err(Doubt::Refused) }
+        if !tested?.is_established {
+            return Err(Doubt::Refused);
+        }
+
+        // The tested socket would echo the timestamp of the probe's response. From Linux 6.15 on, a listener ignores the last ACK
+        // of a handshake unless that echoes a SYN-ACK or nothing.
+        drop(stand_in);
+        create()
     }
 
     /// Tests the stand-in for a remote server, after the client has got its SYN-ACK.
@@ -157,7 +165,10 @@ impl Running {
         let arriving = arriving_ends(packet);
         let tag = Tag::decode(packet.bytes[packet.header.len]);
         let next = match kind {
-            Kind::Syn => self.short_cuts.handle_syn(packet.peer, arriving, self.examine_syn(packet, tag)),
+            Kind::Syn => {
+                let doubt = self.examine_syn(packet, tag).err();
+                self.short_cuts.handle_syn(packet.peer, arriving, sender(packet).ok(), doubt)
+            }
             _ if packet.is_leaving => self.short_cuts.handle_leaving(arriving, kind),
             _ => self.short_cuts.handle_arriving(arriving, kind, tag),
         };
@@ -179,25 +190,24 @@ impl Running {
         if !is_on {
             return Err(Doubt::TurnedOff);
         }
-        if self.source.lifecycle.phase().is_stopping() {
+        if self.source.lifecycle.phase().is_stopping() || !self.short_cuts.is_open() {
             return Err(Doubt::Busy);
         }
         self.splicer.as_ref().ok_or(Doubt::Unsupported)
     }
 
-    /// Returns the client of a SYN, if its connection may still take the short cut.
-    fn examine_syn(&self, syn: &Packet<'_>, tag: Tag) -> Result<TcpEnd, Doubt> {
+    /// Checks that the connection of a SYN may still take the short cut.
+    fn examine_syn(&self, syn: &Packet<'_>, tag: Tag) -> Result<(), Doubt> {
         if !syn.is_leaving {
             return match tag {
-                Tag::ShortCut => sender(syn),
+                Tag::ShortCut => Ok(()),
                 Tag::Packets(doubt) => Err(doubt),
                 Tag::Plain => Err(Doubt::Declined),
             };
         }
         let splicer = self.splicer()?;
-        let client = sender(syn)?;
-        splicer.wire.examine(Side::Client, arriving_ends(syn))?;
-        Ok(client)
+        sender(syn)?;
+        splicer.wire.examine(Side::Client, arriving_ends(syn))
     }
 
     /// Checks the limits of the short cut for a connection whose SYN-ACK is held, and returns its server.
@@ -240,11 +250,13 @@ impl Running {
         let arriving = arriving_ends(&syn_ack.packet());
         let create = |syn_ack: &Packet<'_>| {
             let splicer = self.splicer()?;
+            let service = self.source.forwarding.borrow().inline.peers.get(&syn_ack.peer).map(|peer| peer.outgoing);
+            let service = service.ok_or(Doubt::Declined)?;
             let server = self.admit(splicer, client, syn_ack)?;
             let stand_in = StandIn::for_server(server, client, splicer.wire.proxy_mark()).map_err(doubt_of)?;
-            splicer.set_proxied(arriving, true).map(|()| (splicer, stand_in))
+            splicer.set_proxied(arriving, true).map(|()| (splicer, service, stand_in))
         };
-        let (splicer, stand_in) = match create(&syn_ack.packet()) {
+        let (splicer, service, stand_in) = match create(&syn_ack.packet()) {
             Ok(created) => created,
             Err(doubt) => {
                 self.short_cuts.forget(arriving, client);
@@ -253,11 +265,9 @@ impl Running {
         };
         self.with_output(|out| self.pass(out, syn_ack.packet(), Next::Offer));
 
-        let (peer, key) = (syn_ack.packet().peer, syn_ack.packet().key());
-        let service = self.source.forwarding.borrow().inline.peers.get(&peer).map(|peer| peer.outgoing);
-        let tested = Splicer::test_server(&stand_in).await.and(service.ok_or(Doubt::Declined));
-        match tested.and_then(|service| Ok((service, stand_in.into_stream().map_err(doubt_of)?))) {
-            Ok((service, stream)) => {
+        let key = syn_ack.packet().key();
+        match Splicer::test_server(&stand_in).await.and_then(|()| stand_in.into_stream().map_err(doubt_of)) {
+            Ok(stream) => {
                 let proxied = self.short_cuts.commit(arriving, client);
                 self.source.spawn_short_cut(stream, key.local, key.remote, service, proxied);
             }

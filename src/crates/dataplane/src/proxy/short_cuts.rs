@@ -9,18 +9,26 @@ use arctic_core::{
 use arctic_linux::{conntrack::Tuple, sockets::StandIn, wire::LinuxWire};
 use arctic_transport::inline::segment::Kind;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex},
     time::Duration,
 };
-use tokio::{net::TcpStream, time::Instant};
+use tokio::{
+    net::TcpStream,
+    time::{Instant, sleep},
+};
 use tokio_util::sync::CancellationToken;
 
 /// How long a handshake is remembered. It covers a stream whose opening is delayed by losses.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 /// The most connections that are followed besides the proxied ones.
 const HANDSHAKES_MAX: usize = 4096;
+/// How long an address may be missing, as while an interface restarts, before its connections are reset.
+const WITHDRAWN_MAX: Duration = Duration::from_secs(3);
+/// How long a reload waits for the handshakes that are under way, and how often it looks.
+const SETTLE_MAX: Duration = Duration::from_secs(2);
+const SETTLE_POLL: Duration = Duration::from_millis(20);
 
 #[derive(Default)]
 pub(crate) struct ShortCuts(Mutex<Table>);
@@ -30,6 +38,7 @@ struct Table {
     connections: BTreeMap<Tuple, Connection>,
     /// The number of [`Proxied`] guards.
     proxied: usize,
+    is_closed: bool,
 }
 
 struct Connection {
@@ -37,6 +46,7 @@ struct Connection {
     /// The client, whose initial sequence number tells this connection from others with the same ports.
     client: TcpEnd,
     began_at: Instant,
+    withdrawn_at: Option<Instant>,
     stage: Stage,
 }
 
@@ -73,7 +83,7 @@ pub(crate) struct Proxied {
 }
 
 impl Proxied {
-    /// Completes when the other server's agent is known to have gone.
+    /// Completes when the other server's agent or one of the addresses is known to have gone.
     pub async fn abandoned(&self) {
         self.abandoned.cancelled().await;
     }
@@ -87,22 +97,25 @@ impl Drop for Proxied {
 }
 
 impl ShortCuts {
-    /// Handles a SYN in either direction. `client` is its sender, or the reason why the connection must travel as packets.
-    pub fn handle_syn(&self, peer: PeerId, arriving: Tuple, client: Result<TcpEnd, Doubt>) -> Next {
+    /// Handles a SYN in either direction. `doubt` is a reason why its connection must travel as packets.
+    pub fn handle_syn(&self, peer: PeerId, arriving: Tuple, client: Option<TcpEnd>, doubt: Option<Doubt>) -> Next {
         let mut table = lock(&self.0);
         let is_repeated =
-            |known: &&Connection| client.is_ok_and(|new| new.initial_sequence == known.client.initial_sequence);
+            |known: &&Connection| client.is_some_and(|new| new.initial_sequence == known.client.initial_sequence);
         match table.connections.get(&arriving).filter(is_repeated).map(|known| &known.stage) {
             Some(Stage::Proxied(_) | Stage::Testing) => return Next::Drop,
-            Some(Stage::Opening | Stage::Reserved(..)) => return Next::Offer,
-            None => table.connections.remove(&arriving),
+            // The client may have its SYN-ACK by now, so only the next step can tell.
+            Some(Stage::Reserved(..)) => return Next::Offer,
+            // The server may respond to this SYN, whose timestamp is newer.
+            Some(Stage::Opening) | None => table.connections.remove(&arriving),
         };
 
-        match client {
+        match doubt.map_or(client.ok_or(Doubt::Options), Err) {
             Err(doubt) => Next::Pass(Some(doubt)),
             Ok(_) if table.connections.len() >= table.proxied + HANDSHAKES_MAX => Next::Pass(Some(Doubt::Busy)),
             Ok(client) => {
-                let connection = Connection { peer, client, began_at: Instant::now(), stage: Stage::Opening };
+                let connection =
+                    Connection { peer, client, began_at: Instant::now(), withdrawn_at: None, stage: Stage::Opening };
                 table.connections.insert(arriving, connection);
                 Next::Offer
             }
@@ -192,24 +205,55 @@ impl ShortCuts {
         lock(&self.0).proxied > 0
     }
 
-    /// Returns an address of a peer with which this host has a proxied connection.
-    pub fn address_in_use(&self, peer: PeerId) -> Option<IpAddr> {
+    /// Returns the peers' addresses with which this host has proxied connections.
+    pub fn addresses_in_use(&self) -> BTreeSet<(PeerId, IpAddr)> {
         let table = lock(&self.0);
-        let mut of_peer = table.connections.iter().filter(|(_, known)| known.peer == peer);
-        of_peer.find(|(_, known)| matches!(known.stage, Stage::Proxied(_))).map(|(arriving, _)| arriving.source.ip())
+        let proxied = table.connections.iter().filter(|(_, known)| matches!(known.stage, Stage::Proxied(_)));
+        proxied.map(|(arriving, known)| (known.peer, arriving.source.ip())).collect()
     }
 
-    /// Resets the proxied connections with a peer.
-    pub fn abandon(&self, peer: PeerId) {
-        for known in lock(&self.0).connections.values().filter(|known| known.peer == peer) {
-            if let Stage::Proxied(abandoned) = &known.stage {
-                abandoned.cancel();
+    /// Resets the proxied connections with one of a peer's addresses.
+    pub fn abandon(&self, peer: PeerId, address: IpAddr) {
+        let table = lock(&self.0);
+        let all = table.connections.iter();
+        all.filter(|(arriving, known)| known.peer == peer && arriving.source.ip() == address)
+            .for_each(|(_, known)| known.abandon());
+    }
+
+    /// Resets the proxied connections of which an address has been withdrawn for some time.
+    pub fn abandon_withdrawn(&self, is_withdrawn: impl Fn(PeerId, Tuple) -> bool) {
+        let now = Instant::now();
+        for (arriving, known) in &mut lock(&self.0).connections {
+            known.withdrawn_at = is_withdrawn(known.peer, *arriving).then(|| known.withdrawn_at.unwrap_or(now));
+            if known.withdrawn_at.is_some_and(|since| now - since >= WITHDRAWN_MAX) {
+                known.abandon();
             }
+        }
+    }
+
+    /// Returns whether new connections may take the short cut.
+    pub fn is_open(&self) -> bool {
+        !lock(&self.0).is_closed
+    }
+
+    /// Prepares for a reload. The next process could not complete the handshakes that this one has begun.
+    pub async fn settle(&self) {
+        lock(&self.0).is_closed = true;
+        let is_unfinished = |known: &Connection| matches!(known.stage, Stage::Testing | Stage::Reserved(..));
+        let deadline = Instant::now() + SETTLE_MAX;
+        while Instant::now() < deadline && lock(&self.0).connections.values().any(is_unfinished) {
+            sleep(SETTLE_POLL).await;
         }
     }
 }
 
 impl Connection {
+    fn abandon(&self) {
+        if let Stage::Proxied(abandoned) = &self.stage {
+            abandoned.cancel();
+        }
+    }
+
     fn begin_test(&mut self) -> Next {
         self.stage = Stage::Testing;
         Next::Test(self.client)
@@ -262,10 +306,39 @@ mod tests {
         let table = ShortCuts::default();
         assert_eq!(table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut), Next::Pass(None));
 
-        assert_eq!(table.handle_syn(peer(), arriving(), Ok(client(1))), Next::Offer);
-        assert_eq!(table.handle_syn(peer(), arriving(), Ok(client(1))), Next::Offer);
+        assert_eq!(table.handle_syn(peer(), arriving(), Some(client(1)), None), Next::Offer);
+        assert_eq!(table.handle_syn(peer(), arriving(), Some(client(1)), None), Next::Offer);
         assert_eq!(table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut), Next::Test(client(1)));
         assert_eq!(table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut), Next::Drop);
+    }
+
+    #[test]
+    fn a_repeated_syn_updates_an_opening_connection_and_does_not_disturb_a_proxied_one() {
+        let table = Arc::new(ShortCuts::default());
+        let repeated = TcpEnd { timestamp: Some(1000), ..client(1) };
+        table.handle_syn(peer(), arriving(), Some(client(1)), None);
+        table.handle_syn(peer(), arriving(), Some(repeated), None);
+        assert_eq!(table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut), Next::Test(repeated));
+
+        let _proxied = table.commit(arriving(), repeated);
+        assert_eq!(table.handle_syn(peer(), arriving(), Some(client(1)), Some(Doubt::NotLocal)), Next::Drop);
+        assert_eq!(table.handle_leaving(arriving(), Kind::Other), Next::Stray);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_reload_waits_for_a_handshake_that_is_under_way() {
+        let table = Arc::new(ShortCuts::default());
+        table.handle_syn(peer(), arriving(), Some(client(1)), None);
+        table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut);
+
+        let began = Instant::now();
+        let commit = async {
+            sleep(10 * SETTLE_POLL).await;
+            assert!(!table.is_open());
+            table.commit(arriving(), client(1))
+        };
+        tokio::join!(table.settle(), commit);
+        assert!((10 * SETTLE_POLL..SETTLE_MAX).contains(&began.elapsed()));
     }
 
     #[test]
@@ -273,7 +346,7 @@ mod tests {
         let bound = Tag::Packets(Doubt::Bound);
         for (kind, tag, reason) in [(Kind::Reset, Tag::Plain, Doubt::Refused), (Kind::SynAck, bound, Doubt::Bound)] {
             let table = ShortCuts::default();
-            table.handle_syn(peer(), arriving(), Ok(client(1)));
+            table.handle_syn(peer(), arriving(), Some(client(1)), None);
             assert_eq!(table.handle_arriving(arriving(), kind, tag), Next::Pass(Some(reason)));
             assert_eq!(table.handle_leaving(arriving(), Kind::Other), Next::Pass(None));
         }
@@ -282,11 +355,11 @@ mod tests {
     #[test]
     fn the_end_of_a_proxied_connection_does_not_disturb_the_next_one_on_its_ports() {
         let table = Arc::new(ShortCuts::default());
-        table.handle_syn(peer(), arriving(), Ok(client(1)));
+        table.handle_syn(peer(), arriving(), Some(client(1)), None);
         let first = table.commit(arriving(), client(1));
         assert_eq!(table.handle_leaving(arriving(), Kind::Other), Next::Stray);
 
-        assert_eq!(table.handle_syn(peer(), arriving(), Ok(client(2))), Next::Offer);
+        assert_eq!(table.handle_syn(peer(), arriving(), Some(client(2)), None), Next::Offer);
         drop(first);
         assert!(!table.has_proxied());
         assert_eq!(table.handle_arriving(arriving(), Kind::SynAck, Tag::ShortCut), Next::Test(client(2)));

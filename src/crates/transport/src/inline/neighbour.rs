@@ -183,11 +183,6 @@ impl Neighbour {
         Some(if now < proof.began_at + SILENCE_MAX { OnWire::Starting } else { reason })
     }
 
-    /// Returns whether the peer responds at none of its addresses.
-    pub fn is_silent(&self, now: Mono) -> bool {
-        self.proofs.values().all(|proof| !is_within(proof.answered_at, now, SILENCE_MAX))
-    }
-
     /// Returns whether the peer takes the packets from one of this host's offered addresses.
     pub fn is_accepted(&self, own: IpAddr) -> bool {
         self.accepted.contains(&own)

@@ -64,6 +64,15 @@ fn crossing(
     Ok(target.map(|target| Crossing { from, target, client: flow.source, to: flow.destination() }))
 }
 
+/// Explains why no route is needed for an address that another inline server offers.
+fn explain_inline(r: &Request, own: PeerId, dest: IpAddr) -> Result<Option<String>, Refused> {
+    let offers = r.node().store().read(|v| v.inline_offers(own))?;
+    let is_offered = offers.peers.values().flat_map(|peer| &peer.addresses).any(|(address, _)| *address == dest);
+    Ok((offers.own.is_some() && is_offered).then(|| {
+        format!("{dest} is an inline server, which needs no route; `arctic sites list` shows whether Arctic carries its traffic")
+    }))
+}
+
 /// Explains what this agent would do with a packet, and why. It leaves `policy_decisions` empty.
 pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
     let own_id = r.identity()?.peer_id;
@@ -92,6 +101,11 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
     };
     let lines = r.node().env().kernel.read_outer_packets().await.map_err(Refused::internal)?;
     explanation.exempt_outer_packet(&lines, flow, packet.is_own);
+    if explanation.winner().is_none()
+        && let Some(text) = explain_inline(r, own_id, flow.dest)?
+    {
+        explanation.outcome = CaptureVerdict::NotCaptured(text);
+    }
     let mut exception = None;
     if let Some(best) = explanation.candidates.iter_mut().find(|candidate| candidate.reason == Reason::Wins)
         && let Some(cause) = r.node().exceptions().cause_for(&status.ruleset.captures, &packet)

@@ -132,18 +132,23 @@ pub(super) fn public_address(r: &Request, links: &[UplinkFacts], given: &[IpNet]
     Ok(candidates.find(|ip| ip.is_ipv4() && links.iter().flat_map(addresses).all(|own| own != *ip)))
 }
 
+pub(super) fn is_vpn(facts: &UplinkFacts) -> bool {
+    facts.link.mac.is_none() && facts.default_routes.is_empty()
+}
+
 /// Refuses addresses outside a VPN through which this host reaches a peer. Arctic would capture the VPN's own packets, and each
 /// would then wait for the other.
 async fn check_vpn(r: &Request, links: &[UplinkFacts], chosen: &[&UplinkFacts]) -> Result<(), Refused> {
     let node = r.node();
     let link_to =
         async |ip| node.env().kernel.next_hop(ip).await.map(|hop| hop.map(|hop| hop.link)).map_err(Refused::internal);
-    let is_vpn = |facts: &&UplinkFacts| facts.link.mac.is_none() && facts.default_routes.is_empty();
 
     for peer in node.store().read(|v| v.trusted_peers())?.iter() {
         let Some(address) = node.address_of(peer.peer_id) else { continue };
         let way = link_to(address).await?;
-        let Some(vpn) = links.iter().filter(is_vpn).find(|facts| Some(facts.index) == way) else { continue };
+        let Some(vpn) = links.iter().filter(|facts| is_vpn(facts)).find(|facts| Some(facts.index) == way) else {
+            continue;
+        };
 
         let mut is_inside = chosen.iter().all(|facts| facts.default_routes.is_empty());
         for offer in node.store().read(|v| membership::site_record(v, peer.peer_id))?.site.advertise {

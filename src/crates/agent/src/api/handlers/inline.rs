@@ -1,6 +1,6 @@
 //! The part of `PUT /v1/site` that makes a host an inline server, or ends that (sites.md §4).
 
-use super::host_offers::{choose, offerable_links, private_address_notice, public_address, wait_for_offers};
+use super::host_offers::{choose, is_vpn, offerable_links, private_address_notice, public_address, wait_for_offers};
 use crate::{
     api::{answer::invalid, request::Request, requests::SiteRequest},
     node::inline_addresses_for,
@@ -11,6 +11,7 @@ use arctic_core::{
     routing::{is_private, is_single_address},
     wire::record::SiteRecord,
 };
+use arctic_host::kernel::UplinkFacts;
 use ipnet::IpNet;
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -45,7 +46,7 @@ impl InlineChange {
     async fn turn_on(r: &Request, request: &SiteRequest, old: InlineSettings) -> Result<Self, Refused> {
         let links = offerable_links(r).await?;
         let interfaces = request.inline_interfaces.clone().unwrap_or(old.interfaces.clone());
-        choose(&links, &interfaces, "--inline")?;
+        check_one_layer(&choose(&links, &interfaces, "--inline")?)?;
         wait_for_offers(r).await?;
 
         let given = Vec::from_iter(request.public_address.map(IpNet::from));
@@ -83,6 +84,15 @@ impl InlineChange {
             }
         }
     }
+}
+
+/// Refuses a VPN together with an interface on which it may run. The session could take the VPN, whose packets it would carry.
+fn check_one_layer(chosen: &[&UplinkFacts]) -> Result<(), Refused> {
+    let find = |wanted: bool| chosen.iter().find(|facts| is_vpn(facts) == wanted).map(|facts| &facts.link.name);
+    let Some((vpn, other)) = find(true).zip(find(false)) else { return Ok(()) };
+    let refusal =
+        invalid(format!("Arctic cannot be inline on both the VPN {vpn} and {other}, on which that VPN may run"));
+    Err(refusal.with_hint(format!("name only {other}, which covers the VPN's packets too, or only {vpn}")))
 }
 
 /// Returns what the operator of a server that has just been made inline must know.

@@ -123,7 +123,8 @@ fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
     };
     let table = Some(table(true)).filter(|text| fits(text)).unwrap_or_else(|| table(false));
     // A reason or a way is too long for a cell, so it gets a line of its own. A normal close needs none.
-    let reasons = flows.iter().map(|flow| flow.reason.as_deref().filter(|reason| *reason != "closed").or(flow.way.as_deref()));
+    let reasons =
+        flows.iter().map(|flow| flow.reason.as_deref().filter(|reason| *reason != "closed").or(flow.way.as_deref()));
     let mut text = String::new();
     for (line, reason) in table.lines().zip(view.headers.then_some(None).into_iter().chain(reasons)) {
         text += &format!("{line}\n");

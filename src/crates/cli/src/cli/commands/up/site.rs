@@ -71,7 +71,9 @@ pub(super) fn check_flags(args: &UpArgs) -> Result<(), CliError> {
 pub(super) fn explain(session: &CliSession, args: &UpArgs) {
     let Some((_, interfaces)) = args.server_flag() else { return };
     session.log.hint(if args.inline.is_some() { ABOUT_INLINE } else { ABOUT_TUNNEL });
-    for public in public_addresses(args).filter(|public| public.is_ipv4() && interfaces.is_empty()) {
+    for public in
+        public_addresses(args).filter(|public| public.is_ipv4() && (args.inline.is_some() || interfaces.is_empty()))
+    {
         session.log.warn(&format!(
             "all traffic for {public} now goes to this host; --public-address is wrong for an address with other machines or \
              port forwards behind it"
