@@ -51,7 +51,7 @@ pub trait Wire: Send + Sync {
     /// Returns whether one frame may hold several UDP datagrams.
     fn joins_datagrams(&self) -> bool;
 
-    /// Leaves everything in place for the next process of a reload. Captured packets wait for it.
+    /// Leaves everything in place for the next process of a reload. Captured packets are lost until it starts.
     fn park(&self);
     /// Returns whether another process has taken over.
     fn has_successor(&self) -> bool;

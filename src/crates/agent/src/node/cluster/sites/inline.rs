@@ -152,7 +152,7 @@ impl InlineReport {
                 Some(fault) => problem("this host cannot capture packets".to_owned(), fault.fix.clone()),
                 None => cause(
                     Weight::Minor,
-                    "its route leaves by another interface, or another program's tc filter takes its packets first",
+                    "its route leaves by another interface, or IPsec or another program's tc filter takes its packets first",
                     "Name that interface with `--inline=INTERFACE`, or end that filter's action with `continue`.",
                 ),
             },
