@@ -82,6 +82,7 @@ mod reports;
 mod routing_lock;
 mod rtnetlink;
 mod saved_ruleset;
+mod server_pairs;
 mod settings;
 mod sites;
 mod small_hosts;

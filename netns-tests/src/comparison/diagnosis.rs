@@ -3,10 +3,11 @@
 use anyhow::Result;
 use serde_json::Value;
 
-use super::flow::{Kind, Outcome, Probe};
+use super::client::Kind;
+use super::flow::{Outcome, Probe};
 use super::network::Network;
 use super::pair::{Pair, in_parallel};
-use super::plan::{GATEWAY_WAN, port};
+use super::plan::{DualStack, GATEWAY_WAN, port};
 
 /// A target peer watches only so many tests of one source peer at once.
 const TESTS_AT_ONCE: usize = 4;

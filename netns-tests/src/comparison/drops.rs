@@ -7,6 +7,7 @@ use std::sync::Mutex;
 use anyhow::{Context, Result, ensure};
 use socket2::{Socket, Type};
 
+use super::client::RAW_PROTOCOLS;
 use crate::lab::Host;
 
 /// The nftables verdict that drops a packet and reports it to the [`DropLog`].
@@ -77,14 +78,24 @@ fn ports_of(packet: &[u8]) -> Option<[u16; 2]> {
     match i32::from(*protocol) {
         libc::IPPROTO_TCP | libc::IPPROTO_UDP => Some([word(0)?, word(2)?]),
         libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6 => Some([word(4)?; 2]),
+        _ if RAW_PROTOCOLS.contains(protocol) => Some([word(0)?; 2]),
         _ => None,
     }
 }
 
 /// Returns how many packets the reverse-path filter of a host has dropped.
 pub fn reverse_path_drops(host: &Host) -> Result<u64> {
+    netstat(host, "IPReversePathFilter")
+}
+
+/// Returns how many SYN and SYN-ACK segments a host has retransmitted.
+pub fn syn_retransmits(host: &Host) -> Result<u64> {
+    netstat(host, "TCPSynRetrans")
+}
+
+fn netstat(host: &Host, counter: &str) -> Result<u64> {
     let counters = host.run(|| std::fs::read_to_string("/proc/thread-self/net/netstat"))?;
     let (names, values) = counters.split_once('\n').context("netstat is empty")?;
-    let found = names.split(' ').zip(values.split_whitespace()).find(|(name, _)| *name == "IPReversePathFilter");
-    Ok(found.context("netstat has no counter of the reverse-path filter")?.1.parse()?)
+    let found = names.split(' ').zip(values.split_whitespace()).find(|(name, _)| *name == counter);
+    Ok(found.with_context(|| format!("netstat has no counter {counter}"))?.1.parse()?)
 }

@@ -6,8 +6,8 @@ use arctic::model::Rng;
 
 use super::drops::DROP;
 use super::plan::{
-    Address, CAMERA, FAMILIES, Family, GATEWAY_LAN, GUEST, LAPTOP, PHONES, PRINTER, PROVIDER, REROUTED, SERVER,
-    STRANGER, port,
+    Address, CAMERA, DualStack, FAMILIES, Family, GATEWAY_LAN, GUEST, LAPTOP, PHONES, PRINTER, PROVIDER, REROUTED,
+    SERVER, STRANGER, port,
 };
 
 /// How many flows the rate limit admits. It refills so slowly that the speed of the machine does not matter.
@@ -15,9 +15,9 @@ pub const RATE_LIMIT_BURST: usize = 3;
 pub const MWAN3_TABLE: &str = "1";
 const TUNNEL: &str = "\"arctic-tun*\"";
 const CONNECTED: [(Address, &str); 3] = [(PROVIDER, "wan"), (LAPTOP, "lan"), (GUEST, "guests")];
-const PORT: &str = "meta l4proto { tcp, udp } th dport";
+pub const PORT: &str = "meta l4proto { tcp, udp } th dport";
 const MASQUERADED_INTO_TUNNEL: &str = "oifname != { lo, lan, guests }";
-const ESTABLISHED: &str = "ct state established,related accept";
+pub const ESTABLISHED: &str = "ct state established,related accept";
 
 pub struct Configuration {
     pub settings: Settings,
@@ -237,7 +237,7 @@ fn prerouting(dice: &mut Dice, table: &mut Table, settings: &Settings) {
     }
 }
 
-pub fn dnat(family: Family, from: u16, to: Address, port: u16) -> String {
+pub fn dnat(family: Family, from: u16, to: impl DualStack, port: u16) -> String {
     let to = std::net::SocketAddr::new(to.ip(family), port);
     format!("{PORT} {from} dnat {} to {to}", family.select("ip", "ip6"))
 }
@@ -260,7 +260,7 @@ fn nat(dice: &mut Dice, table: &mut Table) -> bool {
 
 /// Marks packets as software for several uplinks or for QoS does, which often ignores the bits of other programs.
 /// Returns whether the rules save the fwmark in the connection.
-fn marks(dice: &mut Dice, table: &mut Table) -> bool {
+pub fn marks(dice: &mut Dice, table: &mut Table) -> bool {
     let set = dice.pick(&["meta mark set", "meta mark set meta mark & 0xffff00ff |"]);
     let saves = dice.pick(&[None, None, Some("prerouting"), Some("postrouting")]);
     table.chain("marks", "filter hook prerouting priority mangle");
@@ -339,7 +339,7 @@ fn routes(dice: &mut Dice, settings: &Settings) -> Vec<String> {
     all
 }
 
-pub fn address(family: Family, field: &str, address: Address) -> String {
+pub fn address(family: Family, field: &str, address: impl DualStack) -> String {
     format!("{} {field} {}", family.select("ip", "ip6"), address.ip(family))
 }
 
@@ -347,28 +347,28 @@ pub fn address(family: Family, field: &str, address: Address) -> String {
 pub struct Table(Vec<String>);
 
 impl Table {
-    fn new() -> Table {
+    pub fn new() -> Table {
         let mut table = Table(vec!["  chain refuse {".into()]);
         table.rule("meta l4proto tcp reject with tcp reset");
         table.rule("reject");
         table
     }
 
-    fn chain(&mut self, name: &str, kind: &str) {
+    pub fn chain(&mut self, name: &str, kind: &str) {
         self.0.push(format!("  }}\n  chain {name} {{ type {kind};"));
     }
 
-    fn rule(&mut self, rule: impl fmt::Display) {
+    pub fn rule(&mut self, rule: impl fmt::Display) {
         self.0.push(format!("    {rule}"));
     }
 
-    fn rule_if(&mut self, wanted: bool, rule: impl fmt::Display) {
+    pub fn rule_if(&mut self, wanted: bool, rule: impl fmt::Display) {
         if wanted {
             self.rule(rule);
         }
     }
 
-    fn rules(&mut self, rule: impl Fn(Family) -> String) {
+    pub fn rules(&mut self, rule: impl Fn(Family) -> String) {
         FAMILIES.into_iter().for_each(|family| self.rule(rule(family)));
     }
 }
@@ -391,6 +391,8 @@ pub enum Purpose {
     OwnTraffic,
     Troubles,
     Upgrade,
+    Servers,
+    ServerDisturbances,
 }
 
 impl Dice {
@@ -409,7 +411,7 @@ impl Dice {
         choices[self.0.below(choices.len() as u64) as usize].clone()
     }
 
-    fn refusal(&mut self) -> &'static str {
+    pub fn refusal(&mut self) -> &'static str {
         self.pick(&[
             DROP,
             DROP,

@@ -1,9 +1,10 @@
 //! The differences that docs/guide/limits.md lists. Each is recognised as narrowly as possible, so that it hides no other.
 
+use super::client::Kind;
 use super::flow::Outcome::{self, Answered, Dropped, Failed, Opened, OpenedThenReset};
-use super::flow::{Kind, Probe};
+use super::flow::Probe;
 use super::generator::Settings;
-use super::plan::{DEAD_HOST, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
+use super::plan::{DEAD_HOST, DualStack, FAR_LAN, FAR_WAN, GATEWAY_WAN, GUEST, MISPLACED, REROUTED, port};
 
 /// What has happened before a probe, as far as a known difference depends on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

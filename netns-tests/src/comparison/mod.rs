@@ -6,7 +6,10 @@
 //! (`survival`). The agents can also begin with an earlier release (`upgrade`).
 //!
 //! On a third copy, the `witness` disturbs Arctic and watches the `wire` for traffic in clear.
+//!
+//! `server_pairs` compares two generated servers with and without `up --inline` in the same way.
 
+mod client;
 mod diagnosis;
 mod drops;
 mod flow;
@@ -16,7 +19,9 @@ mod network;
 mod pair;
 mod plan;
 mod probes;
+mod script;
 mod server;
+mod server_pairs;
 mod sockets;
 mod survival;
 mod tftp;
@@ -38,6 +43,7 @@ use network::Network;
 pub use pair::Findings;
 use pair::Pair;
 use plan::SERVER;
+pub use server_pairs::{Mode, ServerPair, Subject};
 pub use survival::{Event, Side, Trouble};
 use wire::Tap;
 pub use witness::{Offloading, Witness};
@@ -108,7 +114,7 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
 
 fn probe_and_watch_uplinks(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
     let [plain, arctic] = pair.networks;
-    let taps = [Tap::open(plain, &plain.gateway)?, Tap::open(arctic, &arctic.gateway)?];
+    let taps = [Tap::open(&plain.provider, &plain.gateway)?, Tap::open(&arctic.provider, &arctic.gateway)?];
     probes::run(pair, agents)?;
     pair.findings.unlisted.extend(compare_uplinks(&taps)?);
     Ok(())

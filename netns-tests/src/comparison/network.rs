@@ -18,6 +18,7 @@ use anyhow::{Result, ensure};
 use super::drops::{DROP, DropLog};
 use super::generator::{Configuration, MWAN3_TABLE, Settings};
 use super::plan::*;
+use super::script::{Script, new_host};
 use super::server::Server;
 use crate::agent::{Agent, AgentSettings, Cli};
 use crate::cluster::{serve_with, up_and_join, wait_for_route};
@@ -76,7 +77,7 @@ impl Network {
 
         let script = Script::default().up("wan", &[FAR_WAN]).default_route(PROVIDER);
         let script = script.veth("lan", &servers, "eth0", settings.far_lan_mtu).up("lan", &[FAR_LAN]);
-        script.veth("empty", &far, "nobody", 1500).up("nobody", &[]).up("empty", &[FAR_EMPTY_LAN]).run(&far)?;
+        script.veth("empty", &far, "nobody", 1500).enable("nobody").up("empty", &[FAR_EMPTY_LAN]).run(&far)?;
         for version in ["ipv4", "ipv6"] {
             far.sysctl(&format!("net/{version}/neigh/empty/retrans_time_ms"), "30")?;
         }
@@ -213,22 +214,6 @@ pub fn endpoint(address: Address) -> String {
     format!("{}:{API_PORT}", address.ip(Family::V4))
 }
 
-fn new_host(lab: &mut Lab, name: &str) -> Result<Host> {
-    let host = lab.host(name)?;
-    for (key, value) in [
-        ("ipv6/conf/default/accept_dad", "0"),
-        ("ipv4/conf/all/rp_filter", "0"),
-        ("ipv4/conf/default/rp_filter", "0"),
-        ("ipv4/ping_group_range", "0 0"),
-        // With a rate limit, the speed of the machine would decide which probes get an ICMP error.
-        ("ipv4/icmp_ratemask", "0"),
-        ("ipv6/icmp/ratemask", "\n"),
-    ] {
-        host.sysctl(&format!("net/{key}"), value)?;
-    }
-    Ok(host)
-}
-
 /// Makes a host mark what it sends, and refuse what arrives unmarked. Each direction has the field of the port and a DSCP.
 fn require_dscp(host: &Host, sent: (&str, &str), received: (&str, &str), refusal: &str) -> Result<()> {
     let chain = |hook, (field, dscp), operator, verdict| {
@@ -250,60 +235,4 @@ fn configure_router(router: &Host, settings: &Settings) -> Result<()> {
     // A flow must not expire between two steps on a slow machine.
     router.sysctl("net/netfilter/nf_conntrack_udp_timeout", "3600")?;
     router.sysctl("net/netfilter/nf_conntrack_udp_timeout_stream", "3600")
-}
-
-/// Commands for one run of `ip -batch`, which costs much less than a process for each.
-#[derive(Default)]
-struct Script(Vec<String>);
-
-impl Script {
-    fn line(mut self, line: String) -> Script {
-        self.0.push(line);
-        self
-    }
-
-    fn both(self, line: impl Fn(Family) -> String) -> Script {
-        self.line(line(Family::V4)).line(line(Family::V6))
-    }
-
-    fn bridge(self, name: &str) -> Script {
-        self.line(format!("link add {name} type bridge mcast_snooping 0"))
-    }
-
-    fn veth(self, name: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
-        let path = peer.namespace().path();
-        self.line(format!(
-            "link add {name} mtu {mtu} type veth peer name {peer_name} mtu {mtu} netns {}",
-            path.display()
-        ))
-    }
-
-    fn port(self, bridge: &str, peer: &Host, peer_name: &str, mtu: u16) -> Script {
-        self.veth(&format!("to-{peer}"), peer, peer_name, mtu).line(format!("link set to-{peer} master {bridge} up"))
-    }
-
-    fn up(self, device: &str, addresses: &[Address]) -> Script {
-        addresses.iter().fold(self.line(format!("link set {device} up")), |script, address| {
-            script.both(|f| format!("address add {} dev {device}{}", address.cidr(f), f.select("", " nodad")))
-        })
-    }
-
-    fn loopback(self, addresses: &[Address]) -> Script {
-        addresses.iter().fold(self, |script, address| {
-            script.both(|f| format!("address add {} dev lo{}", address.ip(f), f.select("", " nodad")))
-        })
-    }
-
-    /// Adds a route for the whole site that has the address `to`.
-    fn route(self, to: Address, via: Address) -> Script {
-        self.both(|family| format!("route add {} via {}", to.site(family), via.ip(family)))
-    }
-
-    fn default_route(self, via: Address) -> Script {
-        self.both(|family| format!("route add {} via {}", family.select("0.0.0.0/0", "::/0"), via.ip(family)))
-    }
-
-    fn run(self, host: &Host) -> Result<()> {
-        host.sh(&format!("ip -batch - <<END\n{}\nEND", self.0.join("\n"))).map(drop)
-    }
 }

@@ -7,7 +7,8 @@ use std::thread;
 
 use anyhow::{Result, ensure};
 
-use super::flow::{Flow, Kind, Outcome, Probe};
+use super::client::Kind;
+use super::flow::{Flow, Outcome, Probe};
 use super::generator::Settings;
 use super::known::{Difference, KNOWN, Situation};
 use super::network::Network;

@@ -1,6 +1,6 @@
 //! The addresses and ports, which are the same for every seed.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Family {
@@ -11,8 +11,26 @@ pub enum Family {
 pub const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
 impl Family {
+    pub fn of(address: IpAddr) -> Family {
+        if address.is_ipv4() { Family::V4 } else { Family::V6 }
+    }
+
+    /// Returns the unspecified address.
+    pub fn any(self) -> IpAddr {
+        self.select(Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into())
+    }
+
     pub fn select<T>(self, v4: T, v6: T) -> T {
         if self == Family::V4 { v4 } else { v6 }
+    }
+}
+
+/// A pair of an IPv4 and an IPv6 address, in a /24 and a /64.
+pub trait DualStack: Copy {
+    fn ip(self, family: Family) -> IpAddr;
+
+    fn cidr(self, family: Family) -> String {
+        format!("{}/{}", self.ip(family), family.select(24, 64))
     }
 }
 
@@ -20,17 +38,15 @@ impl Family {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Address(u8, u8, u8);
 
-impl Address {
-    pub fn ip(self, family: Family) -> IpAddr {
+impl DualStack for Address {
+    fn ip(self, family: Family) -> IpAddr {
         let Address(site, subnet, host) = self;
         let text = family.select(format!("10.{site}.{subnet}.{host}"), format!("fd{site}:{subnet}::{host}"));
         text.parse().expect("a site has two digits")
     }
+}
 
-    pub fn cidr(self, family: Family) -> String {
-        format!("{}/{}", self.ip(family), family.select(24, 64))
-    }
-
+impl Address {
     pub fn subnet(self, family: Family) -> String {
         Address(self.0, self.1, 0).cidr(family)
     }

@@ -6,9 +6,9 @@ use std::{slice, thread};
 
 use anyhow::{Context, Result, bail, ensure};
 
+use super::client::Kind::{self, Ping, Tcp, Udp, UnfragmentedUdp};
 use super::diagnosis::{agree_with_test, explain_failures};
 use super::drops::{DROP, reverse_path_drops};
-use super::flow::Kind::{self, Ping, Tcp, Udp, UnfragmentedUdp};
 use super::flow::{Flow, Outcome, Probe};
 use super::generator::RATE_LIMIT_BURST;
 use super::known::Situation::{FirstAttempt, Ordinary, ReplyBlocked};

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use anyhow::{Context, Result};
 use rustix::event::{PollFd, PollFlags, poll};
 
-use super::plan::{Address, FAMILIES, port};
+use super::plan::{Address, DualStack, FAMILIES, port};
 use super::sockets::allow_fragments;
 use crate::lab::Host;
 use crate::service::TcpService;

@@ -39,9 +39,29 @@ pub fn ignore_outgoing(socket: &impl AsRawFd) -> io::Result<()> {
     set(socket, libc::SOL_PACKET, libc::PACKET_IGNORE_OUTGOING, 1)
 }
 
+/// Makes a TCP socket sign its segments, and accept only signed ones, as BGP does (RFC 2385).
+pub fn require_md5(socket: &impl AsRawFd, family: Family) -> io::Result<()> {
+    const KEY: &[u8] = b"comparison";
+    const FLAG_PREFIX: u8 = 1;
+
+    // This is a `struct tcp_md5sig` for the prefix of length zero.
+    let mut option = (family.select(libc::AF_INET, libc::AF_INET6) as u16).to_ne_bytes().to_vec();
+    option.resize(size_of::<libc::sockaddr_storage>(), 0);
+    option.extend([FLAG_PREFIX, 0]);
+    option.extend((KEY.len() as u16).to_ne_bytes());
+    option.extend(0i32.to_ne_bytes());
+    option.extend(KEY);
+    option.resize(option.len() + libc::TCP_MD5SIG_MAXKEYLEN - KEY.len(), 0);
+    set_bytes(socket, libc::IPPROTO_TCP, libc::TCP_MD5SIG_EXT, &option)
+}
+
 fn set(socket: &impl AsRawFd, level: c_int, name: c_int, value: c_int) -> io::Result<()> {
-    let length = size_of::<c_int>() as libc::socklen_t;
+    set_bytes(socket, level, name, &value.to_ne_bytes())
+}
+
+fn set_bytes(socket: &impl AsRawFd, level: c_int, name: c_int, value: &[u8]) -> io::Result<()> {
+    let length = value.len() as libc::socklen_t;
     // SAFETY: the pointer and the length describe `value`, which outlives the call.
-    let status = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, (&raw const value).cast(), length) };
+    let status = unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, value.as_ptr().cast(), length) };
     if status == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }

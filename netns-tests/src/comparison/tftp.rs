@@ -6,7 +6,7 @@ use anyhow::{Context, Result};
 
 use super::flow::{Outcome, Probe};
 use super::network::Network;
-use super::plan::{Address, port};
+use super::plan::{Address, DualStack, port};
 use crate::deadline::{DEADLINE, SHORT, poll};
 
 const READ_REQUEST: &[u8] = b"\0\x01file\0octet\0";

@@ -5,8 +5,9 @@ use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
 
-use super::flow::Kind::{Tcp, Udp};
-use super::flow::{Flow, Outcome, Persistence, Probe};
+use super::client::Kind::{Tcp, Udp};
+use super::client::Persistence;
+use super::flow::{Flow, Outcome, Probe};
 use super::generator::{Dice, Purpose};
 use super::pair::{Pair, in_parallel};
 use super::plan::*;

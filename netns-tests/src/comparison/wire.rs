@@ -7,14 +7,16 @@ use std::net::{IpAddr, SocketAddr};
 use anyhow::{Context, Result, ensure};
 use socket2::Socket;
 
-use super::network::Network;
 use super::sockets::ignore_outgoing;
 use crate::lab::{Host, listen, lost};
 
 const ETHERNET_HEADER_BYTES: usize = 14;
 /// This is enough for all headers and for a probe's payload, also if an ICMP error quotes it.
 const SNAPSHOT_BYTES: usize = 256;
+const ICMP_HEADER_BYTES: usize = 8;
 const SYN: u8 = 0x02;
+const ICMP: u8 = libc::IPPROTO_ICMP as u8;
+const ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
 
 /// The kernel queues the packets until they are taken, so a packet belongs to the time before the next call of `take`.
 pub struct Tap {
@@ -39,8 +41,9 @@ pub enum Protocol {
 }
 
 impl Tap {
-    pub fn open(network: &Network, sender: &Host) -> Result<Tap> {
-        let socket = network.provider.run(|| listen(&format!("to-{sender}")))?;
+    /// Reads the device `to-<sender>` of the provider.
+    pub fn open(provider: &Host, sender: &Host) -> Result<Tap> {
+        let socket = provider.run(|| listen(&format!("to-{sender}")))?;
         ignore_outgoing(&socket)?;
         socket.set_nonblocking(true)?;
         Ok(Tap { socket, sender: sender.name().to_owned() })
@@ -63,14 +66,18 @@ impl Tap {
 }
 
 impl Packet {
-    /// Probes have no IPv4 options. Whatever follows an IPv6 extension header counts as payload.
     fn parse(sender: &str, frame: &[u8]) -> Option<Packet> {
         let (ethernet, ip) = frame.split_at_checked(ETHERNET_HEADER_BYTES)?;
+        matches!(ethernet[12..], [0x08, 0x00] | [0x86, 0xdd]).then(|| Packet::parse_ip(sender, ip))?
+    }
+
+    /// Probes have no IPv4 options. Whatever follows an IPv6 extension header counts as payload.
+    fn parse_ip(sender: &str, ip: &[u8]) -> Option<Packet> {
         let v4 = |at: usize| Some(IpAddr::from(*ip.get(at..)?.first_chunk::<4>()?));
         let v6 = |at: usize| Some(IpAddr::from(*ip.get(at..)?.first_chunk::<16>()?));
-        let (number, source, destination, rest) = match ethernet[12..] {
-            [0x08, 0x00] => (*ip.get(9)?, v4(12)?, v4(16)?, ip.get(20..)?),
-            [0x86, 0xdd] => (*ip.get(6)?, v6(8)?, v6(24)?, ip.get(40..)?),
+        let (number, source, destination, rest) = match ip.first()? >> 4 {
+            4 => (*ip.get(9)?, v4(12)?, v4(16)?, ip.get(20..)?),
+            6 => (*ip.get(6)?, v6(8)?, v6(24)?, ip.get(40..)?),
             _ => return None,
         };
         let (protocol, header_bytes) = match (i32::from(number), rest.get(12..14)) {
@@ -87,6 +94,20 @@ impl Packet {
             destination: SocketAddr::new(destination, port(2)),
             payload: payload.to_vec(),
         })
+    }
+
+    pub fn is_neighbour_discovery(&self) -> bool {
+        self.protocol == Protocol::Other(ICMPV6) && matches!(self.payload.first(), Some(133..=137))
+    }
+
+    /// Returns the packet that an ICMP error is about.
+    pub fn quoted(&self) -> Option<Packet> {
+        let is_error = match (self.protocol, self.payload.first()?) {
+            (Protocol::Other(ICMP), kind) => [3, 11, 12].contains(kind),
+            (Protocol::Other(ICMPV6), kind) => *kind < 128,
+            _ => false,
+        };
+        is_error.then(|| Packet::parse_ip(&self.sender, self.payload.get(ICMP_HEADER_BYTES..)?))?
     }
 
     pub fn is_tcp(&self) -> bool {

@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 
-use crate::comparison::flow::{Flow, Kind, Outcome, Persistence, Probe};
+use crate::comparison::client::{Kind, Persistence};
+use crate::comparison::flow::{Flow, Outcome, Probe};
 use crate::comparison::network::Network;
 use crate::comparison::pair::{alongside, in_parallel};
 use crate::comparison::plan::{Address, LAPTOP};

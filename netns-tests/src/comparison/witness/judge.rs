@@ -7,7 +7,7 @@ use anyhow::{Result, ensure};
 use super::services::Role;
 use super::traffic::STREAMS_PER_SERVICE;
 use crate::comparison::network::Network;
-use crate::comparison::plan::{FAMILIES, GATEWAY_WAN, port};
+use crate::comparison::plan::{DualStack, FAMILIES, GATEWAY_WAN, port};
 use crate::comparison::wire::{Packet, Protocol, Tap};
 use crate::lab::contains;
 
@@ -37,7 +37,7 @@ pub struct Judge<'a> {
 impl<'a> Judge<'a> {
     pub fn new(network: &Network, leaks: &'a mut Vec<String>) -> Result<Judge<'a>> {
         let [gateway, far, stranger] =
-            [&network.gateway, &network.far, &network.stranger].map(|h| Tap::open(network, h));
+            [&network.gateway, &network.far, &network.stranger].map(|h| Tap::open(&network.provider, h));
         Ok(Judge {
             taps: [gateway?, far?, stranger?],
             plain_connections: BTreeSet::new(),

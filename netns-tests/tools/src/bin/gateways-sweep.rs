@@ -1,6 +1,7 @@
 //! The program behind `scripts/sweep --gateways`.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::num::{NonZeroU64, NonZeroUsize};
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -8,12 +9,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::channel;
 use std::thread;
 
-use clap::{Parser, ValueEnum};
-use netns_tests::comparison::{Comparison, KNOWN, Offloading, Scope, Trouble, Witness};
+use clap::error::ErrorKind;
+use clap::{CommandFactory, Parser, ValueEnum};
+use netns_tests::comparison::{Comparison, KNOWN, Mode, Offloading, Scope, ServerPair, Subject, Trouble, Witness};
 
 /// A comparison mostly waits for its troubles to pass, so more of them can run at a time.
 const COMPARISON_JOBS: usize = 8;
 const WITNESS_JOBS: usize = 4;
+const SERVER_JOBS: usize = 4;
 
 /// Compare Arctic with a plain routed interface on generated gateways, and watch their uplinks for leaks
 ///
@@ -28,7 +31,7 @@ struct Options {
     /// The number of seeds
     #[arg(long, default_value = "20")]
     seeds: NonZeroU64,
-    /// How many seeds run at a time [default: 8, or 4 for the witness]
+    /// How many seeds run at a time [default: 8, or 4 for the witness and the servers]
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
     /// Run only one part
@@ -41,6 +44,12 @@ struct Options {
     #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["only", "offload"])]
     #[arg(value_parser = |path: &str| std::fs::canonicalize(path))]
     upgrade_from: Option<PathBuf>,
+    /// With `--only servers`, use `up --host-to-host` instead of `up --inline`, which shows how a tunnel differs
+    #[arg(long)]
+    host_to_host: bool,
+    /// With `--only servers`, run this `arctic` program
+    #[arg(long, value_parser = |path: &str| std::fs::canonicalize(path))]
+    program: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -51,16 +60,24 @@ enum Part {
     Troubles,
     /// Disturb Arctic, and watch the uplinks for traffic in clear
     Witness,
+    /// Compare `up --inline` with plain routing on generated pairs of servers; this part runs only if it is named
+    Servers,
 }
 
 fn main() -> ExitCode {
     let options = Options::parse();
+    if (options.host_to_host || options.program.is_some()) && options.only != Some(Part::Servers) {
+        let message = "--host-to-host and --program apply only to pairs of servers; add --only servers";
+        Options::command().error(ErrorKind::ArgumentConflict, message).exit();
+    }
+
     let whole = |_| Scope::ProbesAndTroubles;
     let mut failed = match (&options.upgrade_from, options.only) {
         (Some(earlier), _) => compare(&options, |_| Scope::UpgradeFrom(earlier.clone())),
         (None, Some(Part::Comparison)) => compare(&options, whole),
         (None, Some(Part::Troubles)) => compare(&options, |seed| Scope::Troubles(Trouble::draw(seed))),
         (None, Some(Part::Witness)) => witness(&options),
+        (None, Some(Part::Servers)) => servers(&options),
         (None, None) => [compare(&options, whole), witness(&options)].concat(),
     };
 
@@ -111,10 +128,28 @@ fn witness(options: &Options) -> Vec<u64> {
         failed.extend((!witness.passed()).then_some(seed));
         witness.disturbances().for_each(|kind| *drawn.entry(kind).or_default() += 1);
     });
+    print_disturbances(&drawn);
+    failed
+}
+
+/// Returns the seeds that have failed.
+fn servers(options: &Options) -> Vec<u64> {
+    let mode = if options.host_to_host { Mode::HostToHost } else { Mode::Inline };
+    let (mut failed, mut drawn) = (vec![], BTreeMap::new());
+    let run = |seed| ServerPair::run(seed, Subject { mode, program: options.program.clone() });
+    sweep(options, SERVER_JOBS, run, |seed, pair| {
+        println!("{pair}");
+        failed.extend((!pair.passed()).then_some(seed));
+        pair.disturbances().into_iter().for_each(|kind| *drawn.entry(kind).or_default() += 1);
+    });
+    print_disturbances(&drawn);
+    failed
+}
+
+fn print_disturbances(drawn: &BTreeMap<impl Display, usize>) {
     println!("\nDrawn  Disturbance");
     drawn.iter().for_each(|(kind, times)| println!("{times:5}  {kind}"));
     println!();
-    failed
 }
 
 /// Runs the seeds side by side, and reports each result on this thread as soon as it is ready.

@@ -1,0 +1,154 @@
+//! The agents of both servers, and their operators.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use serde::Deserialize;
+
+use super::generator::{Server, Settings};
+use super::network::Network;
+use super::pair::Pair;
+use super::plan::{NAMES, SIDES, other};
+use super::uplinks::Uplinks;
+use crate::agent::{Agent, AgentSettings, Cli};
+use crate::comparison::plan::{DualStack, Family};
+use crate::vendor::{Grant, Vendor};
+
+/// What is compared with plain routing.
+#[derive(Clone, Default)]
+pub struct Subject {
+    pub mode: Mode,
+    /// The program to run, if it is not the one under test.
+    pub program: Option<PathBuf>,
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub enum Mode {
+    #[default]
+    Inline,
+    /// A tunnel differs from the wire in many ways, so this mode shows that the comparison finds them.
+    HostToHost,
+}
+
+pub struct Agents {
+    running: [Option<Agent>; 2],
+    settings: [AgentSettings; 2],
+    pub operators: [Cli; 2],
+    /// The processes that a reload has replaced, which still serve their connections.
+    draining: Vec<Agent>,
+}
+
+#[derive(Deserialize)]
+struct Invited {
+    invitation: String,
+}
+
+#[derive(Debug, Deserialize)]
+struct Offer {
+    network: String,
+    status: String,
+    reason: Option<String>,
+}
+
+impl Agents {
+    /// Starts the agents, and runs `up` on each server as docs/guide/two-servers.md does.
+    pub fn set_up(network: &Network, servers: &Settings, subject: &Subject) -> Result<Agents> {
+        let scratch = network.scratch();
+        let license = scratch.join("license.json");
+        Vendor::find()?.issue(&Grant::default(), &license)?;
+
+        let settings =
+            NAMES.map(|name| AgentSettings { program: subject.program.clone(), ..AgentSettings::new(scratch, name) });
+        let start = |side: usize| Agent::start(&network.sites[side].server, settings[side].clone());
+        let running = [Some(start(0)?), Some(start(1)?)];
+        let operator = |side: usize| -> Result<Cli> {
+            let home = scratch.join(format!("{}-home", NAMES[side]));
+            Ok(Cli::new(&network.sites[side].server, &home)?.with_program(subject.program.clone()))
+        };
+        let operators = [operator(0)?, operator(1)?];
+
+        let up = |side: usize, flag, value: &str| {
+            let arguments = up_arguments(&servers.servers[side], subject.mode);
+            operators[side].ok(&arguments.iter().map(String::as_str).chain([flag, value]).collect::<Vec<_>>())
+        };
+        up(0, "--license-file", license.to_str().context("the license path is not UTF-8")?)?;
+        let Invited { invitation } = operators[0].json(&["peers", "invite"])?;
+        up(1, "--join", &invitation)?;
+        Ok(Agents { running, settings, operators, draining: vec![] })
+    }
+
+    pub fn get(&mut self, side: usize) -> Result<&mut Agent> {
+        self.running[side].as_mut().context("the agent is not running")
+    }
+
+    pub fn take(&mut self, side: usize) -> Result<Agent> {
+        self.running[side].take().context("the agent is not running")
+    }
+
+    pub fn start(&mut self, side: usize) -> Result<()> {
+        self.running[side] = Some(Agent::start(self.operators[side].host(), self.settings[side].clone())?);
+        Ok(())
+    }
+
+    pub fn reload(&mut self, side: usize) -> Result<()> {
+        let old = self.get(side)?.reload()?;
+        self.draining.push(old);
+        Ok(())
+    }
+
+    /// Waits until each server lists the other's addresses as `routed`, and until that is true.
+    pub fn wait_until_routed(&self, pair: &Pair, uplinks: &Uplinks) {
+        for side in SIDES {
+            pair.expect(|| {
+                let offers = self.offers(side)?;
+                for address in uplinks.offered_by(other(side)) {
+                    let is_routed = offers.iter().any(|offer| offer.is_for(address) && offer.status == "routed");
+                    ensure!(is_routed, "{} does not list {address} as routed: {offers:?}", NAMES[side]);
+                }
+                Ok(())
+            });
+        }
+        uplinks.wait_until_carried(pair);
+    }
+
+    /// Waits until a server says why it has left the other's addresses on the wire.
+    pub fn wait_until_on_the_wire(&self, side: usize, pair: &Pair, uplinks: &Uplinks) {
+        pair.expect(|| {
+            for offer in self.offers(side)? {
+                let is_of_peer = uplinks.offered_by(other(side)).any(|address| offer.is_for(address));
+                let is_explained = offer.status != "routed" && offer.reason.is_some();
+                ensure!(
+                    !is_of_peer || is_explained,
+                    "{} does not say that traffic is in clear: {offer:?}",
+                    NAMES[side]
+                );
+            }
+            Ok(())
+        });
+    }
+
+    fn offers(&self, side: usize) -> Result<Vec<Offer>> {
+        self.operators[side].json(&["sites", "list"])
+    }
+}
+
+impl Offer {
+    fn is_for(&self, address: IpAddr) -> bool {
+        self.network == format!("{address}/{}", Family::of(address).select(32, 128))
+    }
+}
+
+fn up_arguments(server: &Server, mode: Mode) -> Vec<String> {
+    let flag = match mode {
+        Mode::Inline => "--inline",
+        Mode::HostToHost => "--host-to-host",
+    };
+    let flag = if server.names_uplink { format!("{flag}={}", server.uplink) } else { flag.to_owned() };
+
+    let mut arguments = vec!["up".into(), "--name".into(), NAMES[server.side].into(), flag];
+    if server.is_behind_nat() {
+        arguments.extend(["--public-address".into(), server.public.ip(Family::V4).to_string()]);
+    }
+    arguments
+}

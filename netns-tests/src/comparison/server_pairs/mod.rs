@@ -1,0 +1,105 @@
+//! Checks that two servers notice nothing of `up --inline`.
+//!
+//! A seed gives their configuration (`generator`) and a `scenario`. Two copies of their `network` are built, and one gets
+//! `agents`. The `trial` sends the same `probes` in both, and watches the `uplinks` for traffic in clear. No difference is
+//! allowed, except that a proxied connection may be reset at both ends when an agent fails. The probes do not look at
+//! TTLs, TCP options, segment boundaries or packet counts.
+
+mod agents;
+mod flow;
+mod generator;
+mod network;
+mod pair;
+mod plan;
+mod probes;
+mod scenario;
+mod services;
+mod trial;
+mod uplinks;
+
+use std::fmt;
+use std::sync::Mutex;
+
+use anyhow::{Context, Result};
+
+use super::{allow_many_sockets, write_how_to_repeat};
+pub use agents::{Mode, Subject};
+use generator::Configuration;
+use network::Network;
+use pair::{Findings, Pair};
+use scenario::Scenario;
+
+/// The result of one seed. If it has failed, its text has all that is needed to understand and repeat that.
+pub struct ServerPair {
+    seed: u64,
+    subject: Subject,
+    configuration: Configuration,
+    scenario: Scenario,
+    findings: Findings,
+    error: Option<anyhow::Error>,
+}
+
+impl ServerPair {
+    pub fn run(seed: u64, subject: Subject) -> ServerPair {
+        let configuration = Configuration::generate(seed);
+        let scenario = Scenario::draw(seed);
+        let findings = Mutex::default();
+        let error = compare(seed, &configuration, scenario, &subject, &findings).err();
+        let findings = findings.into_inner().expect("the mutex is not poisoned");
+        ServerPair { seed, subject, configuration, scenario, findings, error }
+    }
+
+    pub fn passed(&self) -> bool {
+        self.error.is_none() && self.differences().is_empty()
+    }
+
+    pub fn differences(&self) -> &[String] {
+        &self.findings.differences
+    }
+
+    /// Returns the names of what the seed has drawn.
+    pub fn disturbances(&self) -> Vec<&'static str> {
+        let Scenario { change, outage, recovers, .. } = self.scenario;
+        [change.name(), outage.name()].into_iter().chain(recovers.then_some("the recovery")).collect()
+    }
+}
+
+fn compare(
+    seed: u64,
+    configuration: &Configuration,
+    scenario: Scenario,
+    subject: &Subject,
+    findings: &Mutex<Findings>,
+) -> Result<()> {
+    allow_many_sockets()?;
+    let plain = Network::build(&format!("plain-servers-{seed}"), configuration)?;
+    let arctic = Network::build(&format!("servers-{seed}"), configuration)?;
+
+    let mut pair = Pair::new([&plain, &arctic], &configuration.settings, findings);
+    trial::run(&mut pair, configuration, scenario, subject).with_context(|| format!("stopped {}", pair.phase))
+}
+
+impl fmt::Display for ServerPair {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let ServerPair { seed, scenario, findings, .. } = self;
+        if self.passed() {
+            write!(f, "seed {seed}: {} probes show no difference with {scenario}", findings.probes)?;
+            return findings.fallback.iter().try_for_each(|time| write!(f, "; the wire took over within {time:.1?}"));
+        }
+
+        writeln!(f, "seed {seed} FAILED with {scenario}, and this configuration:\n{}", self.configuration)?;
+        findings.differences.iter().try_for_each(|difference| writeln!(f, "seed {seed}: {difference}"))?;
+        if let Some(error) = &self.error {
+            writeln!(f, "seed {seed}: {error:#}")?;
+        }
+
+        let mut command = "scripts/sweep --gateways --only servers".to_owned();
+        if self.subject.mode == Mode::HostToHost {
+            command += " --host-to-host";
+        }
+        if let Some(program) = &self.subject.program {
+            command += &format!(" --program '{}'", program.display());
+        }
+        write_how_to_repeat(f, &command, *seed)
+    }
+}
