@@ -105,7 +105,7 @@ pub struct Plan {
     #[arg(long, requires = "programs")]
     pub call: bool,
     /// Measure instead what the gateways spend on a transfer, a packet that no route matches (`bystander`) and a new
-    /// connection; all cases by default
+    /// connection, or what two servers spend on `up --inline` (`inline`); all cases by default
     #[arg(long, value_name = "CASE", num_args = 0.., value_parser = crate::cost::names())]
     #[arg(conflicts_with_all = ["profiles", "trace", "generated", "with", "transports", "only"])]
     #[arg(conflicts_with_all = ["office", "senders", "programs", "uplinks", "soak"])]

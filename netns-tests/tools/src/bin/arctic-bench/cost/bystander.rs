@@ -20,7 +20,7 @@ const TURNS_PER_RUN: usize = 2000;
 /// Few enough that most turns end without an interruption.
 const EXCHANGES_PER_TURN: u32 = 4;
 /// The least that a gateway with a stateful firewall and NAT has.
-const CONNTRACK_ALONE: &str = "table inet host {
+pub const CONNTRACK_ALONE: &str = "table inet host {
     chain forward { type filter hook forward priority filter; ct state established,related accept; }
     chain postrouting { type nat hook postrouting priority srcnat; oifname ppp0 masquerade; }
 }";
@@ -63,7 +63,7 @@ fn connect_to_second_lan(laboratory: &mut Laboratory) -> Result<BothEnds> {
 }
 
 /// Returns the lowest decile of each connection's turns, because other load on the machine can only lengthen a turn.
-fn nanoseconds_per_packet(connections: &mut [BothEnds; 2]) -> Result<[f64; 2]> {
+pub fn nanoseconds_per_packet(connections: &mut [BothEnds; 2]) -> Result<[f64; 2]> {
     let mut turns = [vec![], vec![]];
     for _ in 0..TURNS_PER_RUN {
         for (connection, times) in connections.iter_mut().zip(&mut turns) {

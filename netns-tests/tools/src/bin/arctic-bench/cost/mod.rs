@@ -1,9 +1,10 @@
 //! `scripts/bench --cost` measures what Arctic costs its gateways: for a byte, for a new connection, and for a packet that no
-//! route matches.
+//! route matches. One more case measures two servers with `up --inline`.
 
 mod bystander;
 mod connection;
 mod exchange;
+mod inline;
 mod transfer;
 
 use anyhow::{Result, ensure};
@@ -12,7 +13,7 @@ use crate::plan::Plan;
 use crate::verdicts::Verdicts;
 
 pub fn names() -> Vec<&'static str> {
-    [&transfer::cases().map(|case| case.profile.name)[..], &[bystander::NAME, connection::NAME]].concat()
+    [&transfer::cases().map(|case| case.profile.name)[..], &[bystander::NAME, connection::NAME, inline::NAME]].concat()
 }
 
 /// Measures the `chosen` cases, or all if there is none. Returns the number of measurements that failed.
@@ -40,5 +41,6 @@ pub fn run(chosen: &[String], plan: &Plan) -> Result<usize> {
     }
     measure(bystander::NAME, &|verdicts| bystander::compare(plan, verdicts));
     measure(connection::NAME, &|verdicts| connection::compare(plan, verdicts));
+    measure(inline::NAME, &|verdicts| inline::compare(plan, verdicts));
     Ok(failures)
 }

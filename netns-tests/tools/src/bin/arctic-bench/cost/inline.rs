@@ -1,0 +1,172 @@
+//! What `up --inline` costs two servers: their own downloads and their agents' memory, compared with `up --host-to-host`, and
+//! a packet for another address, compared with conntrack alone.
+//!
+//! ```text
+//! london - router =WAN= router - tokyo
+//! ```
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, Result, ensure};
+use netns_tests::agent::{Agent, AgentSettings, Cli};
+use netns_tests::bulk;
+use netns_tests::deadline::{DEADLINE, poll};
+use netns_tests::lab::{Lab, resident_kib};
+use netns_tests::topology::{CLIENT, LONDON_LAN, Profile, SERVER, TwoSites};
+use netns_tests::vendor::default_license;
+use netns_tests::world::BULK_PORT;
+use serde_json::Value;
+
+use super::bystander::{CONNTRACK_ALONE, nanoseconds_per_packet};
+use super::exchange::{BothEnds, listen};
+use crate::figures::Runs;
+use crate::links::{Link, Subject};
+use crate::plan::Plan;
+use crate::table;
+use crate::verdicts::Verdicts;
+
+pub const NAME: &str = "inline";
+const RTT: Duration = Duration::from_millis(150);
+const SMALL_BYTES: u64 = 5_000_000;
+const LARGE_BYTES: u64 = 100_000_000;
+/// One loss near its end can lengthen a small download by a third, so a run takes the median of several.
+const SMALL_DOWNLOADS_PER_RUN: usize = 5;
+const DOWNLOAD_RATIO_MAX: f64 = 1.1;
+const BYSTANDER_RATIO_MAX: f64 = 1.25;
+const MEMORY_RATIO_MAX: f64 = 1.1;
+
+/// One figure of the inline servers and of their control.
+#[derive(Default)]
+struct Compared {
+    inline: Runs,
+    control: Runs,
+    ratios: Runs,
+}
+
+impl Compared {
+    fn add(&mut self, [inline, control]: [f64; 2]) {
+        self.inline.add(inline);
+        self.control.add(control);
+        self.ratios.add(inline / control);
+    }
+}
+
+pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
+    let profile = Profile { name: NAME, rtt: RTT, rate_mbps: Some(200), loss: 0.005, ..Profile::CONTINENT };
+    let link = Link::new(profile, Subject::Flows);
+    link.print_heading();
+
+    let mut pairs =
+        [Servers::start("--inline", profile, link.seed)?, Servers::start("--host-to-host", profile, link.seed)?];
+    let bystander = compare_bystanders(&pairs[0].sites, plan)?;
+    let [small, large] = compare_downloads(&pairs, plan)?;
+    let mut memory = Compared::default();
+    memory.add([pairs[0].memory_mib()?, pairs[1].memory_mib()?]);
+
+    let rows = [
+        ("ms for 5 MB, less one RTT if inline", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
+        ("ms for 100 MB, less one RTT if inline", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
+        ("ns for a packet of another address", "conntrack alone", bystander, BYSTANDER_RATIO_MAX),
+        ("MiB of an agent", "--host-to-host", memory, MEMORY_RATIO_MAX),
+    ];
+    table::print_head_of("figure", &["--inline", "control", "ratio"]);
+    for (figure, control, compared, ratio_max) in rows {
+        table::print_row(figure, [&compared.inline, &compared.control, &compared.ratios].map(table::with_spread));
+        verdicts.at_most(format!("{figure}, --inline / {control}"), Some(compared.ratios.median()), ratio_max);
+    }
+    Ok(())
+}
+
+/// Returns the times of the small and of the large download. An inline client's `connect` waits for the server, as by plain
+/// routing, so that RTT is subtracted.
+fn compare_downloads(pairs: &[Servers; 2], plan: &Plan) -> Result<[Compared; 2]> {
+    let _servers = pairs
+        .iter()
+        .map(|pair| bulk::server(&pair.sites.server, (Ipv4Addr::UNSPECIFIED, BULK_PORT).into()))
+        .collect::<Result<Vec<_>>>()?;
+    // The first download lets the sessions measure the path.
+    pairs.iter().try_for_each(|pair| pair.download_ms(LARGE_BYTES / 4, 1).map(drop))?;
+
+    let [mut small, mut large] = <[Compared; 2]>::default();
+    for _ in 0..plan.runs {
+        for (compared, bytes, downloads) in
+            [(&mut small, SMALL_BYTES, SMALL_DOWNLOADS_PER_RUN), (&mut large, LARGE_BYTES, 1)]
+        {
+            let inline = pairs[0].download_ms(bytes, downloads)? - RTT.as_millis() as f64;
+            compared.add([inline, pairs[1].download_ms(bytes, downloads)?]);
+        }
+    }
+    Ok([small, large])
+}
+
+fn compare_bystanders(inline: &TwoSites, plan: &Plan) -> Result<Compared> {
+    let control = TwoSites::build(Lab::new("bench")?, Profile::CLEAN, 0)?;
+    control.client.sh(&format!("nft '{CONNTRACK_ALONE}'"))?;
+    let mut connections = [connect_to_router(inline)?, connect_to_router(&control)?];
+
+    let mut compared = Compared::default();
+    for _ in 0..plan.runs {
+        compared.add(nanoseconds_per_packet(&mut connections)?);
+    }
+    Ok(compared)
+}
+
+/// The router is the nearest host that is reached by the uplink.
+fn connect_to_router(sites: &TwoSites) -> Result<BothEnds> {
+    let listener = listen(&sites.london, LONDON_LAN)?;
+    sites.client.run(|| BothEnds::open(&listener))
+}
+
+/// The agents run on the client and the server of two sites, whose gateways are plain routers.
+struct Servers {
+    agents: [Agent; 2],
+    sites: TwoSites,
+}
+
+impl Servers {
+    fn start(flag: &str, profile: Profile, seed: u64) -> Result<Servers> {
+        let sites = TwoSites::build(Lab::new("bench")?, profile, seed)?;
+        let scratch = sites.lab.scratch();
+        let start = |host, name| Agent::start(host, AgentSettings::new(scratch, name));
+        let agents = [start(&sites.client, "london")?, start(&sites.server, "tokyo")?];
+        let london = Cli::new(&sites.client, &scratch.join("london-home"))?;
+        let tokyo = Cli::new(&sites.server, &scratch.join("tokyo-home"))?;
+
+        let license = default_license(scratch);
+        london.ok(&["up", "--name", "london", flag, "--license-file", &license.to_string_lossy()])?;
+        let invited: Value = london.json(&["peers", "invite"])?;
+        let invitation = invited["invitation"].as_str().context("`peers invite` returned no invitation")?;
+        tokyo.ok(&["up", "--name", "tokyo", flag, "--join", invitation])?;
+
+        wait_until_routed(&london, SERVER)?;
+        wait_until_routed(&tokyo, CLIENT)?;
+        Ok(Servers { agents, sites })
+    }
+
+    /// Returns the median time of so many downloads by london.
+    fn download_ms(&self, bytes: u64, downloads: usize) -> Result<f64> {
+        let mut times = Runs::default();
+        for _ in 0..downloads {
+            let started = Instant::now();
+            bulk::download_whole(&self.sites.client, SocketAddr::new(SERVER, BULK_PORT), "cubic", bytes)?;
+            times.add(started.elapsed().as_secs_f64() * 1000.0);
+        }
+        Ok(times.median())
+    }
+
+    /// Returns the mean resident memory of the two agents.
+    fn memory_mib(&mut self) -> Result<f64> {
+        let processes = self.agents.each_mut().map(|agent| agent.process().pid());
+        Ok(resident_kib(&processes)? as f64 / 1024.0 / 2.0)
+    }
+}
+
+fn wait_until_routed(operator: &Cli, address: IpAddr) -> Result<()> {
+    poll(DEADLINE, || {
+        let offers: Vec<Value> = operator.json(&["sites", "list"])?;
+        let is_routed = |offer: &Value| offer["network"] == format!("{address}/32") && offer["status"] == "routed";
+        ensure!(offers.iter().any(is_routed), "{address} is not routed: {offers:?}");
+        Ok(())
+    })
+}
