@@ -11,8 +11,10 @@ use anyhow::{Result, ensure};
 use netns_tests::agent::{Agent, AgentSettings, Cli, SmallDisk, arctic_binary};
 use netns_tests::clock;
 use netns_tests::cluster::{Cluster, bootstrap_and_join, form, serve_through_tokyo, up_and_join};
-use netns_tests::datagram::ask_udp;
+use netns_tests::datagram::{DatagramService, ask_udp};
+use netns_tests::house::{Mirror, wait_for_source};
 use netns_tests::lab::Lab;
+use netns_tests::recipe::Way;
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_NET, ThreeSites, TwoSites, at};
 use netns_tests::vendor::{Grant, Vendor, default_license};
@@ -538,4 +540,74 @@ fn a_new_member_knows_peer_names_at_once_and_a_departed_target_is_reported() {
     wait("status and doctor report no problem", DEADLINE, || {
         at_oslo.ok(&["status"]).and(at_oslo.ok(&["doctor"])).map(drop)
     });
+}
+
+/// The addresses of the two servers.
+const LONDON: &str = "198.51.100.10";
+const TOKYO: &str = "203.0.113.20";
+
+fn join_host_to_host(way: &mut Way) {
+    way.type_in("london", "arctic up --name london --host-to-host").unwrap();
+    way.type_in("tokyo", "arctic up --name tokyo --host-to-host --join INVITATION").unwrap();
+    wait("london routes tokyo's address", DEADLINE, || {
+        ensure!(way.shell("london").ok(&["sites", "list"])?.contains("routed"));
+        Ok(())
+    });
+}
+
+#[test]
+fn a_server_is_told_to_pause_while_the_other_agent_is_down_unless_it_fails_closed() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    join_host_to_host(&mut way);
+    let _mirror = Mirror::start(way.shell("tokyo").host(), TOKYO).unwrap();
+    way.agent("tokyo").process().signal(rustix::process::Signal::TERM).unwrap();
+
+    let london = way.shell("london");
+    let wait_for_advice = |names_pause: bool| {
+        eventually("the advice fits", DEADLINE, || {
+            found(london, "path.api", "tokyo").contains("`arctic down`") == names_pause
+        });
+    };
+    wait_for_advice(true);
+
+    wait("the tunnel's silence shows", DEADLINE, || {
+        ensure!(london.ok(&["services", "list", "-j"])?.contains("PEER_UNREACHABLE"));
+        Ok(())
+    });
+    assert_eq!(wrong(london, "path.tunnel").unwrap(), [] as [Value; 0], "no firewall is to blame");
+
+    london.ok(&["sites", "update", "--fail-closed"]).unwrap();
+    wait_for_advice(false);
+    london.ok(&["sites", "update", "--no-fail-closed"]).unwrap();
+    wait_for_advice(true);
+
+    london.ok(&["down"]).unwrap();
+    wait_for_source(london.host(), TOKYO, LONDON);
+    wait_for_advice(false);
+}
+
+#[test]
+fn the_datagrams_of_a_container_are_reported_only_if_they_are_dropped() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    let container = way.add_container().unwrap();
+    join_host_to_host(&mut way);
+    let (london, server) = (way.shell("london"), at(TOKYO.parse().unwrap(), DNS));
+    let _mirror = DatagramService::udp_mirror(way.shell("tokyo").host(), server).unwrap();
+    let load = |rule: &str| {
+        let chain = format!("chain forward {{ type filter hook forward priority 0; {rule}; }}");
+        london.host().sh(&format!("nft 'table inet fw {{ {chain}; }}'")).unwrap();
+        assert_eq!(wrong(london, "fw.forward_drop").unwrap(), [] as [Value; 0]);
+    };
+
+    load("udp dport 514 drop");
+    assert_eq!(ask_udp(&container, server, b"who asks", DEADLINE).unwrap().to_string(), LONDON);
+    assert_eq!(wrong(london, "fw.forward_drop").unwrap(), [] as [Value; 0]);
+
+    // The server's own datagrams pass no forward chain, so they must not hide the drop.
+    load("iifname docker0 udp dport 53 drop");
+    assert!(ask_udp(&container, server, b"who asks", Duration::from_millis(200)).is_err());
+    ask_udp(london.host(), server, b"who asks", DEADLINE).unwrap();
+    found(london, "fw.forward_drop", "UDP datagrams on their way into the tunnel");
 }

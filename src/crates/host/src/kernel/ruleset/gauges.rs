@@ -5,7 +5,11 @@
 
 use super::{Ruleset, TcpEntry};
 use crate::kernel::{Action, Counts, Hook, Leg, Match, Rule};
-use arctic_core::wire::ip::{TCP, UDP};
+use arctic_core::{
+    routing::is_single_address,
+    wire::ip::{TCP, UDP},
+};
+use std::collections::BTreeSet;
 
 /// A place in Arctic's chains at which packets are counted. The chain selects the packets that are described here.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,7 +88,7 @@ impl Gauge {
 
 /// Returns the rules that count at a place. None of them ends its chain.
 pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
-    use Match::{DestForwarded, DestNotForwarded, SourceNotLocal, Unconfirmed};
+    use Match::{DestForwarded, DestNotForwarded, Unconfirmed};
     if !ruleset.can_count {
         return vec![];
     }
@@ -95,8 +99,9 @@ pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
         Place::Captured => {
             vec![count(of_tcp.before, TCP, &[Unconfirmed]), count(TO_TUNNEL.before, UDP, &[Unconfirmed])]
         }
-        // The host's own flows say nothing about the forward chains.
-        Place::IntoTunnel => count_both(TO_TUNNEL.after, &[Unconfirmed, SourceNotLocal]),
+        Place::IntoTunnel => {
+            signs_of_forwarding(ruleset).flat_map(|sign| count_both(TO_TUNNEL.after, &[Unconfirmed, sign])).collect()
+        }
         Place::Answered if of_tcp == TO_PROXY => vec![count(TO_PROXY.after, TCP, &[DestForwarded])],
         Place::Answered => vec![],
         // Conntrack has not seen the packet yet, so this gauge cannot select new flows.
@@ -109,6 +114,14 @@ pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
         .concat(),
         Place::Delivered => count_both(TO_SERVER.after, &[Unconfirmed]),
     }
+}
+
+/// Returns the conditions of which a forwarded packet meets one after source NAT, which may have given it an address of this host.
+/// The host's own flows must not count, because they say nothing about the forward chains.
+fn signs_of_forwarding(ruleset: &Ruleset) -> impl Iterator<Item = Match> {
+    let translated = ruleset.public_sources.iter().map(|source| source.own);
+    let guests = BTreeSet::from_iter(translated.filter(|network| !is_single_address(*network)));
+    [Match::SourceNotLocal].into_iter().chain(guests.into_iter().map(Match::OpenedFrom))
 }
 
 fn count(name: &str, protocol: u8, conditions: &[Match]) -> Rule {

@@ -4,7 +4,7 @@
 use super::{
     CLOCK_SKEW_FAIL, CLOCK_SKEW_WARN, Conditions, Doctor, UDP_SILENT, clock_advice,
     paths::{LossLimit, black_hole, lossy_path},
-    reconciler_checks, silent_peer_advice, udp_advice,
+    reconciler_checks, udp_advice,
 };
 use crate::{node::diagnostics::figures::Figures, store::PeerRow};
 use arctic_core::model::{Check, CollectMap, Finding, Mono, PeerId, Refused, Verdict};
@@ -41,7 +41,7 @@ impl Doctor {
         let services = Vec::from_iter(
             services.iter().filter(|s| !s.body.automatic || own.is_some_and(|own| s.body.has_end(own))).cloned(),
         );
-        let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
+        let conditions = Conditions { doctor: self, status: &status, services: &services, peers: &peers, own };
         let members = self.member_findings(&peers)?.into_iter().map(Check::from);
         found.extend(members.chain(conditions.checks(&found)).filter(|check| !check.id.starts_with("path.")));
         found.extend(reconciler_checks(&status, &found));
@@ -121,7 +121,7 @@ impl Doctor {
     }
 
     pub fn silence_of(&self, peer: &PeerRow) -> Finding {
-        let advice = silent_peer_advice(peer, &self.health, &self.store.read(|v| v.peers()).unwrap_or_default());
+        let advice = self.silent_peer_advice(peer, &self.store.read(|v| v.peers()).unwrap_or_default());
         let state = if self.health.is_suspended(peer.peer_id) { "has a suspended license" } else { "does not respond" };
         Finding::new("path.api", format!("{} {state}", peer.display_name()), advice)
     }

@@ -9,6 +9,7 @@ mod endpoints;
 mod exposure;
 mod firewall;
 mod paths;
+mod silence;
 mod uncarried;
 
 pub use firewall::{Occasion, REPORTED_FOR, RuleChange, gaps};
@@ -133,7 +134,7 @@ impl Doctor {
         let status = self.status.borrow().clone();
         found.extend(limit_checks(&ours, &self.engines.traffic()));
         found.extend(self.kcp_checks(&status, &ours, &peers));
-        let conditions = Conditions { health: &self.health, status: &status, services: &services, peers: &peers, own };
+        let conditions = Conditions { doctor: self, status: &status, services: &services, peers: &peers, own };
         found.extend(conditions.checks(&found));
         found.extend(reconciler_checks(&status, &found));
         found.extend(self.plain_connections_check().await);
@@ -217,7 +218,7 @@ impl Doctor {
             if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
                 let cause = format!("peer {name} is {}{reason}", health.status.text());
-                found.push(Finding::new("path.api", cause, silent_peer_advice(peer, &self.health, peers)));
+                found.push(Finding::new("path.api", cause, self.silent_peer_advice(peer, peers)));
             }
             if health.has_two_copies {
                 let cause = format!("two running agents use the identity of peer {name}: {IDENTITY_CONFLICT_HINT}");
@@ -440,32 +441,6 @@ fn is_older(version: &str, than: &str) -> bool {
     numbers(version) < numbers(than)
 }
 
-/// Returns the advice that `doctor` gives for a peer that does not respond. The advice depends on whether the peer has a
-/// suspended license, announced its shutdown, has a skewed clock, needs an anchor that is down, or is silent for an unknown reason.
-fn silent_peer_advice(peer: &PeerRow, view: &HealthView, peers: &[PeerRow]) -> String {
-    let (name, health) = (peer.display_name(), view.brief_health(peer.peer_id));
-    if view.is_suspended(peer.peer_id) {
-        return RENEWAL_COMMAND.to_owned();
-    }
-    if health.reason.as_deref() == Some("stopped") {
-        return format!("Start the agent on {name}, which was shut down cleanly.");
-    }
-    if health.reason.is_some() {
-        return clock_advice(&name);
-    }
-    if let Some(anchor) = view.missing_anchor(peer.peer_id).and_then(|id| peers.iter().find(|row| row.peer_id == id)) {
-        return format!(
-            "Check {} first. This host reaches {name} through that anchor, which does not respond either.",
-            anchor.display_name()
-        );
-    }
-    format!(
-        "Check that {name} is up, that its agent is running, and that the network between the two hosts \
-             allows the API port. `arctic ping {}` tests every transport.",
-        shell_word(&name)
-    )
-}
-
 /// Returns advice for clock skew. It names both hosts, because this host cannot tell which clock is wrong.
 fn clock_advice(peer: &str) -> String {
     format!("Check the time and its synchronisation on this host and on {peer}, for example with `timedatectl`.")
@@ -590,7 +565,7 @@ fn is_reported(found: &[Check], message: &str) -> bool {
 
 /// Turns the failed conditions that the reconcilers report for services into failed `doctor` checks.
 struct Conditions<'a> {
-    health: &'a HealthView,
+    doctor: &'a Doctor,
     status: &'a Status,
     services: &'a [Service],
     peers: &'a [PeerRow],
@@ -620,16 +595,18 @@ impl Conditions<'_> {
         let target = self.status.targets.get(&service.id).copied().unwrap_or(service.body.target_peer_id);
         let other = if Some(target) == self.own { service.body.source_peer_id } else { target };
         let peer = self.peers.iter().find(|peer| peer.peer_id == other);
+        let health = &self.doctor.health;
         match (condition.reason.as_str(), peer) {
             (reason @ (TARGET_UNREACHABLE | PEER_UNREACHABLE), Some(peer))
                 if reason == TARGET_UNREACHABLE
-                    || self.health.is_suspended(other)
-                    || self.health.missing_anchor(other).is_some() =>
+                    || self.doctor.has_stopped(other)
+                    || health.is_suspended(other)
+                    || health.missing_anchor(other).is_some() =>
             {
-                let advice = silent_peer_advice(peer, self.health, self.peers);
+                let advice = self.doctor.silent_peer_advice(peer, self.peers);
                 Finding::new("path.api", format!("service {name}: {message}"), advice)
             }
-            (PEER_UNREACHABLE, Some(peer)) if self.health.has_only_reserve(other) => {
+            (PEER_UNREACHABLE, Some(peer)) if health.has_only_reserve(other) => {
                 let cause = format!("no traffic reaches {}, because an allowance is used up", peer.display_name());
                 Finding::new("path.tunnel", cause, "Raise the allowance that `arctic doctor --all` names.")
             }
