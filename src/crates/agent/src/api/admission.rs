@@ -383,12 +383,11 @@ impl Request {
         }
         let cluster = self.node().store().read(|v| v.cluster())?.ok_or_else(not_bootstrapped)?;
         let audiences: Vec<_> = std::iter::once(cluster.cluster_id).chain(cluster.aliases).collect();
-        // A restricted member could sign a token for any client, so its tokens count only on its own host.
-        let key_of = |id: PeerId| match id.is_restricted() && Some(id) != self.node().peer_id() {
-            true => Err(unauthorized(format!(
+        let key_of = |id: PeerId| match token::accepts_issuer(self.node().peer_id(), id) {
+            true => self.trusted_key(id),
+            false => Err(unauthorized(format!(
                 "the access token is valid only on the restricted member {id}, which issued it"
             ))),
-            false => self.trusted_key(id),
         };
         let (client_id, scopes) = token::verify(token.trim(), key_of, &audiences, self.now())?;
         check_credential(&self.api, client_id, &scopes)?;

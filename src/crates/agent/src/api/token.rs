@@ -52,6 +52,12 @@ pub(super) fn issue(
     jsonwebtoken::encode(&header, &claims, &key).map_err(Refused::internal)
 }
 
+/// Returns whether the agent `own` accepts the tokens of the trusted peer `issuer`. A restricted member could sign a token for any
+/// client, so its tokens count only on its own host.
+pub(super) fn accepts_issuer(own: Option<PeerId>, issuer: PeerId) -> bool {
+    !issuer.is_restricted() || Some(issuer) == own
+}
+
 /// Verifies an access token and returns its client id and scopes. The caller must still check that the credential
 /// exists.
 ///

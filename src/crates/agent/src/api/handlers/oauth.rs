@@ -210,6 +210,7 @@ pub(in crate::api) async fn keys(r: Request) -> ApiResult {
     let peers = r.node().store().read(|v| v.trusted_peers())?;
     let keys: Vec<_> = peers
         .iter()
+        .filter(|p| token::accepts_issuer(r.node().peer_id(), p.peer_id))
         .map(|p| {
             let x = URL_SAFE_NO_PAD.encode(p.public_key.as_bytes());
             json!({"kty": "OKP", "crv": "Ed25519", "x": x, "kid": p.peer_id, "use": "sig", "alg": "EdDSA"})

@@ -1,9 +1,16 @@
 //! Tests for access control: tokens, scopes, license states, `api_access`, the recovery token and the order of the
 //! checks.
 
-use super::agent::{Agent, DEADLINE, RECOVERY, license, terms, token_form};
-use crate::api::{endpoint::Access, endpoints::endpoints, token::tests::Forge};
-use arctic_core::model::ApiAccess;
+use super::agent::{Agent, DEADLINE, RECOVERY, client_of, license, terms, token_form};
+use crate::{
+    api::{
+        endpoint::Access,
+        endpoints::endpoints,
+        token::{self, tests::Forge},
+    },
+    store::{Author, PeerRow},
+};
+use arctic_core::model::{ApiAccess, PeerId, Rng, ScopeSet, SigningKey};
 use hyper::Method;
 use serde_json::json;
 use std::time::Duration;
@@ -305,4 +312,29 @@ async fn an_internal_agent_accepts_only_the_recovery_token() {
     assert_eq!(get(RECOVERY).await.refusal(), (429, "RATE_LIMITED"));
     agent.clock.advance(Duration::from_secs(12));
     get(RECOVERY).await.expect(200);
+}
+
+#[tokio::test]
+async fn the_key_set_lists_a_peer_only_if_its_tokens_are_accepted() {
+    let agent = Agent::bootstrapped().await;
+    let cluster = agent.node.store().read(|v| v.cluster()).unwrap().unwrap().cluster_id;
+    let client = client_of(agent.caller.token.as_deref().unwrap());
+    let now = arctic_host::env::Clock::unix(&*agent.clock);
+
+    for (seed, is_restricted) in [(5, false), (6, true)] {
+        let mut rng = Rng::from_seed([seed; 32]);
+        let id = PeerId::mint(now, &mut rng);
+        let peer_id = if is_restricted { id.restricted() } else { id };
+        let issuer = Author { peer_id, key: SigningKey::from_seed([seed; 32]) };
+        let row = PeerRow::trusted(peer_id, issuer.key.public(), Vec::new(), now);
+        agent.node.store().write(move |tx| tx.put_peer(&row)).await.unwrap();
+
+        let token = token::issue(&issuer, cluster, client, &ScopeSet::admin(), now, &mut rng).unwrap();
+        let bearer = format!("Bearer {token}");
+        let is_accepted =
+            agent.caller.send(Method::GET, "/v1/peers", &[("authorization", &bearer)], "").await.status == 200;
+        let published = agent.caller.get("/.well-known/jwks.json").await.expect(200);
+        let is_listed = published["keys"].as_array().unwrap().iter().any(|key| key["kid"] == json!(peer_id));
+        assert_eq!([is_accepted, is_listed], [!is_restricted; 2]);
+    }
 }
