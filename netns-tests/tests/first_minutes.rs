@@ -168,6 +168,14 @@ fn a_failed_join_shows_in_status_and_does_not_fix_the_role() {
 
     assert_ne!(tokyo.run_line(&line, "tokyo").exit, 0);
     assert_refused(&tokyo.run_line("arctic status", ""), 6, "has not finished joining: cannot reach the peer");
+    let invitation: arctic::model::Invitation = line.split(' ').find_map(|word| word.parse().ok()).unwrap();
+    let inviter = invitation.endpoints[0].to_string();
+    for command in ["arctic status", "arctic doctor"] {
+        let printed = tokyo.run_line(command, "");
+        assert!(printed.stdout.contains(&inviter) || printed.stderr.contains(&inviter), "{printed:?}");
+    }
+    let public = sites.london.sh(&format!("curl -s http://{}/readyz", at(TOKYO_WAN, API_PORT))).unwrap();
+    assert!(public.contains("joining") && !public.contains(&inviter), "{public}");
 
     sites.tokyo.sh("nft delete table inet closed").unwrap();
     let restricted = join_command(&london.operator.ok(&["peers", "invite", "--restricted"]).unwrap());
@@ -184,6 +192,16 @@ fn a_join_whose_handshake_has_failed_gives_way_to_one_for_another_role() {
     let body = serde_json::json!({ "invitation": invited["invitation"] });
     let redeem = format!("curl -sf -H 'Content-Type: application/json' -d '{body}' http://127.0.0.1:8080/v1/bootstrap");
     way.shell("tokyo").host().sh(&redeem).unwrap();
+    way.type_in("tokyo", "arctic up --no-invite").unwrap();
+    for _start in 0..2 {
+        for command in ["status", "doctor"] {
+            let printed = way.shell("tokyo").run(&[command]).unwrap();
+            assert!(printed.stdout.contains("the inviter's addresses are 198.51.100.10:8080, "), "{printed:?}");
+        }
+        let agent = way.agent("tokyo");
+        agent.process().kill().unwrap();
+        *agent = Agent::start(agent.host(), agent.settings().clone()).unwrap();
+    }
 
     way.type_in("london", "arctic peers invite --restricted").unwrap();
 

@@ -319,6 +319,7 @@ impl Node {
     }
 
     pub async fn add_peer_with(&self, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+        self.inner.cluster.membership.note_inviter(&request.endpoints);
         let added = self.inner.cluster.handshakes.add_peer_with(request, may_reveal_license).await;
         added.inspect(|_| self.inner.cluster.membership.end_join())
     }

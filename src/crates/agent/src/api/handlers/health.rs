@@ -37,12 +37,8 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     let node = r.node();
     let status = node.reconcile_status();
     let reconcilers = status.reconcilers().map(|(name, status)| (name.text(), reconciler(status)));
-    let own = [
-        ("db", database(node)),
-        ("identity", identity(node)),
-        ("license", license(node)),
-        ("api", Ok("serving".into())),
-    ];
+    let own =
+        [("db", database(node)), ("identity", identity(&r)), ("license", license(node)), ("api", Ok("serving".into()))];
     let results: Vec<_> =
         own.into_iter().chain(reconcilers).chain(as_gateway).filter(|(name, _)| !excluded.contains(name)).collect();
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
@@ -77,7 +73,8 @@ pub const DATABASE_LOST: &str = "not bootstrapped, because the database was lost
 /// How that message begins while a join is unfinished. The reason follows.
 pub const JOIN_UNFINISHED: &str = "not bootstrapped, because this host has not finished joining: ";
 
-fn identity(node: &Node) -> Result<String, String> {
+fn identity(r: &Request) -> Result<String, String> {
+    let node = r.node();
     if node.is_contested() {
         return Err(format!("another running agent uses the same identity: {IDENTITY_CONFLICT_HINT}"));
     }
@@ -85,6 +82,10 @@ fn identity(node: &Node) -> Result<String, String> {
         (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),
         _ if crate::node::lost_membership(node).is_some() => Err(DATABASE_LOST.into()),
         _ => match node.cluster().membership.join_obstacle() {
+            // The endpoint is public, so other hosts do not learn the inviter's address.
+            Some(obstacle) if r.source.to_canonical().is_loopback() => {
+                Err(format!("{JOIN_UNFINISHED}{}", node.cluster().membership.with_inviter(&obstacle)))
+            }
             Some(obstacle) => Err(format!("{JOIN_UNFINISHED}{obstacle}")),
             None => Err("not bootstrapped".into()),
         },

@@ -186,6 +186,7 @@ impl Membership {
             self.identity_for(invitation)?
         };
         lock(&self.join).get_or_insert(Join::Asking);
+        lock(&self.inviter).clone_from(&invitation.endpoints);
         let redeemed = self.redeem_as(&own, invitation).await;
 
         let _guard = self.local.membership_lock().await;
@@ -201,6 +202,7 @@ impl Membership {
             Some(_) => return Err(Refused::new(Code::Conflict, "this host has accepted another invitation meanwhile")),
         }
         *lock(&self.join) = Some(Join::Redeemed);
+        self.note_inviter(&invitation.endpoints);
         Ok(license)
     }
 

@@ -26,7 +26,7 @@ use crate::{
     },
     store::{GuardFile, Store, StoreError},
 };
-use arctic_core::model::lock;
+use arctic_core::model::Endpoint;
 use arctic_host::env::Env;
 use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
@@ -48,6 +48,8 @@ pub struct Membership {
     gossip: Arc<GossipDriver>,
     cluster_lock: Arc<ClusterLock>,
     join: Mutex<Option<progress::Join>>,
+    /// The endpoints at which an unfinished join looks for the inviter.
+    inviter: Mutex<Vec<Endpoint>>,
     /// Is cancelled if the agent must start again once it has stopped.
     pub restart: CancellationToken,
 }
@@ -78,6 +80,7 @@ impl Membership {
             gossip: gossip.clone(),
             cluster_lock: cluster_lock.clone(),
             join: Mutex::default(),
+            inviter: Mutex::default(),
             restart: CancellationToken::new(),
         })
     }
@@ -128,7 +131,7 @@ impl Membership {
         self.upkeep.write_start(&identity, license.license_id()).await?;
         self.upkeep.report_behind()?;
         let licensed = self.licensing.resumed(license, kept);
-        *lock(&self.join) = self.inviting_cluster(identity.peer_id).map(|_| progress::Join::Redeemed);
+        self.resume_join(identity.peer_id);
         self.begin_membership(identity, licensed);
         Ok(())
     }

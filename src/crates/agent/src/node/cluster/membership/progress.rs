@@ -2,12 +2,14 @@
 
 use super::Membership;
 use crate::{node::process::identity, store::StoreError};
-use arctic_core::model::{Check, ClusterId, Code, Finding, Invitation, PeerId, Refused, Verdict, lock};
+use arctic_core::model::{Check, ClusterId, Code, Endpoint, Finding, Invitation, PeerId, Refused, Verdict, lock};
 use std::{fs, io, sync::Arc};
 use tokio_util::sync::CancellationToken;
 
 /// The file that names a new identity and the cluster that has invited it, until the host has met a member.
 const FILE_NAME: &str = "joining";
+/// The file with the inviter's endpoints, one on each line. Earlier releases would not understand them in the other file.
+const ENDPOINTS_FILE_NAME: &str = "joining.endpoints";
 
 /// The response to an invitation that has ended an unfinished join, which the CLI recognises.
 pub const JOIN_ABANDONED: &str = "the agent has given up its unfinished join, and is starting again";
@@ -34,9 +36,41 @@ impl Membership {
         })
     }
 
+    /// Adds the addresses that the unfinished join is trying to the description of its `obstacle`.
+    pub fn with_inviter(&self, obstacle: &str) -> String {
+        match &Vec::from_iter(lock(&self.inviter).iter().map(Endpoint::to_string))[..] {
+            [] => obstacle.to_owned(),
+            [only] => format!("{obstacle}; the inviter's address is {only}"),
+            several => format!("{obstacle}; the inviter's addresses are {}", several.join(", ")),
+        }
+    }
+
+    /// Records where a host that has redeemed its invitation looks for the inviter. Only messages depend on that.
+    pub fn note_inviter(&self, endpoints: &[Endpoint]) {
+        if !self.has_redeemed() {
+            return;
+        }
+
+        *lock(&self.inviter) = endpoints.to_vec();
+        let lines: String = endpoints.iter().map(|endpoint| endpoint.to_string() + "\n").collect();
+        if let Err(e) = fs::write(self.config.data_dir.join(ENDPOINTS_FILE_NAME), lines) {
+            tracing::warn!("cannot write the file {ENDPOINTS_FILE_NAME} in the data directory: {e}");
+        }
+    }
+
+    /// Takes up the join that `own` had not finished when the agent stopped, if there is one.
+    pub(super) fn resume_join(&self, own: PeerId) {
+        if self.inviting_cluster(own).is_some() {
+            let lines = fs::read_to_string(self.config.data_dir.join(ENDPOINTS_FILE_NAME)).unwrap_or_default();
+            *lock(&self.inviter) = lines.lines().flat_map(str::parse).collect();
+            *lock(&self.join) = Some(Join::Redeemed);
+        }
+    }
+
     /// Reports a host that has redeemed an invitation and is still alone, which otherwise looks like a new cluster.
     pub fn join_check(&self) -> Result<Option<Check>, StoreError> {
-        let cause = "this host has not finished joining: it has used its invitation, but has met no member yet";
+        let cause = self
+            .with_inviter("this host has not finished joining: it has used its invitation, but has met no member yet");
         let fix = "Repeat `arctic up --join INVITATION`, which names the obstacle.";
         let check = Check::from(Finding::new("agent.member", cause, fix)).as_bad_as(Verdict::Warn);
         Ok((self.has_redeemed() && self.is_alone()?).then_some(check))
@@ -115,10 +149,13 @@ impl Membership {
 
     pub fn end_join(&self) {
         *lock(&self.join) = None;
-        if let Err(e) = fs::remove_file(self.config.data_dir.join(FILE_NAME))
-            && e.kind() != io::ErrorKind::NotFound
-        {
-            tracing::warn!("cannot delete the file {FILE_NAME} in the data directory: {e}");
+        lock(&self.inviter).clear();
+        for name in [FILE_NAME, ENDPOINTS_FILE_NAME] {
+            if let Err(e) = fs::remove_file(self.config.data_dir.join(name))
+                && e.kind() != io::ErrorKind::NotFound
+            {
+                tracing::warn!("cannot delete the file {name} in the data directory: {e}");
+            }
         }
     }
 
