@@ -157,6 +157,21 @@ fn a_bad_join_command_says_why_and_an_interrupted_join_can_be_repeated() {
 }
 
 #[test]
+fn up_prints_the_license_warning_once() {
+    require!(PRODUCT);
+    let sites = TwoSites::build(Lab::new("warned").unwrap(), Profile::CLEAN, 1).unwrap();
+    let (london, tokyo) = (Fresh::on(&sites, &sites.london), Fresh::on(&sites, &sites.tokyo));
+    let expiring = sites.lab.scratch().join("license.json");
+    Vendor::find().unwrap().issue(&Grant { days: 5, ..Grant::default() }, &expiring).unwrap();
+
+    let founded = london.run_line(&format!("arctic up --name NAME --license-file {}", expiring.display()), "london");
+    let joined = tokyo.run_line(&join_command(&founded.stdout), "tokyo");
+    for output in [founded, joined] {
+        assert_eq!(output.stderr.matches("Warning: the license").count(), 1, "{output:?}");
+    }
+}
+
+#[test]
 fn a_failed_join_shows_in_status_and_does_not_fix_the_role() {
     require!(PRODUCT);
     let sites = TwoSites::build(Lab::new("rejoin").unwrap(), Profile::CLEAN, 1).unwrap();

@@ -34,6 +34,7 @@ use serde_json::Value;
 use std::{
     cell::{Cell, RefCell},
     fmt::Display,
+    sync::atomic::{AtomicBool, Ordering},
     time::Duration,
 };
 use tokens::TokenCache;
@@ -199,7 +200,7 @@ pub struct Client {
     pub timeout_is_chosen: bool,
     clock: SystemClock,
     pub log: Log,
-    warned: Cell<bool>,
+    hides_license_state: Cell<bool>,
     warned_of_failover: Cell<bool>,
 }
 
@@ -220,7 +221,7 @@ impl Client {
             timeout_is_chosen: false,
             clock: SystemClock::new(),
             log,
-            warned: Cell::new(false),
+            hides_license_state: Cell::new(false),
             warned_of_failover: Cell::new(false),
         }
     }
@@ -586,12 +587,16 @@ impl Client {
 
     /// Suppresses the license warning, for commands that show the license state themselves.
     pub fn without_license_warning(&self) {
-        self.warned.set(true);
+        self.hides_license_state.set(true);
     }
 
     fn warn_of_license(&self, response: &HttpResponse) {
+        // One command may open several sessions, each with a client of its own.
+        static HAS_WARNED: AtomicBool = AtomicBool::new(false);
+
         if let Some(state) = response.header(LICENSE_HEADER)
-            && !self.warned.replace(true)
+            && !self.hides_license_state.get()
+            && !HAS_WARNED.swap(true, Ordering::Relaxed)
         {
             self.log.warn(&format!("the license state is {state}; see `arctic license status`"));
         }
