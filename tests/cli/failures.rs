@@ -149,6 +149,9 @@ fn a_typo_gets_a_suggestion_and_usage_errors_are_exit_2() {
     assert!(
         station.run("pers list").fails(2, "Error: unrecognized subcommand 'pers'").err.contains("did you mean peers?")
     );
+    station.run("remove tokyo").says("did you mean `arctic peers delete PEER`?");
+    station.run("remove-slef").says("did you mean remove-self?");
+    assert!(!station.run("peers remov tokyo").err.contains("remove-self"));
     let flag = station.run("peers list --remot").fails(2, "Error: unexpected argument '--remot' found");
     assert!(flag.err.contains("did you mean --remote?"));
     let object = station.run("peers list --remot -j");

@@ -126,6 +126,10 @@ fn usage_error(e: &clap::Error) -> CliError {
         Some("stop" | "pause") => Some("`arctic down`".to_owned()),
         Some("start" | "resume") => Some("`arctic up`".to_owned()),
         Some("leave") => Some("`arctic remove-self`".to_owned()),
+        // Whoever types only the verb probably means another host.
+        Some(verb) if verb.len() <= "remove-".len() && suggestion.as_deref() == Some("remove-self") => {
+            Some("`arctic peers delete PEER`".to_owned())
+        }
         _ => suggestion,
     };
     let line = |start: &str| rendered.lines().find_map(|l| l.trim_start().strip_prefix(start));

@@ -31,6 +31,7 @@ pub enum ConfigCommand {
         name: String,
     },
     /// Remove a cluster and its credential from the config file
+    #[command(visible_aliases = ["rm-cluster", "remove-cluster"])]
     DeleteCluster {
         /// Name or id of the cluster
         #[arg(id = "cluster_argument", value_name = "CLUSTER")]
@@ -46,6 +47,7 @@ pub enum ConfigCommand {
         name: Option<String>,
     },
     /// Remove a peer from the config file; it stays in the cluster
+    #[command(visible_aliases = ["rm-peer", "remove-peer"])]
     DeletePeer(super::PeerArgument),
     /// Set the current cluster, the default peer or a preference in the config file
     Set {

@@ -19,7 +19,7 @@ pub enum CredentialsCommand {
         description: Option<String>,
     },
     /// Revoke a credential and all of its access tokens immediately
-    #[command(visible_aliases = ["rm", "delete"])]
+    #[command(visible_aliases = ["rm", "delete", "remove"])]
     Revoke {
         /// Client id of the credential
         #[arg(value_name = "ID")]

@@ -34,7 +34,7 @@ pub enum InvitationsCommand {
     #[command(visible_alias = "ls")]
     List,
     /// Revoke an invitation; the hosts that have joined with it stay members
-    #[command(visible_aliases = ["delete", "rm"])]
+    #[command(visible_aliases = ["delete", "rm", "remove"])]
     Revoke {
         /// Id of the invitation, as `arctic peers invitations list` shows it
         #[arg(value_name = "ID")]

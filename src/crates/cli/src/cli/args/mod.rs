@@ -299,7 +299,7 @@ pub enum PeersCommand {
     Update(PeersUpdateArgs),
     /// Remove a peer with its services, routes and the credentials that it issued, and set the admission mode to
     /// approval
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete(PeerArgument),
     /// Permanently remove the connected agent from its cluster; the agent deletes its database and shuts down
     RemoveSelf,
@@ -379,7 +379,7 @@ pub enum ServicesCommand {
         service: String,
     },
     /// Delete services and their routes
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete(ServicesDeleteArgs),
 }
 
@@ -612,6 +612,20 @@ mod tests {
         assert_eq!(given(&["--no-requires-interface"]), Some(false));
         assert_eq!(given(&["--no-requires-interface", "--requires-interface"]), Some(true));
         assert_eq!(create(&["--fully-transparent"]).fields.fully_transparent.given(), Some(true));
+    }
+
+    #[test]
+    fn remove_and_rm_are_accepted_wherever_delete_is() {
+        fn check(command: &clap::Command) {
+            let names = Vec::from_iter(command.get_all_aliases().chain([command.get_name()]));
+            for object in names.iter().filter_map(|name| name.strip_prefix("delete")) {
+                for verb in ["remove", "rm"] {
+                    assert!(names.contains(&&*format!("{verb}{object}")), "{verb} is missing from {names:?}");
+                }
+            }
+            command.get_subcommands().for_each(check);
+        }
+        check(&Cli::command());
     }
 
     #[test]

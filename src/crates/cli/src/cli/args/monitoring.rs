@@ -81,7 +81,7 @@ pub enum NotificationsCommand {
         id: Option<String>,
     },
     /// Stop posting to a webhook
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete {
         /// Id of the webhook
         id: String,

@@ -21,7 +21,7 @@ pub enum RoutesCommand {
     /// Show which service would carry a packet, and why
     Explain(RoutesExplainArgs),
     /// Delete a route, selected by the networks that it matches or by its id
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete(RoutesDeleteArgs),
 }
 

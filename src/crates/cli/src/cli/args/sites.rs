@@ -87,7 +87,7 @@ pub enum PolicyCommand {
     /// Add a rule that refuses traffic, even if another rule allows it
     Deny(RuleArgs),
     /// Delete one rule; a policy without rules refuses everything
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete {
         /// Number of the rule, as `arctic policy list` shows it
         #[arg(value_name = "NUMBER")]

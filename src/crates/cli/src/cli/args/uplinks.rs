@@ -19,7 +19,7 @@ pub enum UplinksCommand {
     /// Change an uplink; settings that you omit keep their values
     Update(UplinkArgs),
     /// Stop using an interface as an uplink; a host without uplinks follows its routing table
-    #[command(visible_alias = "rm")]
+    #[command(visible_aliases = ["rm", "remove"])]
     Delete {
         /// Name of the network interface
         #[arg(value_name = "INTERFACE")]
