@@ -7,6 +7,9 @@ use std::fmt::Write;
 /// only the part around the problem is shown.
 const SHOWN_MAX_CHARS: usize = 160;
 
+/// The characters that web pages use in place of a space, and that YAML does not count as one.
+pub(super) const NO_BREAK_SPACES: [char; 3] = ['\u{a0}', '\u{2007}', '\u{202f}'];
+
 /// A position in a compose file. Lines and columns start at 1, and columns count characters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Serialize)]
 pub struct TextSpan {
@@ -62,11 +65,19 @@ impl Diagnostic {
             let carets = "^".repeat(width.clamp(1, shown.chars().count().saturating_sub(before).max(1)));
             let more = if rest.next().is_some() { "\u{2026}" } else { "" };
             let _ = writeln!(out, "{line:>5} | {shown}{more}\n      | {}{carets}", " ".repeat(before));
+            // The quoted line looks right, so nothing else would reveal the character.
+            if source.contains(NO_BREAK_SPACES) && !self.names_no_break_space() {
+                out.push_str("  this line contains a no-break space, which YAML does not count as a space\n");
+            }
         }
         if let Some(suggestion) = &self.suggestion {
             let _ = writeln!(out, "  {suggestion}");
         }
         out
+    }
+
+    fn names_no_break_space(&self) -> bool {
+        self.suggestion.iter().chain([&self.message]).any(|text| text.contains("no-break space"))
     }
 }
 
@@ -83,6 +94,13 @@ mod tests {
             found.render("c.yaml", text),
             "c.yaml:2:3: error: unknown key `nmae`\n    2 |   nmae: x\n      |   ^^^^\n  did you mean name?\n"
         );
+    }
+
+    #[test]
+    fn points_out_a_no_break_space_in_the_quoted_line() {
+        let found = Diagnostic::error(TextSpan { line: 1, column: 1, width: 5 }, "unknown key");
+        assert!(found.render("f", "name\u{a0}: x\n").contains("contains a no-break space"));
+        assert!(!found.render("f", "name: x\n# a\u{a0}b\n").contains("no-break space"));
     }
 
     #[test]

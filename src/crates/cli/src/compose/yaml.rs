@@ -2,7 +2,7 @@
 
 use super::{
     comments::{self, Comment},
-    diagnostic::{Diagnostic, TextSpan},
+    diagnostic::{Diagnostic, NO_BREAK_SPACES, TextSpan},
 };
 use granit_parser::{Event, Parser, ScalarStyle, Span, StructureStyle, Tag};
 use std::{collections::BTreeMap, net::Ipv6Addr, rc::Rc};
@@ -119,15 +119,41 @@ pub struct Document {
 /// Parses one YAML document. Duplicate keys, custom tags and non-scalar keys are rejected.
 pub fn parse(text: &str) -> Result<Document, Diagnostic> {
     parse_tree(text).map_err(|found| {
+        if let Some(cause) = no_break_space_behind(text, &found) {
+            return cause;
+        }
         let suggestion = found.suggestion.clone().or_else(|| advice(text, found.place.line));
         found.suggest(suggestion)
     })
 }
 
+/// Finds a no-break space that has caused the syntax error `found`. YAML reads it as part of a value, which can go on for many
+/// lines before the parser fails.
+fn no_break_space_behind(text: &str, found: &Diagnostic) -> Option<Diagnostic> {
+    let with_spaces = parse_tree(&text.replace(NO_BREAK_SPACES, " "));
+    if with_spaces.is_err_and(|other| other.place == found.place) {
+        return None;
+    }
+
+    let mut lines = text.lines().zip(1..=found.place.line);
+    let place =
+        lines.find_map(|(source, line)| Some(TextSpan { line, column: separator_column(source)?, width: 1 }))?;
+    let error = Diagnostic::error(place, "not valid YAML: this character is a no-break space");
+    Some(error.suggest(Some("replace it with an ordinary space, here and in other text from the same source")))
+}
+
+/// Returns the column of a no-break space in a line's indentation, or after its dash or its key.
+fn separator_column(line: &str) -> Option<usize> {
+    let before = &line[..line.find(NO_BREAK_SPACES)?];
+    let content = before.trim_start_matches([' ', '-']).trim_end();
+    let is_key = content.strip_suffix(':').is_some_and(|key| !key.contains(": ") && !key.contains('#'));
+    (content.is_empty() || is_key).then(|| before.chars().count() + 1)
+}
+
 /// Suggests a fix if the line of a syntax error, or the line before it, contains a common mistake.
 fn advice(text: &str, line: usize) -> Option<String> {
     let lines = text.lines().skip(line.saturating_sub(2)).take(2);
-    if lines.clone().any(|line| line.contains('\u{a0}')) {
+    if lines.clone().any(|line| line.contains(NO_BREAK_SPACES)) {
         return Some(
             "this line or the previous one contains a no-break space; replace it with an ordinary space".to_owned(),
         );
@@ -391,11 +417,31 @@ mod tests {
             assert_eq!(found.suggestion.as_deref(), Some("write it in quotes: \"[fd90::1]:8080\""), "{found:?}");
         }
         assert_eq!(parse("a: \"[fd90::1]:8080\"\nb: [\n").unwrap_err().suggestion, None);
-        let pasted = parse("a: 1\nb:\u{a0}2\nc: 3\n").unwrap_err().suggestion;
+        let pasted = parse("a: 1\nb: [\"x\"\u{a0}]\nc: 3\n").unwrap_err().suggestion;
         assert_eq!(
             pasted.as_deref(),
             Some("this line or the previous one contains a no-break space; replace it with an ordinary space")
         );
+    }
+
+    #[test]
+    fn a_syntax_error_points_at_the_no_break_space_that_has_caused_it() {
+        for (text, line, column) in [
+            ("a: 1\nb:~2\nc: 3\n", 2, 3),
+            ("version:~v1\n\n# The hosts.\n\npeers: []\n", 1, 9),
+            ("peers:~\n\n\n  - name: a\n", 1, 7),
+            ("# Note:~a\nb: \"c:~d\"\ne:\n  - f:~g\n\n\n    h: i\n", 4, 7),
+            ("a:\n  b: 1\n~~c\nd: 1\n", 3, 1),
+        ] {
+            for space in NO_BREAK_SPACES {
+                let found = parse(&text.replace('~', &space.to_string())).unwrap_err();
+                assert!(found.message.contains("no-break space"), "{text:?}: {found:?}");
+                assert_eq!((found.place.line, found.place.column), (line, column), "{text:?}");
+            }
+        }
+
+        let unrelated = parse("a: |\n  b:\u{a0}c\nd: 1\ne: 1\nd: 2\n").unwrap_err();
+        assert_eq!(unrelated.message, "duplicate key `d`");
     }
 
     /// Guards against quadratic parsing time, which would make this input take hours.
