@@ -529,7 +529,7 @@ def check_flows(visitor):
     names = page.locator("td[data-name=Service]").get_by_text(SERVICE, exact=True)
     expect(names.first).to_be_visible()
     assert names.evaluate_all("names => names.every(name => name.getClientRects().length === 1)"), "a service name wraps"
-    is_open = [text.startswith("open") for text in page.locator("td[data-name=State]").all_text_contents()]
+    is_open = [text.startswith("open") for text in page.locator("td[data-name^=State]").all_text_contents()]
     assert is_open[0] and is_open == sorted(is_open, reverse=True), "the open flows are not listed first"
     has_one_line = "all => all.every(one => one.offsetHeight < 2 * parseFloat(getComputedStyle(one).lineHeight))"
     assert page.locator(".verdict summary").evaluate_all(has_one_line), "a verdict wraps"
@@ -544,8 +544,8 @@ def check_flows(visitor):
 
     search.fill("icmp")
     expect(rows.first.locator("[data-name=Protocol]")).to_have_text("ICMP")
-    expect(rows.first.locator("[data-name=Client]")).to_have_text(HOSTS["london"])
-    expect(rows.first.locator("[data-name=Destination]")).to_have_text(SERVER)
+    expect(rows.first.locator(".client")).to_have_text(HOSTS["london"])
+    expect(rows.first.locator(".destination")).to_have_text(SERVER)
 
     search.fill("nonsense")
     expect(page.locator("main")).to_contain_text("0 flows match")
@@ -568,6 +568,34 @@ def check_busy_flow(visitor, world):
     visitor.inspect_both_themes("flows-busy")
     sender.kill()
     print("a busy flow stays above a newer one")
+
+
+def check_wide_flows(browser, world, credential, shots):
+    """Shows flows whose values are all long, which real traffic produces only by chance."""
+    listed = json.loads(world.cli("london", "api", "GET", "/v1/flows?state=open"))
+    busy = {
+        **next(flow for flow in listed["flows"] if flow["protocol"] == "tcp"),
+        **dict.fromkeys(("bps_to_target", "bps_to_source"), 888_800_000),
+        **dict.fromkeys(("bytes_to_target", "bytes_to_source"), 888_800_000),
+        "client": "192.168.100.200:54321",
+        "destination": "198.51.100.200:50000",
+        "service_name": "auto-frankfurt-to-singapore",
+        "target_peer_name": "singapore",
+        "rtt_ms": 288.8,
+        "waits": [{"cause": "source_processor", "text": "frankfurt's processor", "percent": 100}],
+        "advice": "Give frankfurt a faster processor.",
+    }
+    over_ipv6 = {**busy, "id": "ipv6", "carrier": "tunnel", "client": "[2001:db8:1234:5678:90ab:cdef:1234:5678]:54321"}
+    visitor = Visitor(browser, shots=shots)
+    visitor.page.route("**/v1/flows?*", lambda route: route.fulfill(json={**listed, "flows": [busy, over_ipv6]}))
+    visitor.sign_in(*credential)
+    visitor.open("flows")
+    visitor.page.locator(".verdict summary").first.wait_for()
+    visitor.inspect("flows-wide")
+    visitor.page.locator(".verdict summary").first.click()
+    visitor.inspect("flows-wide-verdict")
+    visitor.finish()
+    print("flows with long addresses, names and rates fit the screen")
 
 
 def check_usage(visitor, world):
@@ -767,6 +795,7 @@ def main():
                 check_every_page(browser, credential, viewport, scheme, options.shots)
                 for sites in (4, 5, 50):
                     check_many_sites(browser, world, credential, (viewport, scheme), sites, options.shots)
+            check_wide_flows(browser, world, credential, options.shots)
             check_pause(browser, world, credential)
             check_problem_of_another_host(browser, world, credential)
             check_reload_and_sign_out(browser, credential)

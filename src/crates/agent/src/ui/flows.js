@@ -14,7 +14,7 @@ const SEARCHED = 2_000;
 /** Matches the screens on which style.css stacks the cells of a table. */
 const narrow = matchMedia("(max-width: 860px)");
 /** Matches the screens that are too narrow for the full set of columns. */
-const compact = matchMedia("(max-width: 1220px)");
+const compact = matchMedia("(max-width: 1260px)");
 const BUSIEST = "busiest";
 const CHOICES = [["", "all flows"], ...[BUSIEST, "open", "ended", "refused"].map((name) => [name, name])];
 
@@ -78,9 +78,12 @@ function matches(flow, words) {
     return words.every((word) => text.includes(word));
 }
 
+/** Most cells have two lines, because a column for each value would not fit a laptop's screen. */
 const COLUMNS = [
-    { name: "Client", cell: (flow) => address(endpoint(flow, "client")) },
-    { name: "Destination", cell: (flow) => address(endpoint(flow, "destination")) },
+    {
+        name: "Client, destination",
+        cell: (flow) => ["client", "destination"].map((end) => h("div", { class: end }, address(endpoint(flow, end)))),
+    },
     { name: "Protocol", cell: (flow) => unbroken(protocol(flow)) },
     {
         name: "Service",
@@ -89,8 +92,10 @@ const COLUMNS = [
             h("small", null, unbroken(transport(flow))),
         ],
     },
-    { name: "State", cell: (flow) => [flowState(flow), flow.reason && h("small", null, flow.reason)] },
-    { name: "Waits for", cell: (flow) => verdict(flow) },
+    {
+        name: "State, waits for",
+        cell: (flow) => [flowState(flow), flow.reason && h("small", null, flow.reason), verdict(flow)],
+    },
     { name: "To target", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_target, flow.bytes_to_target) },
     { name: "To source", class: "figure", cell: (flow) => traffic(flow, flow.bps_to_source, flow.bytes_to_source) },
     { name: "RTT", class: "figure", cell: (flow) => (flow.rtt_ms === null ? "" : roundTrip(flow.rtt_ms)) },
