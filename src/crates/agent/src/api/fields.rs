@@ -117,51 +117,16 @@ impl Fields {
         self.about(field, not(expected))
     }
 
-    /// Returns the value of a JSON request field, treating `null` as absent.
-    pub(super) fn value(&self, field: &str) -> Option<&Value> {
-        self.map.get(field).filter(|v| !v.is_null())
+    /// Drops a field that the request does not use, so that its value is not validated.
+    pub(super) fn without(mut self, field: &str) -> Self {
+        self.map.remove(field);
+        self
     }
 
-    /// Parses a JSON request field with `read`, if the field is present.
-    fn given<'a, T>(
-        &'a self,
-        field: &str,
-        read: impl Fn(&'a Value) -> Result<T, Refused>,
-    ) -> Result<Option<T>, Refused> {
-        self.value(field).map(read).transpose().map_err(|refused| self.about(field, refused))
-    }
-
-    pub(super) fn text(&self, field: &str) -> Result<Option<&str>, Refused> {
-        self.given(field, string)
-    }
-
-    pub(super) fn required_text(&self, field: &str) -> Result<&str, Refused> {
-        self.text(field)?.ok_or_else(|| self.missing(field))
-    }
-
-    pub(super) fn flag(&self, field: &str) -> Result<Option<bool>, Refused> {
-        self.given(field, boolean)
-    }
-
-    /// Parses a JSON request field as an integer from 0 to `max`.
-    pub(super) fn integer<T: TryFrom<u64>>(&self, field: &str, max: u64) -> Result<Option<T>, Refused> {
-        self.given(field, |value| number(value, max))
-    }
-
-    /// Parses a JSON request field as a list of at most `max` strings.
-    pub(super) fn texts(&self, field: &str, max: usize) -> Result<Option<Vec<&str>>, Refused> {
-        self.given(field, |value| strings(value, max))
-    }
-
-    /// Parses a JSON request field as a list of 1 to `max` objects.
-    pub(super) fn objects(&self, field: &str, max: usize) -> Result<Vec<Fields>, Refused> {
-        let value = self.value(field).ok_or_else(|| self.missing(field))?;
-        let list = value.as_array().ok_or_else(|| self.wrong(field, "a list"))?;
-        if list.is_empty() || list.len() > max {
-            return Err(self.wrong(field, &format!("a list of 1 to {max} entries")));
-        }
-        let entry = |(i, v): (usize, &Value)| Self::of(v.clone(), format!("{}{field}[{i}].", self.path));
-        list.iter().enumerate().map(entry).collect()
+    /// Checks that each entry of the `list` in `field` is an object, and makes its errors name its position.
+    pub(super) fn entries(&self, field: &str, list: Vec<Value>) -> Result<Vec<Fields>, Refused> {
+        let entry = |(i, value)| Self::of(value, format!("{}{field}[{i}].", self.path));
+        list.into_iter().enumerate().map(entry).collect()
     }
 }
 
@@ -216,13 +181,16 @@ mod tests {
 
     #[test]
     fn checks_the_type_and_range_of_values() {
-        let f = Fields::parse(br#"{"a":5,"b":"x","c":null,"d":[{"e":1}],"n":-1}"#).unwrap();
-        assert_eq!(f.integer("a", 5), Ok(Some(5u64)));
-        assert_eq!(f.integer::<u64>("a", 4).unwrap_err().text, "field `a` must be a whole number from 0 to 4");
-        assert!(f.integer::<u64>("n", 4).is_err() && f.text("a").is_err() && f.flag("b").is_err());
-        assert_eq!(f.text("c"), Ok(None));
-        assert_eq!(f.required_text("zz").unwrap_err().code, Code::MissingField);
-        let inner = f.objects("d", 9).unwrap().remove(0);
-        assert_eq!(inner.text("e").unwrap_err().text, "field `d[0].e` must be a string");
+        let up_to_five = Rule { read: |v| number::<u64>(v, 5), schema: Value::default, is_nullable: false };
+        let f = Fields::parse(br#"{"a":5,"b":6,"c":null,"n":-1,"s":"x"}"#).unwrap().without_nulls();
+        assert_eq!(f.read("a", &up_to_five), Ok(Some(5)));
+        assert_eq!(f.read("b", &up_to_five).unwrap_err().text, "field `b` must be a whole number from 0 to 5");
+        assert!(f.read("n", &up_to_five).is_err() && f.read("s", &up_to_five).is_err());
+        assert!(string(&json!(5)).is_err() && boolean(&json!("x")).is_err());
+        assert_eq!(f.read("c", &up_to_five), Ok(None));
+        assert_eq!(f.missing("zz").code, Code::MissingField);
+
+        let inner = f.entries("d", vec![json!({"e": "x"})]).unwrap().remove(0);
+        assert_eq!(inner.read("e", &up_to_five).unwrap_err().text, "field `d[0].e` must be a whole number from 0 to 5");
     }
 }

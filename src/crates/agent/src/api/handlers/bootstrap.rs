@@ -6,7 +6,7 @@ use crate::{
         caller::Caller,
         fields::Fields,
         request::Request,
-        requests::{DESCRIPTION, ENDPOINTS, PEER_NAME},
+        requests::{Settable, cluster::BootstrapBody},
         responses::{BootstrappedView, sorted},
     },
     node::BootstrapRequest,
@@ -92,35 +92,18 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
     if !fields.has("license") && fields.has("signature") {
         return Ok((BootstrapRequest { license: fields.into_value(), ..none }, None));
     }
-    let fields = fields.only(&["license", "name", "description", "endpoints", "invitation"])?;
-    let invitation = fields.text("invitation")?.map(str::parse::<Invitation>).transpose();
-    let invitation = invitation.map_err(|e| invalid(format!("field `invitation`: {e}")))?;
-    let license = match (&invitation, fields.value("license")) {
-        (Some(_), Some(_)) => {
-            return Err(invalid("send either `invitation` or `license`, not both; an invitation supplies the license"));
-        }
-        (Some(_), None) => serde_json::Value::Null,
-        (None, _) => license_of(&fields)?,
-    };
-    let fields = fields.without_nulls();
-    let request = BootstrapRequest {
-        license,
-        name: fields.read("name", &PEER_NAME)?,
-        description: fields.read("description", &DESCRIPTION)?,
-        endpoints: fields.read("endpoints", &ENDPOINTS)?.unwrap_or_default(),
-        ..none
-    };
-    Ok((request, invitation))
-}
 
-/// Returns the `license` field of a request to bootstrap or to update the license. The field must be a JSON object, but
-/// its content is not validated here.
-pub(super) fn license_of(fields: &Fields) -> Result<serde_json::Value, Refused> {
-    let license = fields.value("license").ok_or_else(|| fields.missing("license"))?;
-    if license.is_object() {
-        Ok(license.clone())
-    } else {
-        Err(fields.wrong("license", "a license document (the unchanged content of license.json)"))
+    let fields = fields.only(BootstrapBody::KEYS)?.without_nulls();
+    let BootstrapBody { license, name, description, endpoints, invitation } = BootstrapBody::read(&fields)?;
+    match (&invitation, &license) {
+        (Some(_), Some(_)) => {
+            Err(invalid("send either `invitation` or `license`, not both; an invitation supplies the license"))
+        }
+        (None, None) => Err(fields.missing("license")),
+        _ => {
+            let (license, endpoints) = (license.unwrap_or_default(), endpoints.unwrap_or_default());
+            Ok((BootstrapRequest { license, name, description, endpoints, ..none }, invitation))
+        }
     }
 }
 

@@ -5,6 +5,7 @@ use crate::api::{
     applied::wait_until_applied_locally,
     fields::Fields,
     request::Request,
+    requests::{Settable, host::CaptureRequest},
     responses::{CaptureModeView, sorted},
     transaction,
 };
@@ -19,13 +20,12 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["mode", "delivery"])?;
-    let delivery = fields.text("delivery")?;
-    let mode = if delivery.is_some() { fields.text("mode")? } else { Some(fields.required_text("mode")?) };
-    let mode = mode.map(|text| TcpCapture::from_text(text).ok_or_else(|| fields.wrong("mode", "forward or input")));
-    let delivery =
-        delivery.map(|text| DeliveryMode::from_text(text).ok_or_else(|| fields.wrong("delivery", "forward or output")));
-    let (mode, delivery) = (mode.transpose()?, delivery.transpose()?);
+    let fields = Fields::parse(&r.body)?.only(CaptureRequest::KEYS)?.without_nulls();
+    let CaptureRequest { mode, delivery } = CaptureRequest::read(&fields)?;
+    if mode.is_none() && delivery.is_none() {
+        return Err(fields.missing("mode"));
+    }
+
     if let Some(mode) = mode {
         r.node().doctor().check_capture(mode).await?;
     }

@@ -4,8 +4,8 @@
 use super::{lock, peers::approval};
 use crate::api::{
     answer::{ApiAnswer, ApiResult},
-    fields::Fields,
     request::Request,
+    requests::{Settable, cluster::InitRequest},
     responses::{
         CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView, PeerSummaryView,
         RegistryView, SyncedView, sorted,
@@ -95,7 +95,7 @@ pub(in crate::api) async fn sync(r: Request) -> ApiResult {
 /// Handles `POST /v1/cluster/init`. With `force`, this agent creates a new cluster and drops all state from other
 /// peers. Without `force`, the response only describes the cluster that the agent has had since its bootstrap.
 pub(in crate::api) async fn init(r: Request) -> ApiResult {
-    let force = Fields::parse(&r.body)?.only(&["force"])?.flag("force")?.unwrap_or(false);
+    let force = InitRequest::parse(&r.body)?.force.unwrap_or(false);
     let init = r.node().init_cluster(force, r.dry_run).await?;
     let message = match init.was_created {
         true if r.dry_run => {

@@ -5,13 +5,17 @@ use crate::{
         answer::{ApiAnswer, ApiResult, invalid},
         fields::Fields,
         request::Request,
+        requests::{
+            Settable,
+            cluster::{ConfirmRequest, PENDING_ID_MAX_BYTES, PENDING_SERVICES_EXPECTED},
+        },
         responses::{
             Confirmed, ConfirmedView, FromJson, NewPendingChangeView, PendingChange, PendingChangeView, PendingList,
             PendingListView, received, sorted,
         },
         transaction,
     },
-    node::{CONFIRM_MAX, CONFIRM_MIN, PeerRequest},
+    node::PeerRequest,
 };
 use arctic_cluster::membership::{self, PendingConfirm};
 use arctic_core::{
@@ -23,8 +27,6 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 
 const PATH: &str = "/v1/cluster/pending-confirm";
-const SERVICES_MAX: usize = 1000;
-const ID_MAX_BYTES: usize = 64;
 
 fn shown(owner: PeerId, pending: &PendingConfirm) -> PendingChangeView {
     PendingChangeView {
@@ -89,26 +91,16 @@ async fn ask_other_peers<T: FromJson>(
 }
 
 pub(in crate::api) async fn begin(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["within_s", "services", "site", "cluster_policy", "id"])?;
-    let within_s =
-        fields.integer::<u64>("within_s", CONFIRM_MAX.as_secs())?.ok_or_else(|| fields.missing("within_s"))?;
-    if within_s < CONFIRM_MIN.as_secs() {
-        let range = format!("a number of seconds from {} to {}", CONFIRM_MIN.as_secs(), CONFIRM_MAX.as_secs());
-        return Err(fields.wrong("within_s", &range));
-    }
-    let services = fields.texts("services", SERVICES_MAX)?.ok_or_else(|| fields.missing("services"))?;
-    let services: Vec<String> = services.into_iter().map(str::to_owned).collect();
-    let (site, policy) = (fields.flag("site")? == Some(true), fields.flag("cluster_policy")? == Some(true));
+    let fields = Fields::parse(&r.body)?.only(ConfirmRequest::KEYS)?.without_nulls();
+    let ConfirmRequest { within_s, services, site, cluster_policy, id } = ConfirmRequest::read(&fields)?;
+    let (site, policy) = (site == Some(true), cluster_policy == Some(true));
     if policy && r.identity()?.peer_id.is_restricted() {
         return Err(Refused::new(Code::Forbidden, "a restricted member cannot change the policy of the cluster"));
     }
-    if services.is_empty() && !site && !policy || services.iter().any(|s| s.is_empty() || s.len() > ID_MAX_BYTES) {
-        return Err(fields.wrong("services", "a list of service ids or names"));
+    if services.is_empty() && !site && !policy {
+        return Err(fields.wrong("services", PENDING_SERVICES_EXPECTED));
     }
-    let id = fields.text("id")?.map(str::to_owned);
-    if id.as_ref().is_some_and(|id| id.is_empty() || id.len() > ID_MAX_BYTES) {
-        return Err(fields.wrong("id", "the id that another peer returned for the same pending change"));
-    }
+
     if id.is_none()
         && let Some(other) = everywhere(&r).await?.0.first()
     {
@@ -154,7 +146,7 @@ fn already_pending(other: &PendingChange) -> Refused {
 pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
     let wanted = r.query.get("id").map(str::to_owned);
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
-    if wanted.as_ref().is_some_and(|id| id.len() > ID_MAX_BYTES || !plain(id)) {
+    if wanted.as_ref().is_some_and(|id| id.len() > PENDING_ID_MAX_BYTES || !plain(id)) {
         return Err(invalid("parameter `id` must be the id of a pending change"));
     }
     let more = wanted.as_ref().map_or(String::new(), |id| format!("&id={id}"));

@@ -6,9 +6,9 @@ use super::{
 };
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, clip, invalid},
-        fields::Fields,
+        answer::{ApiAnswer, ApiResult, invalid},
         request::Request,
+        requests::{Settable, probes::PacketRequest},
         responses::{CandidateView, ExplanationView, sorted},
     },
     reconcile::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, Status, explain},
@@ -19,14 +19,11 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Arriving, Cause, HostFacts, Ruleset};
-use serde_json::Value;
-use std::{collections::BTreeMap, net::IpAddr};
+use std::collections::BTreeMap;
 
 /// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;
 const EXCLUDED: &str = "EXCLUDED";
-const INTERFACE_NAME_MAX_BYTES: usize = 15;
-pub(super) const PROTOCOLS: [(&str, u8); 4] = [("icmp", 1), ("tcp", 6), ("udp", 17), ("icmpv6", 58)];
 
 pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
@@ -200,40 +197,11 @@ fn plane_name(plane: Plane) -> &'static str {
 }
 
 fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
-    let fields = Fields::parse(body)?.only(&["src", "dst", "proto", "dport", "iface"])?;
-    let (source, dest) = (address(&fields, "src")?, address(&fields, "dst")?);
+    let PacketRequest { src: source, dst: dest, proto, dport, iface } = PacketRequest::parse(body)?;
     if source.is_ipv4() != dest.is_ipv4() {
         return Err(invalid(format!("src {source} and dst {dest} must both be IPv4 or both be IPv6")));
     }
-    let dest_port = fields.integer("dport", u16::MAX.into())?;
-    let interface = fields.text("iface")?;
-    let named = |name: &str| {
-        (1..=INTERFACE_NAME_MAX_BYTES).contains(&name.len())
-            && name.chars().all(|c| !c.is_control() && !c.is_whitespace() && c != '/')
-    };
-    if interface.is_some_and(|name| !named(name)) {
-        return Err(fields.wrong("iface", "a valid interface name"));
-    }
-    Ok(FirstPacket { source, dest, protocol: protocol(&fields)?, dest_port, interface: interface.map(str::to_owned) })
-}
-
-fn address(fields: &Fields, field: &str) -> Result<IpAddr, Refused> {
-    let parsed = fields.required_text(field)?.parse::<IpAddr>();
-    parsed.map(|ip| ip.to_canonical()).map_err(|_| fields.wrong(field, "an IP address"))
-}
-
-fn protocol(fields: &Fields) -> Result<u8, Refused> {
-    let expected = "tcp, udp, icmp, icmpv6 or a number from 0 to 255";
-    let value = fields.value("proto").ok_or_else(|| fields.missing("proto"))?;
-    let named = |name: &str| {
-        let name = clip(name).to_ascii_lowercase();
-        PROTOCOLS.iter().find(|(known, _)| *known == name).map(|(_, n)| *n).or_else(|| name.parse().ok())
-    };
-    let number = match value {
-        Value::String(name) => named(name),
-        other => other.as_u64().and_then(|n| u8::try_from(n).ok()),
-    };
-    number.ok_or_else(|| fields.wrong("proto", expected))
+    Ok(FirstPacket { source, dest, protocol: proto, dest_port: dport, interface: iface })
 }
 
 /// Returns at most [`CANDIDATES_MAX`] candidate routes for `routes explain`: first the routes that match the packet and
@@ -296,7 +264,7 @@ mod tests {
 
     #[test]
     fn parses_and_validates_the_addresses_and_protocol_of_a_packet() {
-        let flow = |body: Value| read(body.to_string().as_bytes()).map_err(|e| e.code);
+        let flow = |body: serde_json::Value| read(body.to_string().as_bytes()).map_err(|e| e.code);
         let tcp = flow(json!({"src": "10.0.0.1", "dst": "::ffff:10.1.0.1", "proto": "TCP", "dport": 443})).unwrap();
         assert_eq!((tcp.protocol, tcp.dest_port, tcp.dest), (6, Some(443), "10.1.0.1".parse().unwrap()));
         let numbered = json!({"src": "fd00::1", "dst": "fd00::2", "proto": 132, "iface": "eth0"});

@@ -5,7 +5,7 @@ use crate::api::{
     answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
     fields::Fields,
     request::Request,
-    requests::{InvitationRequest, Settable},
+    requests::{InvitationRequest, Settable, cluster::PresentRequest},
     responses::{InvitationListView, IssuedView, NewInvitationView, sorted},
     transaction,
 };
@@ -13,7 +13,7 @@ use arctic_cluster::{
     handshake::{INVITATION_LIFETIME, InvitationTerms, IssuedInvitation},
     membership::end_approval,
 };
-use arctic_core::model::{Invitation, Refused};
+use arctic_core::model::Refused;
 use serde_json::Value;
 use std::time::Duration;
 
@@ -96,9 +96,7 @@ pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
 
 /// Makes this agent, which has its license already, redeem an invitation, so that the inviting peer lets it in.
 pub(in crate::api) async fn present(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["invitation"])?;
-    let invitation = fields.required_text("invitation")?.parse::<Invitation>();
-    let invitation = invitation.map_err(|e| invalid(format!("field `invitation`: {e}")))?;
+    let PresentRequest { invitation } = PresentRequest::parse(&r.body)?;
     if !r.dry_run {
         r.node().present(&invitation).await?;
     }

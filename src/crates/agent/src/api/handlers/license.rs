@@ -1,10 +1,10 @@
 //! `GET` and `PUT /v1/license` (api.md §8).
 
-use super::bootstrap::license_of;
 use crate::api::{
     answer::{ApiAnswer, ApiResult, hide_license_signature},
     fields::Fields,
     request::Request,
+    requests::{Settable, cluster::LicenseRequest},
     responses::{LicenseStateView, UsageView, sorted},
 };
 use arctic_cluster::license::Entitlement;
@@ -28,7 +28,7 @@ fn offered(body: &[u8]) -> Result<Value, Refused> {
     if !fields.has("license") && fields.has("signature") {
         return Ok(fields.into_value());
     }
-    license_of(&fields.only(&["license"])?)
+    Ok(LicenseRequest::read(&fields.only(LicenseRequest::KEYS)?.without_nulls())?.license)
 }
 
 fn shown(r: &Request, e: &Entitlement) -> ApiResult {

@@ -7,6 +7,7 @@ use crate::{
         fields::Fields,
         forward,
         request::{Request, lock_token, missing_scope},
+        requests::{Settable, cluster::LockRequest},
         responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
     },
     node::{LockOptions, LockView},
@@ -15,7 +16,7 @@ use arctic_core::{
     model::{Code, Refused, Scope, Secret},
     wire::{
         gossip::Digest,
-        lock::{LEASE_ID, PURPOSE_MAX_CHARS, TTL_DEFAULT_S, TTL_MAX_S, TTL_MIN_S, is_purpose},
+        lock::{LEASE_ID, TTL_DEFAULT_S},
         record::kind,
     },
 };
@@ -46,23 +47,17 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn take(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["purpose", "ttl_s", "token"])?;
-    let ttl_s: Option<u32> = fields.integer("ttl_s", TTL_MAX_S.into())?;
-    if ttl_s.is_some_and(|ttl| ttl < TTL_MIN_S) {
-        return Err(fields.wrong("ttl_s", &format!("a number of seconds from {TTL_MIN_S} to {TTL_MAX_S}")));
+    let mut fields = Fields::parse(&r.body)?.only(LockRequest::KEYS)?.without_nulls();
+    if fields.has("token") {
+        fields = fields.without("purpose");
     }
-    if let Some(token) = fields.text("token")? {
-        return renew(&r, &Secret::from_input(token), ttl_s).await;
+    let LockRequest { purpose, ttl_s, token } = LockRequest::read(&fields)?;
+    if let Some(token) = token {
+        return renew(&r, &Secret::from_input(&token), ttl_s).await;
     }
-    let purpose = fields.required_text("purpose")?;
-    if !is_purpose(purpose) {
-        return Err(fields.wrong("purpose", &format!("a string of 1 to {PURPOSE_MAX_CHARS} characters")));
-    }
-    let options = LockOptions {
-        client_id: r.caller.client_id(),
-        purpose: purpose.to_owned(),
-        ttl_s: ttl_s.unwrap_or(TTL_DEFAULT_S),
-    };
+
+    let purpose = purpose.ok_or_else(|| fields.missing("purpose"))?;
+    let options = LockOptions { client_id: r.caller.client_id(), purpose, ttl_s: ttl_s.unwrap_or(TTL_DEFAULT_S) };
     if r.dry_run {
         return ApiAnswer::created(&held(would_be(&r, &options)?));
     }

@@ -3,8 +3,8 @@
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
-        fields::Fields,
         request::{Request, restricted},
+        requests::{Settable, cluster::WebhookRequest},
         responses::{WebhookListView, WebhookView},
     },
     node::Webhook,
@@ -16,8 +16,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn add(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["webhook_url"])?;
-    let added = view(r.node().notifier().add(fields.required_text("webhook_url")?, r.dry_run).await?);
+    let WebhookRequest { webhook_url } = WebhookRequest::parse(&r.body)?;
+    let added = view(r.node().notifier().add(&webhook_url, r.dry_run).await?);
     Ok(ApiAnswer::created(&added)?.about(added.id))
 }
 

@@ -5,8 +5,8 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         applied::wait_until_applied_locally,
-        fields::Fields,
         request::Request,
+        requests::{Settable, host::PauseRequest},
         responses::PauseView,
         transaction,
     },
@@ -21,10 +21,9 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["paused", "service_id"])?;
-    let is_paused = fields.flag("paused")?.ok_or_else(|| fields.missing("paused"))?;
+    let PauseRequest { paused: is_paused, service_id } = PauseRequest::parse(&r.body)?;
     let unknown = |id: &str| not_found(format!("service `{}` not found", clip(id)));
-    let service = fields.text("service_id")?.map(|id| id.parse::<ServiceId>().map_err(|_| unknown(id))).transpose()?;
+    let service = service_id.map(|id| id.parse::<ServiceId>().map_err(|_| unknown(&id))).transpose()?;
     let own = r.identity()?.peer_id;
     let view = transaction::write(&r, move |tx| {
         let (mut pause, services) = (tx.pause()?, tx.services()?);

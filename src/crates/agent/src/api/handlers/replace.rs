@@ -12,14 +12,15 @@ use crate::api::{
     fields::Fields,
     forward,
     request::Request,
+    requests::{
+        Settable,
+        lists::{OldService, ReplaceRequest, new_service_keys},
+    },
     responses::{ServiceList, key},
     transaction,
 };
 use arctic_core::model::{Refused, ServiceId};
 use serde_json::{Value, json};
-
-/// The most services that one request may delete, and the most that it may create.
-pub(in crate::api) const SERVICES_MAX: usize = 2048;
 
 struct Replacement {
     source: Option<String>,
@@ -30,24 +31,23 @@ struct Replacement {
 
 impl Replacement {
     fn read(body: &[u8]) -> Result<Self, Refused> {
-        let fields = Fields::parse(body)?.only(&["source_peer_id", "delete", "create"])?;
+        let fields = Fields::parse(body)?.only(ReplaceRequest::KEYS)?.without_nulls();
+        let ReplaceRequest { source_peer_id, delete, create } = ReplaceRequest::read(&fields)?;
+
         let old = |fields: Fields| {
-            let fields = fields.only(&["id", "version"])?;
-            let id = fields.required_text("id")?;
-            Ok((id.parse().map_err(|_| unknown(id))?, fields.integer("version", u64::MAX)?))
+            let OldService { id, version } = OldService::read(&fields.only(OldService::KEYS)?.without_nulls())?;
+            Ok((id.parse().map_err(|_| unknown(&id))?, version))
         };
-        let mut keys = ServiceRequest::keys();
-        keys.retain(|key| *key != "source_peer_id");
-        keys.push("routes");
+        let keys = new_service_keys();
         let new = |fields: Fields| {
             let fields = fields.only(&keys)?.without_nulls();
             let routes = if fields.has("routes") { RouteRequest::listed_in(&fields)? } else { vec![] };
             Ok((ServiceRequest::of(&fields)?, routes))
         };
         Ok(Self {
-            source: fields.text("source_peer_id")?.map(str::to_owned),
-            delete: fields.objects("delete", SERVICES_MAX)?.into_iter().map(old).collect::<Result<_, Refused>>()?,
-            create: fields.objects("create", SERVICES_MAX)?.into_iter().map(new).collect::<Result<_, Refused>>()?,
+            source: source_peer_id,
+            delete: fields.entries("delete", delete)?.into_iter().map(old).collect::<Result<_, Refused>>()?,
+            create: fields.entries("create", create)?.into_iter().map(new).collect::<Result<_, Refused>>()?,
         })
     }
 }

@@ -9,7 +9,7 @@ use crate::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         fields::Fields,
         request::Request,
-        requests::Settable,
+        requests::{Settable, lists::RoutesRequest},
         responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
         transaction,
     },
@@ -42,11 +42,11 @@ pub(in crate::api) struct RouteRequest {
 
 impl RouteRequest {
     pub(in crate::api) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
-        Self::listed_in(&Fields::parse(body)?.only(&["routes"])?)
+        Self::listed_in(&Fields::parse(body)?.only(RoutesRequest::KEYS)?.without_nulls())
     }
 
     pub(super) fn listed_in(fields: &Fields) -> Result<Vec<Self>, Refused> {
-        let routes = fields.objects("routes", ROUTES_PER_SERVICE_MAX)?;
+        let routes = fields.entries("routes", RoutesRequest::read(fields)?.routes)?;
         let read = |fields: Fields| {
             let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
             let priority = default_priority();

@@ -5,8 +5,8 @@ use super::explain;
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
-        fields::Fields,
         request::Request,
+        requests::{Settable, probes::TestRequest},
         responses::{ConnectionTestView, ExplanationView, sorted},
     },
     node::probe::{Fate, Passage, Stop, Unwatched, WatchRequest, Watching},
@@ -14,7 +14,6 @@ use crate::{
 };
 use arctic_core::{
     model::{Endpoint, Refused, ServiceId},
-    routing::is_routable_host,
     wire::{
         ip::{TCP, UDP},
         stream::StreamRefusal,
@@ -96,18 +95,10 @@ struct Test<'a> {
 
 /// Handles `POST /v1/test`. Without `src`, the client is the agent's own host. Nothing is sent unless a route would capture it.
 pub(in crate::api) async fn test(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["dest", "src", "protocol"])?;
-    let (protocol, protocol_name) = match fields.text("protocol")? {
-        None | Some("tcp") => (TCP, "tcp"),
-        Some("udp") => (UDP, "udp"),
-        Some(_) => return Err(fields.wrong("protocol", "tcp or udp")),
-    };
-    let client =
-        |text: &str| text.parse::<IpAddr>().ok().map(|ip| ip.to_canonical()).filter(|ip| is_routable_host(*ip));
-    let source = fields
-        .text("src")?
-        .map(|text| client(text).ok_or_else(|| fields.wrong("src", "an IP address that a client can have")));
-    let (source, dest) = ends(&r, &fields, source.transpose()?).await?;
+    let TestRequest { dest, src, protocol } = TestRequest::parse(&r.body)?;
+    let protocol = protocol.unwrap_or(TCP);
+    let protocol_name = if protocol == TCP { "tcp" } else { "udp" };
+    let (source, dest) = ends(&r, src, &dest).await?;
     let Test { route, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
     let Outcome { refusal, is_unanswered, warnings } = outcome;
     let (result, message) = match &refusal {
@@ -148,13 +139,7 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
 }
 
 /// Returns the client's address and the server's address and port.
-async fn ends(r: &Request, fields: &Fields, source: Option<IpAddr>) -> Result<(IpAddr, SocketAddr), Refused> {
-    let dest = fields.required_text("dest")?;
-    // The port is required here, although other endpoint strings have a default port.
-    let named = dest.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
-    let dest = named
-        .and_then(|_| Endpoint::typed(dest).ok())
-        .ok_or_else(|| fields.wrong("dest", "HOST:PORT, with a port up to 65535 and an IPv6 address in brackets"))?;
+async fn ends(r: &Request, source: Option<IpAddr>, dest: &Endpoint) -> Result<(IpAddr, SocketAddr), Refused> {
     let addresses = match dest.ip() {
         Some(ip) => vec![ip],
         None => r.node().env().net.resolve(dest.host()).await.unwrap_or_default(),

@@ -4,14 +4,14 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         caller::Caller,
-        fields::Fields,
         request::Request,
+        requests::{Settable, host::UplinkRequest},
         responses::{UplinkView, sorted},
         transaction,
     },
     node::{Interfaces, UplinkState, UplinkStatus},
 };
-use arctic_core::model::{Degradation, Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole, parse_allowance};
+use arctic_core::model::{Degradation, Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole};
 use serde_json::{Value, json};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
@@ -20,15 +20,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 
 /// Adds an uplink, or changes the settings that the body names.
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["role", "metered", "allowance", "renewal_day"])?;
-    let role = |text| UplinkRole::from_text(text).ok_or_else(|| fields.wrong("role", "primary, overflow or backup"));
-    let (role, metered) = (fields.text("role")?.map(role).transpose()?, fields.flag("metered")?);
-    let size = |text| {
-        parse_allowance(text).map_err(|_| fields.wrong("allowance", "a size such as \"20GB\", or \"0\" for unlimited"))
-    };
-    let allowance = fields.text("allowance")?.map(size).transpose()?.map(|bytes| (bytes > 0).then_some(bytes));
-    let day = fields.integer::<u8>("renewal_day", 31).ok().filter(|day| *day != Some(0));
-    let day = day.ok_or_else(|| fields.wrong("renewal_day", "a day of the month from 1 to 31"))?;
+    let UplinkRequest { role, metered, allowance, renewal_day: day } = UplinkRequest::parse(&r.body)?;
     let interfaces = r.node().read_interfaces().await.map_err(Refused::internal)?;
     let name = r.param("name").to_owned();
     let known = r.node().uplinks();

@@ -2,26 +2,16 @@
 
 use crate::{
     api::{
-        handlers::replace::SERVICES_MAX,
         requests::{
-            AddPeerRequest, CredentialRequest, DESCRIPTION, ENDPOINTS, GrantRequest, InvitationRequest, OwnPeerRequest,
-            ServiceEnds, Settable, SiteRequest,
+            AddPeerRequest, CredentialRequest, GrantRequest, InvitationRequest, OwnPeerRequest, ServiceEnds, Settable,
+            SiteRequest, closed_object as request, cluster::*, host::*, lists::*, probes::*, schema_of,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
     },
     node::EVENT_TYPES,
 };
-use arctic_core::{
-    model::{
-        DeliveryMode, FlowState, PeerSettings, PeerStatus, ROUTES_PER_SERVICE_MAX, RouteSettings, ScopeSet,
-        ServiceSettings, TcpCapture, UplinkRole,
-    },
-    wire::{
-        perf::{MBPS_MAX, SECONDS_MAX},
-        record::AdmissionMode,
-    },
-};
+use arctic_core::model::{FlowState, PeerSettings, PeerStatus, RouteSettings, ScopeSet, ServiceSettings};
 use serde_json::{Value, json};
 
 /// Returns the schema and description of a query parameter.
@@ -91,12 +81,6 @@ fn event_patterns() -> Vec<String> {
     all
 }
 
-/// Returns the schema of a request body that allows only `fields` and must contain those in `required`.
-fn request(required: &[&str], fields: impl IntoIterator<Item = (impl Into<String>, Value)>) -> Value {
-    let properties = Value::from_iter(fields);
-    json!({"type": "object", "required": required, "properties": properties, "additionalProperties": false})
-}
-
 /// Adds to a schema the optional fields that a write can append to its response, such as the result of `?wait=applied`.
 fn extended<More: Schema>(mut schema: Value) -> Value {
     for (name, field) in More::schema()["properties"].as_object().into_iter().flatten() {
@@ -122,7 +106,7 @@ fn health() -> Schemas {
 }
 
 fn peers() -> Schemas {
-    let mut add_peer = request(&[], AddPeerRequest::properties());
+    let mut add_peer = schema_of::<AddPeerRequest>();
     add_peer["anyOf"] = json!([{"required": ["endpoints"]}, {"required": ["address"]}]);
     Vec::from(fields! {
         Peer: extended::<AppliedView>(PeerView::schema()),
@@ -131,15 +115,15 @@ fn peers() -> Schemas {
         PeerHistory: PeerHistoryView::schema(),
         AddPeer: add_peer,
         AddedPeer: added_peer(),
-        UpdatePeer: request(&[], PeerSettings::properties()),
-        UpdateSelf: request(&[], OwnPeerRequest::properties()),
-        PresentInvitation: request(&["invitation"], fields! { invitation: text() }),
+        UpdatePeer: schema_of::<PeerSettings>(),
+        UpdateSelf: schema_of::<OwnPeerRequest>(),
+        PresentInvitation: schema_of::<PresentRequest>(),
         Admission: AdmissionView::schema(),
-        SetAdmission: request(&["mode"], fields! { mode: AdmissionMode::schema() }),
+        SetAdmission: schema_of::<AdmissionRequest>(),
         WaitingHost: WaitingHostView::schema(),
         WaitingHostList: WaitingHostListView::schema(),
         NewInvitation: NewInvitationView::schema(),
-        CustomInvitation: request(&[], InvitationRequest::properties()),
+        CustomInvitation: schema_of::<InvitationRequest>(),
         InvitationList: InvitationListView::schema(),
         Departure: answer(fields! {
             action: constant("deactivated"),
@@ -148,17 +132,11 @@ fn peers() -> Schemas {
         }),
         Uplink: UplinkView::schema(),
         UplinkList: UplinkListView::schema(),
-        PutUplink: request(&[], fields! {
-            role: one_of(UplinkRole::ALL.map(UplinkRole::text)), metered: flag(),
-            allowance: text(), renewal_day: whole(1, 31),
-        }),
+        PutUplink: schema_of::<UplinkRequest>(),
         Ping: PingView::schema(),
-        MeasurePeer: request(&[], fields! {
-            compare: flag(), reverse: flag(),
-            seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()),
-        }),
+        MeasurePeer: schema_of::<PerfRequest>(),
         Perf: PerfView::schema(),
-        MeasureCall: request(&[], fields! { seconds: whole(1, SECONDS_MAX.into()), max_mbps: whole(1, MBPS_MAX.into()) }),
+        MeasureCall: schema_of::<CallRequest>(),
         CallPerf: CallPerfView::schema(),
     })
 }
@@ -185,25 +163,14 @@ fn added_peer() -> Value {
 }
 
 fn services() -> Schemas {
-    let settings = || ServiceSettings::properties().into_iter();
-    let create = ServiceEnds::properties().into_iter().chain(settings());
-    let several = |items: Value| json!({"type": "array", "items": items, "minItems": 1, "maxItems": SERVICES_MAX});
-    let new = settings().chain([("target_peer_id".to_owned(), text()), ("routes".to_owned(), new_routes())]);
-    let replace = request(
-        &["delete", "create"],
-        fields! {
-            source_peer_id: text(),
-            delete: several(request(&["id"], fields! { id: id(), version: count() })),
-            create: several(request(&["target_peer_id"], new)),
-        },
-    );
+    let create = ServiceEnds::properties().into_iter().chain(ServiceSettings::properties());
     Vec::from(fields! {
         Service: extended::<AppliedView>(extended::<NoticesView>(ServiceView::schema())),
-        ReplaceServices: replace,
+        ReplaceServices: schema_of::<ReplaceRequest>(),
         ReplacedServices: extended::<AppliedView>(extended::<NoticesView>(ServiceListView::schema())),
         ServiceList: ServiceListView::schema(),
-        CreateService: request(&["target_peer_id"], create),
-        UpdateService: request(&[], settings()),
+        CreateService: request(ServiceEnds::REQUIRED, create),
+        UpdateService: schema_of::<ServiceSettings>(),
         Applied: AppliedView::schema(),
         Traffic: TrafficView::schema(),
         TrafficList: TrafficListView::schema(),
@@ -213,45 +180,28 @@ fn services() -> Schemas {
 }
 
 fn sites() -> Schemas {
-    let rules = json!({"type": "array", "items": text(), "maxItems": crate::api::handlers::policy::LINES_MAX});
+    let properties = PolicyRequest::properties();
+    let edits = PolicyRequest::KEYS.iter().map(|&key| request(&[key], [(key, properties[key].clone())]));
     Vec::from(fields! {
         Site: SiteView::schema(),
         SiteList: SiteListView::schema(),
         UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteRequest::properties())),
         SetGrant: request(&["networks"], GrantRequest::properties()),
         Policy: extended::<NoticesView>(extended::<AppliedView>(PolicyView::schema())),
-        SetPolicy: json!({"oneOf": [
-            request(&["rules"], fields! { rules: nullable(rules) }),
-            request(&["add"], fields! { add: text() }),
-            request(&["delete"], fields! { delete: text() }),
-        ]}),
+        SetPolicy: json!({"oneOf": Vec::from_iter(edits)}),
     })
 }
 
-fn route() -> Value {
-    request(&[], RouteSettings::properties())
-}
-
-fn new_routes() -> Value {
-    json!({"type": "array", "items": route(), "minItems": 1, "maxItems": ROUTES_PER_SERVICE_MAX})
-}
-
 fn routes() -> Schemas {
-    let address = || json!({"anyOf": [{"type": "string", "format": "ipv4"}, {"type": "string", "format": "ipv6"}]});
     Vec::from(fields! {
         Route: extended::<AppliedView>(extended::<NoticesView>(RouteView::schema())),
         RouteList: RouteListView::schema(),
-        AddRoutes: request(&["routes"], fields! { routes: new_routes() }),
+        AddRoutes: schema_of::<RoutesRequest>(),
         AddedRoutes: extended::<AppliedView>(extended::<NoticesView>(AddedRoutesView::schema())),
-        UpdateRoute: route(),
-        Packet: request(&["src", "dst", "proto"], fields! {
-            src: address(), dst: address(),
-            proto: json!({"anyOf": [one_of(["tcp", "udp", "icmp", "icmpv6"]), whole(0, 255)]}),
-            dport: nullable(whole(0, 65_535)),
-            iface: nullable(json!({"type": "string", "minLength": 1, "maxLength": 15})),
-        }),
+        UpdateRoute: schema_of::<RouteSettings>(),
+        Packet: schema_of::<PacketRequest>(),
         Explanation: ExplanationView::schema(),
-        Test: request(&["dest"], fields! { dest: text(), src: text(), protocol: json!({"enum": ["tcp", "udp"]}) }),
+        Test: schema_of::<TestRequest>(),
         Tested: ConnectionTestView::schema(),
     })
 }
@@ -281,7 +231,7 @@ fn credentials() -> Schemas {
         }),
         Keys: answer(fields! { keys: list(key) }),
         CredentialList: CredentialListView::schema(),
-        CreateCredential: request(&[], CredentialRequest::properties()),
+        CreateCredential: schema_of::<CredentialRequest>(),
         NewCredential: NewCredentialView::schema(),
         Deleted: answer(fields! { deleted: constant(true) }),
         SharedCredential: SharedCredentialView::schema(),
@@ -290,8 +240,7 @@ fn credentials() -> Schemas {
 }
 
 fn cluster() -> Schemas {
-    let purpose = json!({"type": "string", "minLength": 1, "maxLength": 200, "pattern": "\\S"});
-    let mut take_lock = request(&[], fields! { purpose: purpose, ttl_s: whole(5, 600), token: text() });
+    let mut take_lock = schema_of::<LockRequest>();
     take_lock["anyOf"] = json!([{"required": ["purpose"]}, {"required": ["token"]}]);
     Vec::from(fields! {
         Identity: IdentityView::schema(),
@@ -299,18 +248,15 @@ fn cluster() -> Schemas {
         Checks: CheckListView::schema(),
         HostList: HostListView::schema(),
         CaptureMode: extended::<AppliedView>(CaptureModeView::schema()),
-        SetCaptureMode: request(&[], fields! {
-            mode: one_of(TcpCapture::ALL.map(TcpCapture::text)),
-            delivery: one_of(DeliveryMode::ALL.map(DeliveryMode::text)),
-        }),
+        SetCaptureMode: schema_of::<CaptureRequest>(),
         Pause: extended::<NoticesView>(extended::<AppliedView>(PauseView::schema())),
-        SetPause: request(&["paused"], fields! { paused: flag(), service_id: text() }),
+        SetPause: schema_of::<PauseRequest>(),
         Webhook: WebhookView::schema(),
         WebhookList: WebhookListView::schema(),
-        AddWebhook: request(&["webhook_url"], fields! { webhook_url: text_of(2048) }),
+        AddWebhook: schema_of::<WebhookRequest>(),
         ScrapeTargets: list(answer(fields! { targets: list(text()), labels: Value::schema() })),
         Synced: SyncedView::schema(),
-        InitCluster: request(&[], fields! { force: flag() }),
+        InitCluster: schema_of::<InitRequest>(),
         ClusterInit: ClusterInitView::schema(),
         Lock: ClusterLockView::schema(),
         LockState: LockStateView::schema(),
@@ -321,15 +267,12 @@ fn cluster() -> Schemas {
 }
 
 fn confirm() -> Schemas {
-    let services = json!({"type": "array", "items": text_of(64), "maxItems": 1000});
     Vec::from(fields! {
         PendingConfirm: PendingChangeView::schema(),
         Pending: NewPendingChangeView::schema(),
         PendingList: PendingListView::schema(),
         Confirmed: ConfirmedView::schema(),
-        BeginConfirm: request(&["within_s", "services"], fields! {
-            within_s: whole(5, 3600), services: services, site: flag(), cluster_policy: flag(), id: text_of(64),
-        }),
+        BeginConfirm: schema_of::<ConfirmRequest>(),
     })
 }
 
@@ -341,8 +284,7 @@ fn license() -> Schemas {
             "type": "object",
             "description": "Either a license document as the whole body, or an object with the fields below that contains \
                  `license` or `invitation`.",
-            "properties": {"license": {"type": "object"}, "invitation": text(), "name": text(),
-                "description": (DESCRIPTION.schema)(), "endpoints": (ENDPOINTS.schema)()},
+            "properties": BootstrapBody::properties(),
         }),
         Bootstrapped: BootstrappedView::schema(),
     })

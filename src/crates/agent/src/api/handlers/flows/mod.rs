@@ -8,14 +8,12 @@ mod advice;
 mod paths;
 pub(in crate::api) mod reports;
 
-use super::{
-    decisions::{Crossing, Policies},
-    explain::PROTOCOLS,
-};
+use super::decisions::{Crossing, Policies};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
         request::Request,
+        requests::probes::PROTOCOLS,
         responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView, WaitShareView},
     },
     store::StoreError,

@@ -4,8 +4,8 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, not_found},
         compat,
-        fields::Fields,
         request::Request,
+        requests::{Settable, cluster::AdmissionRequest},
         responses::{AdmissionView, WaitingHostListView, WaitingHostView, sorted},
         transaction,
     },
@@ -26,9 +26,7 @@ pub(in crate::api) async fn get_mode(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn set_mode(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&["mode"])?;
-    let mode = AdmissionMode::from_text(fields.required_text("mode")?);
-    let mode = mode.ok_or_else(|| fields.wrong("mode", "license or approval"))?;
+    let AdmissionRequest { mode } = AdmissionRequest::parse(&r.body)?;
     let (author, now) = (r.identity()?, r.now());
     let state = transaction::write(&r, move |tx| {
         if mode == AdmissionMode::License && membership::has_restricted_members(&**tx)? {

@@ -1,12 +1,12 @@
 //! `POST /v1/peers/{id}/perf/call` (api.md §4), which measures a call with and without Arctic.
 
-use super::{LIMITED, read_options};
+use super::{LIMITED, limited_to};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
-        fields::Fields,
         handlers::peers,
         request::Request,
+        requests::{Settable, probes::CallRequest},
         responses::{CallMeasurementView, CallPerfView, sorted},
     },
     node::{Load, MeasuredCall},
@@ -18,7 +18,8 @@ const SAME_SCORE: f64 = 0.15;
 
 pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
-    let options = read_options(&Fields::parse(&r.body)?.only(&["seconds", "max_mbps"])?)?;
+    let CallRequest { seconds, max_mbps } = CallRequest::parse(&r.body)?;
+    let options = limited_to(seconds, max_mbps);
     let calls = r.node().diagnostics().perf.perf_call(peer.peer_id, options).await?;
     ApiAnswer::ok(&sorted(&CallPerfView {
         peer_id: peer.peer_id,

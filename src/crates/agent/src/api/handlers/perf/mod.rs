@@ -10,17 +10,13 @@ use super::{
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
-        fields::Fields,
         request::Request,
+        requests::{Settable, probes::PerfRequest},
         responses::{MeasurementView, PerfView, sorted},
     },
     node::{Measured, PerfOptions},
 };
-use arctic_core::model::Refused;
-use arctic_core::wire::{
-    handshake::decode,
-    perf::{MBPS_MAX, Perf, SECONDS_MAX},
-};
+use arctic_core::wire::{handshake::decode, perf::Perf};
 
 const SECONDS_DEFAULT: u32 = 3;
 const MBPS_DEFAULT: u32 = 250;
@@ -29,8 +25,9 @@ const LIMITED: f64 = 0.93;
 
 pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
-    let fields = Fields::parse(&r.body)?.only(&["compare", "reverse", "seconds", "max_mbps"])?;
-    let options = read_options(&fields)?;
+    let PerfRequest { compare, reverse, seconds, max_mbps } = PerfRequest::parse(&r.body)?;
+    let options =
+        PerfOptions { compare: compare == Some(true), reverse: reverse == Some(true), ..limited_to(seconds, max_mbps) };
     let path = r.node().perf(peer.peer_id, options).await?;
     let transports_in_use = r.node().diagnostics().perf.transports_in_use(peer.peer_id);
     let (verdict, message) =
@@ -50,17 +47,14 @@ pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     ApiAnswer::ok(&sorted(&view))
 }
 
-fn read_options(fields: &Fields) -> Result<PerfOptions, Refused> {
-    let from_one = |field, max: u32, usual: u32| match fields.integer(field, max.into())? {
-        Some(0) => Err(fields.wrong(field, &format!("a whole number from 1 to {max}"))),
-        given => Ok(given.unwrap_or(usual)),
-    };
-    Ok(PerfOptions {
-        compare: fields.flag("compare")?.unwrap_or(false),
-        reverse: fields.flag("reverse")?.unwrap_or(false),
-        seconds: from_one("seconds", SECONDS_MAX, SECONDS_DEFAULT)?,
-        max_mbps: from_one("max_mbps", MBPS_MAX, MBPS_DEFAULT)?,
-    })
+/// Returns the options of a plain measurement, with the defaults for the limits that a request omits.
+fn limited_to(seconds: Option<u32>, max_mbps: Option<u32>) -> PerfOptions {
+    PerfOptions {
+        compare: false,
+        reverse: false,
+        seconds: seconds.unwrap_or(SECONDS_DEFAULT),
+        max_mbps: max_mbps.unwrap_or(MBPS_DEFAULT),
+    }
 }
 
 fn shown(measured: Measured) -> MeasurementView {

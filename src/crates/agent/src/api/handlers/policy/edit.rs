@@ -1,12 +1,12 @@
 //! Reads a request to change a policy, and applies it to the present rules.
 
-use super::LINES_MAX;
 use crate::{
     api::{
         answer::{clip, invalid, not_found},
         fields::Fields,
         handlers::services::if_match,
         request::Request,
+        requests::{Settable, cluster::PolicyRequest},
     },
     store::View,
 };
@@ -19,7 +19,6 @@ use arctic_core::model::{
 use serde_json::json;
 use std::collections::BTreeMap;
 
-const KEYS: [&str; 3] = ["rules", "add", "delete"];
 const SUMMARY_MAX_CHARS: usize = 160;
 
 pub(super) struct Edit {
@@ -35,17 +34,18 @@ enum Operation {
 
 impl Edit {
     pub fn read(r: &Request) -> Result<Self, Refused> {
-        let fields = Fields::parse(&r.body)?.only(&KEYS)?;
-        if KEYS.iter().filter(|key| fields.has(key)).count() > 1 {
+        let fields = Fields::parse(&r.body)?.only(PolicyRequest::KEYS)?;
+        if PolicyRequest::KEYS.iter().filter(|key| fields.has(key)).count() > 1 {
             return Err(invalid("a request can have only one of the fields `rules`, `add` and `delete`"));
         }
-        let operation = match (fields.text("add")?, fields.text("delete")?) {
-            (Some(rule), _) => Operation::Add(rule.to_owned()),
-            (_, Some(rule)) => Operation::Delete(rule.to_owned()),
-            _ if !fields.has("rules") => return Err(fields.missing("rules")),
-            _ => Operation::Replace(
-                fields.texts("rules", LINES_MAX)?.map(|lines| lines.into_iter().map(str::to_owned).collect()),
-            ),
+
+        let has_rules = fields.has("rules");
+        let fields = fields.without_nulls();
+        let operation = match PolicyRequest::read(&fields)? {
+            PolicyRequest { add: Some(rule), .. } => Operation::Add(rule),
+            PolicyRequest { delete: Some(rule), .. } => Operation::Delete(rule),
+            PolicyRequest { rules, .. } if has_rules => Operation::Replace(rules),
+            _ => return Err(fields.missing("rules")),
         };
         Ok(Self { operation, if_version: if_match(r)? })
     }

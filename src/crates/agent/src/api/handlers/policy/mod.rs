@@ -22,8 +22,6 @@ use edit::Edit;
 use hyper::header::{ETAG, HeaderValue};
 use std::time::Duration;
 
-/// The most lines of a policy, including comments and blank lines.
-pub(in crate::api) const LINES_MAX: usize = 20_000;
 /// How long a change without `?wait=applied` waits for this host's reconcilers.
 const ENFORCE_TIMEOUT: Duration = Duration::from_secs(5);
 

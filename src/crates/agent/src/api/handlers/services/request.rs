@@ -17,11 +17,7 @@ pub(in crate::api) struct ServiceRequest {
 
 impl ServiceRequest {
     pub(in crate::api) fn read(body: &[u8]) -> Result<Self, Refused> {
-        Self::of(&Fields::parse(body)?.only(&Self::keys())?.without_nulls())
-    }
-
-    pub(in crate::api) fn keys() -> Vec<&'static str> {
-        [ServiceEnds::KEYS, ServiceSettings::KEYS].concat()
+        Self::of(&Fields::parse(body)?.only(&[ServiceEnds::KEYS, ServiceSettings::KEYS].concat())?.without_nulls())
     }
 
     /// Returns the target peers, except for one whose id is malformed.
@@ -30,8 +26,7 @@ impl ServiceRequest {
     }
 
     pub(in crate::api) fn of(fields: &Fields) -> Result<Self, Refused> {
-        let ServiceEnds { target_peer_id, source_peer_id } = ServiceEnds::read(fields)?;
-        let target = target_peer_id.ok_or_else(|| fields.missing("target_peer_id"))?;
+        let ServiceEnds { target_peer_id: target, source_peer_id } = ServiceEnds::read(fields)?;
         let settings = ServiceSettings::read(fields)?;
         check_together(&settings)?;
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);

@@ -59,7 +59,7 @@ const SERVICE_NAME: Rule<String> = Rule::new(
     |v| name(v, check_service_name),
     || json!({"type": "string", "pattern": format!("^[A-Za-z0-9._-]{{1,{NAME_MAX_CHARS}}}$")}),
 );
-pub(super) const PEER_NAME: Rule<String> =
+const PEER_NAME: Rule<String> =
     Rule::new(|v| name(v, check_peer_name), || json!({"type": "string", "minLength": 1, "maxLength": NAME_MAX_CHARS}));
 const PUBLIC_KEY: Rule<PublicKey> =
     Rule::new(|v| string(v)?.parse().map_err(|e| broken(Code::InvalidRequest, e)), PublicKey::schema);
@@ -101,7 +101,7 @@ const INTERFACES: Rule<Vec<String>> = Rule::new(
 const BANDWIDTH: Rule<u32> =
     Rule::new(|v| number(v, BANDWIDTH_MAX_MBPS.into()), || whole(0, BANDWIDTH_MAX_MBPS.into()));
 const PRIORITY: Rule<u16> = Rule::new(|v| number(v, u16::MAX.into()), u16::schema);
-pub(super) const ENDPOINTS: Rule<Vec<Endpoint>> = Rule::new(
+const ENDPOINTS: Rule<Vec<Endpoint>> = Rule::new(
     |v| {
         let mut list = Vec::new();
         for text in strings(v, ENDPOINTS_MAX)? {
@@ -121,7 +121,7 @@ const FALLBACKS: Rule<Vec<PeerId>> = Rule::new(
     },
     || json!({"type": "array", "items": PeerId::schema(), "maxItems": TARGETS_PER_SERVICE_MAX - 1}),
 );
-pub(super) const DESCRIPTION: Rule<String> = Rule::new(
+const DESCRIPTION: Rule<String> = Rule::new(
     |v| match string(v)? {
         text if text.len() > DESCRIPTION_MAX_BYTES => {
             Err(not(&format!("a string of at most {DESCRIPTION_MAX_BYTES} bytes")))
@@ -153,17 +153,35 @@ const SCOPES: Rule<ScopeSet> = Rule::new(
 /// A set of fields that a request body may contain.
 pub(super) trait Settable: Sized {
     const KEYS: &'static [&'static str];
+    const REQUIRED: &'static [&'static str];
     fn read(fields: &Fields) -> Result<Self, Refused>;
     fn properties() -> Map<String, Value>;
+
+    /// Parses a body that has only these fields, and in which `null` means the same as an omitted field.
+    fn parse(body: &[u8]) -> Result<Self, Refused> {
+        Self::read(&Fields::parse(body)?.only(Self::KEYS)?.without_nulls())
+    }
+}
+
+/// Expands to the type, the value or the entry in `REQUIRED` of a field, which is optional unless it is `#[required]`.
+macro_rules! presence {
+    (required type $type:ty) => { $type };
+    (type $type:ty) => { Option<$type> };
+    (required read $fields:ident, $key:expr, $rule:expr) => {
+        $fields.read($key, &$rule)?.ok_or_else(|| $fields.missing($key))?
+    };
+    (read $fields:ident, $key:expr, $rule:expr) => { $fields.read($key, &$rule)? };
+    (required key $field:ident) => { stringify!($field) };
 }
 
 macro_rules! settable {
-    ($name:ident { $($field:ident = $rule:expr,)* }) => {
+    ($name:ident { $($(#[$need:ident])? $field:ident = $rule:expr,)* }) => {
         impl Settable for $name {
             const KEYS: &'static [&'static str] = &[$(stringify!($field)),*];
+            const REQUIRED: &'static [&'static str] = &[$($(presence!($need key $field),)?)*];
 
             fn read(fields: &Fields) -> Result<Self, Refused> {
-                Ok(Self { $($field: fields.read(stringify!($field), &$rule)?,)* })
+                Ok(Self { $($field: presence!($($need)? read fields, stringify!($field), $rule),)* })
             }
             fn properties() -> Map<String, Value> {
                 Map::from_iter([$((stringify!($field).to_owned(), ($rule.schema)())),*])
@@ -173,13 +191,19 @@ macro_rules! settable {
 }
 
 macro_rules! request {
-    ($(#[$meta:meta])* struct $name:ident { $($field:ident: $type:ty = $rule:expr,)* }) => {
+    ($(#[$meta:meta])* struct $name:ident { $($(#[$need:ident])? $field:ident: $type:ty = $rule:expr,)* }) => {
         $(#[$meta])*
-        pub(super) struct $name { $(pub(super) $field: Option<$type>,)* }
+        pub(in crate::api) struct $name { $(pub(in crate::api) $field: presence!($($need)? type $type),)* }
 
-        settable!($name { $($field = $rule,)* });
+        settable!($name { $($(#[$need])? $field = $rule,)* });
     };
 }
+
+// These modules use the macros above.
+pub(super) mod cluster;
+pub(super) mod host;
+pub(super) mod lists;
+pub(super) mod probes;
 
 settable!(ServiceSettings {
     name = SERVICE_NAME,
@@ -218,7 +242,7 @@ settable!(PeerSettings {
 request! {
     /// The source peer and the target peer of a new service.
     struct ServiceEnds {
-        target_peer_id: String = TEXT,
+        #[required] target_peer_id: String = TEXT,
         source_peer_id: String = TEXT,
     }
 }
@@ -267,4 +291,14 @@ request! {
         scopes: ScopeSet = SCOPES,
         description: String = DESCRIPTION,
     }
+}
+
+/// Returns the schema of a body that allows only `fields`, and must contain those in `required`.
+pub(super) fn closed_object(required: &[&str], fields: impl IntoIterator<Item = (impl Into<String>, Value)>) -> Value {
+    let properties = Value::from_iter(fields);
+    json!({"type": "object", "required": required, "properties": properties, "additionalProperties": false})
+}
+
+pub(super) fn schema_of<T: Settable>() -> Value {
+    closed_object(T::REQUIRED, T::properties())
 }
