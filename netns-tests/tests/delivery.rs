@@ -196,3 +196,156 @@ fn a_shutdown_after_a_reload_lets_the_draining_process_deliver_its_data() {
         assert!(new.stop().unwrap().success());
     });
 }
+
+/// Tests the source address with which one server's forwarded traffic reaches another, after `up --host-to-host`.
+mod between_servers {
+    use netns_tests::datagram::ask_udp;
+    use netns_tests::deadline::DEADLINE;
+    use netns_tests::house::{Mirror, PORT, wait_for_source};
+    use netns_tests::lab::{Host, Lab};
+    use netns_tests::recipe::Way;
+    use netns_tests::service::seen_from;
+    use netns_tests::world::PRODUCT;
+    use std::net::{IpAddr, SocketAddr};
+
+    const LONDON: [&str; 2] = ["198.51.100.10", "2001:db8:1::10"];
+    const TOKYO: [&str; 2] = ["203.0.113.20", "2001:db8:2::20"];
+    const SECOND_ADDRESS: &str = "198.51.100.11";
+
+    struct Servers {
+        _mirrors: [Mirror; 2],
+        lab: Lab,
+        way: Way,
+    }
+
+    impl Servers {
+        /// Sets up both servers with these further flags. The Internet between them rejects what they do not carry.
+        fn new(flags: &str) -> Self {
+            let mut way = Way::two_servers(false).unwrap();
+            let london = way.shell("london").host();
+            london.ip(&format!("address add {SECOND_ADDRESS}/24 dev wan0")).unwrap();
+            let closed = format!("type filter hook forward priority 0; oifname to-tokyo th dport {PORT} drop");
+            way.internet().sh(&format!("nft 'table inet closed {{ chain forward {{ {closed}; }}; }}'")).unwrap();
+
+            way.type_in("london", &format!("arctic up --name london --host-to-host {flags}")).unwrap();
+            way.type_in("tokyo", &format!("arctic up --name tokyo --host-to-host --join INVITATION {flags}")).unwrap();
+            let mirrors = TOKYO.map(|address| Mirror::start(way.shell("tokyo").host(), address).unwrap());
+            for (tokyo, london) in TOKYO.into_iter().zip(LONDON) {
+                wait_for_source(way.shell("london").host(), tokyo, london);
+            }
+            Self { _mirrors: mirrors, lab: Lab::new("guests").unwrap(), way }
+        }
+
+        fn london(&self) -> &Host {
+            self.way.shell("london").host()
+        }
+
+        /// Gives london a guest at 10.N.0.10 and fd00:N::10, behind the interface `to-NAME`.
+        fn add_guest(&mut self, name: &str, n: u8) -> Host {
+            let guest = self.lab.host(name).unwrap();
+            let addresses = |last| [format!("10.{n}.0.{last}/24"), format!("fd00:{n}::{last}/64")];
+            let [router, own] = [1, 10].map(addresses);
+            self.lab.veth(self.london(), &guest, &[&router[0], &router[1]], &[&own[0], &own[1]]).unwrap();
+
+            guest.route("default", &format!("10.{n}.0.1")).unwrap();
+            guest.route("default", &format!("fd00:{n}::1")).unwrap();
+            guest
+        }
+
+        fn add_nat(&self, hook: &str, rule: &str) {
+            let chain = format!(
+                "chain {hook} {{ type nat hook {hook} priority {}; {rule}; }}",
+                if hook == "prerouting" { -100 } else { 100 }
+            );
+            self.london().sh(&format!("nft 'table inet nat {{ {chain}; }}'")).unwrap();
+        }
+    }
+
+    /// Returns the sources that a mirror sees for TCP and for UDP. The datagram is sent only once, so it must not be lost.
+    fn seen(client: &Host, address: &str, port: u16) -> [IpAddr; 2] {
+        let mirror = SocketAddr::new(address.parse().unwrap(), port);
+        let by_udp = ask_udp(client, mirror, b"who asks", DEADLINE).unwrap();
+        [seen_from(client, mirror).unwrap(), by_udp]
+    }
+
+    fn twice(address: &str) -> [IpAddr; 2] {
+        [address.parse().unwrap(); 2]
+    }
+
+    fn is_alias(address: IpAddr) -> bool {
+        arctic::kernel::alias_network(arctic::kernel::Family::of(address)).contains(&address)
+    }
+
+    fn check_masqueraded_guests(flags: &str) {
+        let mut servers = Servers::new(flags);
+        let rules = [
+            ("pod", "iifname to-pod oifname != to-pod masquerade"),
+            ("vm", "iifname to-vm oifname wan0 masquerade fully-random"),
+        ];
+
+        for (n, (name, rule)) in (41..).zip(rules) {
+            let guest = servers.add_guest(name, n);
+            servers.add_nat("postrouting", rule);
+            for (tokyo, london) in TOKYO.into_iter().zip(LONDON) {
+                assert_eq!(seen(&guest, tokyo, PORT), twice(london), "{rule}");
+                guest.sh(&format!("ping -c 1 -W 20 {tokyo}")).unwrap();
+            }
+        }
+
+        let mail = servers.add_guest("mail", 43);
+        servers.add_nat("postrouting", &format!("ip saddr 10.43.0.10 snat ip to {SECOND_ADDRESS}"));
+        assert_eq!(seen(&mail, TOKYO[0], PORT), twice(SECOND_ADDRESS));
+    }
+
+    #[test]
+    fn a_guest_has_the_address_to_which_its_server_masquerades_it() {
+        require!(PRODUCT);
+        check_masqueraded_guests("");
+    }
+
+    #[test]
+    fn a_guest_has_that_address_on_a_route_that_fails_closed() {
+        require!(PRODUCT);
+        check_masqueraded_guests("--fail-closed");
+    }
+
+    #[test]
+    fn a_visitor_of_a_port_forward_has_the_servers_address_only_if_that_masquerades_it() {
+        require!(PRODUCT);
+        let servers = Servers::new("");
+        let visitor = servers.way.internet();
+        servers
+            .add_nat("prerouting", &format!("meta l4proto {{ tcp, udp }} th dport 80 dnat ip to {}:{PORT}", TOKYO[0]));
+        servers.add_nat(
+            "prerouting",
+            &format!("meta l4proto {{ tcp, udp }} th dport 81 dnat ip6 to [{}]:{PORT}", TOKYO[1]),
+        );
+        servers.add_nat("postrouting", "meta nfproto ipv4 ct status dnat oifname wan0 masquerade");
+
+        assert_eq!(seen(visitor, LONDON[0], 80), twice(LONDON[0]));
+        let unmasqueraded = seen(visitor, LONDON[1], 81);
+        assert!(unmasqueraded.into_iter().all(is_alias), "{unmasqueraded:?}");
+    }
+
+    #[test]
+    fn a_guest_that_is_not_masqueraded_has_an_alias() {
+        require!(PRODUCT);
+        let mut servers = Servers::new("");
+        let guest = servers.add_guest("routed", 44);
+
+        for tokyo in TOKYO {
+            let sources = seen(&guest, tokyo, PORT);
+            assert!(sources.into_iter().all(is_alias), "{sources:?}");
+        }
+    }
+
+    #[test]
+    fn a_paused_server_does_not_take_the_other_for_itself() {
+        require!(PRODUCT);
+        let mut servers = Servers::new("");
+        servers.way.type_in("tokyo", "arctic down").unwrap();
+
+        let sources = seen(servers.london(), TOKYO[0], PORT);
+        assert!(sources.into_iter().all(is_alias), "{sources:?}");
+    }
+}

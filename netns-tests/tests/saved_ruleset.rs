@@ -9,7 +9,7 @@ use arctic_core::routing::PublicSource;
 use arctic_host::kernel::{
     Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
     testing::contract::{on_sample_host, sample_rulesets},
-    testing::gateways::{failing_closed, source},
+    testing::gateways::{failing_closed, server, source},
 };
 use std::collections::BTreeSet;
 
@@ -36,11 +36,11 @@ fn samples() -> Vec<Ruleset> {
             delivery,
             ..on_sample_host(ruleset)
         };
-        proxied.public_sources.extend(["172.16.0.2/32", "172.17.0.0/16"].map(|own| PublicSource {
-            own: own.parse().unwrap(),
+        proxied.public_sources.push(PublicSource {
+            own: "172.16.0.2/32".parse().unwrap(),
             public: [198, 51, 100, 10].into(),
             server: [203, 0, 113, 20].into(),
-        }));
+        });
         proxied.exceptions.defaults.insert((service, 3));
         let by_port =
             Selector { ports: "udp/53".parse().unwrap(), interface: Some("br-lan.3".into()), ..Selector::default() };
@@ -57,7 +57,7 @@ fn samples() -> Vec<Ruleset> {
     let only_tcp = Ruleset { entry: TcpEntry::ForwardOnlyTcp, ..proxied(with_ports.clone()) };
     let without_labels = Ruleset { has_labels: false, ..proxied(with_ports.clone()) };
     let several_networks = failing_closed(source(&["10.2.0.0/24", "10.4.0.0/16", "fd02::/64", "fd04::/48"]));
-    let mut samples = vec![only_tcp, without_labels, several_networks];
+    let mut samples = vec![only_tcp, without_labels, several_networks, failing_closed(server())];
     for ruleset in [1, 3, 10, 11].map(|n| rulesets[n].clone()).into_iter().chain([with_ports]) {
         samples.extend([proxied(ruleset.clone()), as_packets(ruleset)]);
     }

@@ -21,6 +21,7 @@ use rtnetlink::{
 };
 use std::{fs::File, io::Write, net::IpAddr};
 
+const PREPARING: &str = "preparing to send a packet from a client's interface";
 const NAME_START: &str = "arctic-test";
 /// Stands in for a MAC address that is not known.
 const LOCAL_MAC: [u8; 6] = [2, 0, 0, 0, 0, 1];
@@ -36,18 +37,29 @@ const INGRESS_REDIRECT: u32 = 3;
 /// The way from one client into this host. Dropping it deletes the TAP device with its filter.
 pub struct Ingress {
     tap: File,
-    ethernet_header: Vec<u8>,
+    /// The destination and the source of the Ethernet header.
+    macs: Vec<u8>,
 }
 
 impl Ingress {
     /// Prepares the interface by which plain routing, which `mark` selects, leads to the client.
     pub fn open(client: IpAddr, mark: u32) -> Result<Self, KernelError> {
-        let attempted = "preparing a probe from the client's interface";
+        let attempted = PREPARING;
         let rtnl = Rtnl::open_strict().map_err(|e| failed(attempted, &e))?;
         let hop = host_routes::next_hop(&rtnl, client, mark)?;
         let hop = hop.ok_or_else(|| KernelError::new(attempted, format!("this host has no route to {client}")))?;
-        let own_mac = link::read(&rtnl)?.links.get(&hop.link).and_then(|link| link.mac).map_or(LOCAL_MAC, |mac| mac.0);
         let sender_mac = neighbour_mac(&rtnl, hop.link, hop.gateway.unwrap_or(client))?.unwrap_or(LOCAL_MAC);
+        Self::create(&rtnl, hop.link, sender_mac)
+    }
+
+    /// Prepares an interface for the packets of any client.
+    pub fn open_on(link: u32) -> Result<Self, KernelError> {
+        Self::create(&Rtnl::open_strict().map_err(|e| failed(PREPARING, &e))?, link, LOCAL_MAC)
+    }
+
+    fn create(rtnl: &Rtnl, link: u32, sender_mac: [u8; 6]) -> Result<Self, KernelError> {
+        let attempted = PREPARING;
+        let own_mac = link::read(rtnl)?.links.get(&link).and_then(|link| link.mac).map_or(LOCAL_MAC, |mac| mac.0);
 
         let tap = tun::open_clone_device().map_err(|e| failed(attempted, &e))?;
         let name = tun::attach_device(&tap, &format!("{NAME_START}%d"), libc::IFF_TAP | libc::IFF_NO_PI);
@@ -58,13 +70,14 @@ impl Ingress {
         // The kernel takes the frame for this host's only if it is addressed to the TAP device too.
         let change = LinkUnspec::new_with_index(index).address(own_mac.to_vec()).arp(false).up().build();
         rtnl.change(attempted.to_owned(), |handle| handle.link().set(change).execute())?;
-        redirect(index, hop.link)?;
-        let ether_type = if client.is_ipv4() { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16;
-        Ok(Self { tap, ethernet_header: [&own_mac[..], &sender_mac, &ether_type.to_be_bytes()].concat() })
+        redirect(index, link)?;
+        Ok(Self { tap, macs: [own_mac, sender_mac].concat() })
     }
 
     pub fn send(&self, packet: &[u8]) -> std::io::Result<()> {
-        (&self.tap).write(&[&self.ethernet_header, packet].concat()).map(drop)
+        let is_v4 = packet.first().is_some_and(|byte| byte >> 4 == 4);
+        let ether_type = if is_v4 { libc::ETH_P_IP } else { libc::ETH_P_IPV6 } as u16;
+        (&self.tap).write(&[&self.macs, &ether_type.to_be_bytes()[..], packet].concat()).map(drop)
     }
 }
 
@@ -90,7 +103,7 @@ fn neighbour_mac(rtnl: &Rtnl, link: u32, ip: IpAddr) -> Result<Option<[u8; 6]>, 
 
 /// Does what `tc filter add dev FROM ingress u32 match u32 0 0 action mirred ingress redirect dev TO` does.
 fn redirect(from: u32, to: u32) -> Result<(), KernelError> {
-    let attempted = "redirecting a probe, which needs the kernel modules sch_ingress, cls_u32 and act_mirred";
+    let attempted = "redirecting a packet, which needs the kernel modules sch_ingress, cls_u32 and act_mirred";
     let netlink = Netlink::open(NETLINK_ROUTE).map_err(|e| failed(attempted, &e))?;
     let header =
         |w: &mut Writer, handle, parent, info| w.raw(&[0, from, handle, parent, info].map(u32::to_ne_bytes).concat());

@@ -32,6 +32,7 @@ mod observer;
 mod packet;
 pub mod ports;
 pub mod reinject;
+pub mod replay;
 mod routing;
 mod rtnl;
 pub mod run_queue;

@@ -10,6 +10,7 @@ const BIND: u8 = 1;
 const UNBIND: u8 = 2;
 const COPY_PACKET: u8 = 2;
 const MARK: u16 = 2;
+const INCOMING_INTERFACE: u16 = 4;
 const OUTGOING_INTERFACE: u16 = 5;
 const PAYLOAD: u16 = 9;
 /// How many bytes of each packet nflog copies. That covers the IP and TCP headers with 40 bytes of options each.
@@ -19,9 +20,14 @@ const NFGENMSG_BYTES: usize = 4;
 
 /// Makes `netlink` the listener of a group. The kernel allows only one for each group.
 pub fn bind(netlink: &Netlink, group: u16) -> io::Result<()> {
+    bind_copying(netlink, group, COPY_BYTES)
+}
+
+/// Like [`bind`], for a listener that needs this many bytes of each packet.
+pub fn bind_copying(netlink: &Netlink, group: u16, bytes: u32) -> io::Result<()> {
     configure(netlink, group, |w| {
         w.bytes(1, &[BIND]);
-        w.bytes(2, &[&COPY_BYTES.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
+        w.bytes(2, &[&bytes.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
         w.be32(3, MESSAGE_BYTES);
         // A queue threshold of 1 delivers each packet immediately.
         w.be32(5, 1);
@@ -47,6 +53,7 @@ fn configure(netlink: &Netlink, group: u16, attributes: impl FnOnce(&mut Writer)
 pub struct Logged<'a> {
     pub packet: &'a [u8],
     pub mark: u32,
+    pub entered_by: Option<u32>,
     /// The index of the interface that routing has chosen, unless the packet is for this host.
     pub leaves_by: Option<u32>,
 }
@@ -59,7 +66,12 @@ pub fn parse_packets<T>(datagram: &[u8], parse: impl Fn(Logged<'_>) -> Option<T>
             let attributes = message.payload.get(NFGENMSG_BYTES..)?;
             let number = |kind| attribute(attributes, kind)?.try_into().ok().map(u32::from_be_bytes);
             let packet = attribute(attributes, PAYLOAD)?;
-            parse(Logged { packet, mark: number(MARK).unwrap_or(0), leaves_by: number(OUTGOING_INTERFACE) })
+            parse(Logged {
+                packet,
+                mark: number(MARK).unwrap_or(0),
+                entered_by: number(INCOMING_INTERFACE),
+                leaves_by: number(OUTGOING_INTERFACE),
+            })
         })
         .collect()
 }

@@ -22,6 +22,7 @@ pub(super) struct KernelFeatures {
     pub can_forward_tcp: bool,
     pub has_tftp_helper: Option<bool>,
     pub delivery: Option<DeliverySupport>,
+    pub can_replay: bool,
     pub has_conntrack_netlink: Option<bool>,
     /// The result of trying the rules that remain without the missing features.
     pub trial: Option<Result<(), RefusedRules>>,
@@ -31,6 +32,7 @@ pub(super) struct KernelFeatures {
 pub(super) struct Needs {
     pub tunnel: bool,
     pub delivery: bool,
+    pub replay: bool,
 }
 
 impl KernelFeatures {
@@ -50,6 +52,8 @@ impl KernelFeatures {
             self.has_conntrack_netlink = Some(kernel.has_conntrack_netlink().await);
         }
         self.delivery = if needs.delivery { Some(kernel.delivery_support().await?) } else { None };
+        self.can_replay =
+            needs.replay && kernel.delivery_support().await? == DeliverySupport { can_log: true, can_rewrite: true };
 
         if self.trial != Some(Ok(())) {
             self.trial = Some(kernel.try_rules(&self.typical_rules(lacks)).await?);
@@ -113,7 +117,8 @@ impl KernelFeatures {
         }
 
         if !self.has_labels {
-            let cause = "the kernel lacks CONFIG_NF_CONNTRACK_LABELS, so this host cannot carry TCP as packets";
+            let cause = "the kernel lacks CONFIG_NF_CONNTRACK_LABELS, so this host cannot carry TCP as packets, \
+                         or give its own address to what it forwards to another server";
             found.push(Finding::new(OPTIONAL_FEATURE, cause, "If you need that, install a kernel with this option."));
         }
         if self.delivery.is_some_and(|support| !support.can_rewrite) {
@@ -130,7 +135,7 @@ impl KernelFeatures {
 pub async fn examine_kernel(kernel: &dyn Kernel) -> Result<Vec<Finding>, KernelError> {
     let lacks = kernel.read_neighbours().await?.lacks;
     let mut features = KernelFeatures::default();
-    features.update(kernel, &lacks, Needs { tunnel: true, delivery: true }).await?;
+    features.update(kernel, &lacks, Needs { tunnel: true, delivery: true, replay: false }).await?;
 
     Ok(lacks.into_iter().map(lacking).chain(features.findings(true)).collect())
 }

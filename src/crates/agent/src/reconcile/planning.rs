@@ -119,11 +119,9 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
     for (public, own) in &observed.surroundings.public_addresses {
         sites.insert_public_address(*public, *own);
     }
-    for bridge in observed.host.links.values().filter(|link| super::samples::is_container_bridge(&link.name)) {
-        bridge.set_addresses().for_each(|network| sites.insert_containers(network));
-    }
     compiled.forwarding.set_sites(sites);
     compiled.ruleset.public_sources = arctic_core::routing::PublicSource::all(&compiled.forwarding).collect();
+    compiled.ruleset.server_addresses = arctic_core::routing::ServerAddress::all(&compiled.forwarding).collect();
     compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
     compiled.forwarding.asks_firewall = observed.asks_firewall;
 
@@ -151,6 +149,7 @@ fn describe_host(compiled: &mut Compiled, observed: &Observed, previous: &Previo
 
     let features = &observed.features;
     ruleset.has_labels = features.has_labels;
+    ruleset.can_replay = features.can_replay;
     ruleset.can_count = features.can_count == Some(true);
     ruleset.has_tftp_helper = features.has_tftp_helper == Some(true) && ruleset.tunnel.is_some();
     ruleset.delivery = features.delivery.filter(|_| tcp_entry::is_judging_target(compiled));

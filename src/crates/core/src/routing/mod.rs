@@ -18,6 +18,7 @@ mod own;
 mod own_site;
 mod path;
 mod public_source;
+mod servers;
 mod site_map;
 
 pub use classes::ClassTable;
@@ -39,4 +40,5 @@ pub use own::{covers_among_others, network_of};
 pub use own_site::{HostNetworks, OwnSite};
 pub use path::{PathState, Paths, choose};
 pub use public_source::PublicSource;
+pub use servers::{SERVER_ADDRESSES_MAX, ServerAddress, shows_alias};
 pub use site_map::{Owner, SiteMap};

@@ -1,4 +1,4 @@
-//! Lets a server and its containers appear to other servers with the address that NAT gives them by plain routing (dataplane.md §4).
+//! Lets a server appear to other servers with the address that 1:1 NAT gives it by plain routing (dataplane.md §4).
 
 use super::{Forwarding, is_single_address};
 use ipnet::IpNet;

@@ -21,13 +21,15 @@ pub struct SiteMap {
     pub limits: DeliveryLimits,
     owners: BTreeMap<IpNet, BTreeSet<Owner>>,
     prefix_lengths: BTreeSet<u8>,
+    /// Whether each owner has only single addresses.
+    are_servers: BTreeMap<Owner, bool>,
     /// The broadcast and anycast addresses at which this host receives, each with its own addresses on that network.
     shared_addresses: BTreeMap<IpAddr, BTreeSet<IpAddr>>,
     /// The networks to whose servers this host delivers traffic with the client's own source address.
     keeping: Vec<IpNet>,
     /// Whether the servers on this host itself see their clients too, even if the host offers nothing.
     pub keeps_for_host: bool,
-    /// The public address that NAT gives this host or its containers, if other servers are to see that one.
+    /// The public address that NAT gives this host, if other servers are to see that one.
     pub public_sources: BTreeMap<IpNet, IpAddr>,
 }
 
@@ -37,6 +39,7 @@ impl SiteMap {
         if !is_default_route(network) {
             self.owners.entry(network.trunc()).or_default().insert(owner);
             self.prefix_lengths.insert(network.prefix_len());
+            *self.are_servers.entry(owner).or_insert(true) &= is_single_address(network);
         }
     }
 
@@ -63,11 +66,14 @@ impl SiteMap {
         }
     }
 
-    /// Notes a network of containers that this host masquerades. If the host is a server, they appear with its offered address.
-    pub fn insert_containers(&mut self, network: IpNet) {
+    /// Returns the addresses that this host offers, unless it offers a network too.
+    pub(super) fn server_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let is_server = self.keeping.iter().copied().all(is_single_address);
-        let own = self.keeping.iter().map(IpNet::addr).find(|ip| is_server && ip.is_ipv4() && network.addr().is_ipv4());
-        self.public_sources.extend(own.map(|own| (network.trunc(), own)));
+        self.keeping.iter().filter(move |_| is_server).map(IpNet::addr)
+    }
+
+    pub(super) fn is_server(&self, peer: PeerId) -> bool {
+        self.are_servers.get(&Owner::Peer(peer)) == Some(&true)
     }
 
     /// Lets the servers in `networks` see the addresses of their clients.

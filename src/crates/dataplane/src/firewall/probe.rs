@@ -137,7 +137,7 @@ fn usual_mss(dest: IpAddr) -> u16 {
 }
 
 /// Reads a probe that has passed the firewall, and returns its token too.
-pub(super) fn read_accepted(Logged { packet, mark, leaves_by }: Logged<'_>) -> Option<(u32, Acceptance)> {
+pub(super) fn read_accepted(Logged { packet, mark, leaves_by, .. }: Logged<'_>) -> Option<(u32, Acceptance)> {
     let header = Header::parse(packet).ok().filter(|header| header.protocol == TCP)?;
     let segment = packet.get(header.transport..)?;
     let port = u16::from_be_bytes(*segment.get(2..)?.first_chunk()?);
@@ -193,7 +193,7 @@ mod tests {
     }
 
     fn accepted(packet: &[u8]) -> Option<(u32, SocketAddr, Option<u16>)> {
-        let (token, found) = read_accepted(Logged { packet, mark: 0, leaves_by: None })?;
+        let (token, found) = read_accepted(Logged { packet, mark: 0, entered_by: None, leaves_by: None })?;
         Some((token, found.dest, found.mss))
     }
 

@@ -24,14 +24,17 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{Destination, PeerId, PublicKey, Transport, lock},
-    routing::{Forwarding, is_credible_client},
+    model::{Destination, Family, PeerId, PublicKey, Transport, lock},
+    routing::{Forwarding, is_credible_client, shows_alias},
     wire::{
         ip::TCP,
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
-use arctic_host::env::{Detours, FlowEnds, Handshake};
+use arctic_host::{
+    env::{Detours, FlowEnds, Handshake},
+    kernel::shared_alias,
+};
 use arctic_linux::{
     listener::UplinkListener,
     net::EngineStream,
@@ -478,7 +481,12 @@ impl Exit {
             Some(way) => EdgeOptions { mark: mark | way.mark, mss: permission.mss, link: way.link },
             None => EdgeOptions { mark, mss: permission.mss, link: None },
         };
-        let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, options));
+        let alias = SocketAddr::new(shared_alias(Family::of(dest.ip())), client.port());
+        let dialling = match !is_kept && !is_onward && shows_alias(&forwarding, peer, named.ip()) {
+            true => self.dial(alias, dest, true, options),
+            false => self.dial(client, dest, is_kept, options),
+        };
+        let dialling = timeout_at(deadline, dialling);
         let (server, dialled) = tokio::select! {
             biased;
             connected = dialling => connected.map_err(|_| StreamRefusal::ConnectionTimedOut)??,

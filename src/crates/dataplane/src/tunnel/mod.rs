@@ -10,6 +10,7 @@ mod bursts;
 mod exchanges;
 mod origins;
 mod packets;
+mod replay;
 mod saved;
 pub(crate) mod tracking;
 mod treatment;
@@ -182,7 +183,8 @@ impl Tunnel {
             }
         };
         let relaying = self.proxy.firewall.serve_predecessors();
-        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying) };
+        let replaying = replay::serve(&self.sessions().platform, &self.sessions().forwarding, &self.findings);
+        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying, replaying) };
         self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
         let device = self.take_device();
         tracking.save(&self.packets).await;

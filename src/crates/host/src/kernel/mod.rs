@@ -39,8 +39,8 @@ pub use routing_lock::{
 };
 pub use ruleset::{
     ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
-    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, TcpEntry, VERDICTS_GROUP, main_table_alias,
-    probe_alias, probe_aliases, sets,
+    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, TRIALS_GROUP, TcpEntry, VERDICTS_GROUP,
+    main_table_alias, probe_alias, probe_aliases, sets, shared_alias,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
@@ -55,7 +55,7 @@ pub use policy::{
     PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
 };
 pub use program::{
-    Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
+    Action, Base, Chain, ChainKind, Covers, Elements, FlowKey, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
 };
 pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,

@@ -7,6 +7,7 @@ use std::{
     fmt,
     net::{IpAddr, SocketAddr},
     ops::RangeInclusive,
+    time::Duration,
 };
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -75,6 +76,11 @@ pub enum Elements {
     Judged(Family),
     /// A map from the aliases of remote clients to their real addresses, which only [`Action::LearnClient`] fills.
     Clients(Family),
+    /// Forwarded flows, which only [`Action::NoteFlow`] adds.
+    Flows {
+        key: FlowKey,
+        timeout: Duration,
+    },
     /// The nftables set of the conntrack marks that captured connections have.
     Marks(Vec<u32>),
     /// The nftables set of destinations for which captured clients get their SYN-ACK immediately, without waiting for
@@ -86,6 +92,14 @@ pub enum Elements {
         key: Key,
         jumps: Vec<Jump>,
     },
+}
+
+/// Identifies flows by their client before source NAT and their server after destination NAT.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FlowKey {
+    pub family: Family,
+    /// Whether the key also has the protocol and the server's port.
+    pub has_port: bool,
 }
 
 /// The part of a packet that is looked up in an nftables verdict map.
@@ -220,6 +234,7 @@ impl Rule {
     pub(super) fn sets(&self) -> impl Iterator<Item = &str> {
         let read = self.matches.iter().filter_map(|condition| match condition {
             Match::SourceIn(_, set) | Match::DestIn(_, set) | Match::EnteredByAnyOf(set) => Some(set.as_str()),
+            Match::FlowIn(_, set) | Match::FlowNotIn(_, set) => Some(set.as_str()),
             Match::DestNotForwarded | Match::DestForwarded => Some(sets::NOT_FORWARDED),
             Match::Captured { .. } | Match::NotCaptured { .. } => Some(sets::MARKS),
             Match::Alive | Match::NotAlive => Some(sets::LIVENESS),
@@ -230,6 +245,7 @@ impl Rule {
         });
         let of_actions = self.actions().iter().filter_map(|action| match action {
             Action::JumpBy { map, .. } => Some(map.as_str()),
+            Action::NoteFlow(_, set) => Some(set.as_str()),
             Action::RenewLiveness => Some(sets::LIVENESS),
             Action::NoteJudged(family) => Some(sets::judged(*family)),
             Action::Vouch(family) => Some(sets::vouched(*family)),
@@ -242,21 +258,36 @@ impl Rule {
     }
 }
 
-/// A conntrack label of Arctic, with the number that nft shows.
+/// A conntrack label of Arctic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Label {
     /// The proxy or the IP tunnel carries the flow.
-    Carried = 96,
+    Carried,
     /// The TCP connection is carried as packets.
-    Packets = 97,
+    Packets,
     /// Version 0.5.0 has connected a client on this host to the proxy.
-    EarlierLocalClient = 98,
+    EarlierLocalClient,
+    /// The flow's first packet takes plain routing as far as the last rule, which sees whether the host masquerades it.
+    Trial,
+    /// By plain routing, this server would masquerade the flow to the `ServerAddress` with this index.
+    Masqueraded(u8),
 }
 
 impl Label {
+    /// Returns the number that nft shows.
+    pub const fn number(self) -> u8 {
+        match self {
+            Self::Carried => 96,
+            Self::Packets => 97,
+            Self::EarlierLocalClient => 98,
+            Self::Trial => 99,
+            Self::Masqueraded(index) => 112 + index,
+        }
+    }
+
     /// Returns the bitmap of all 128 labels in which only this one is set.
     pub const fn bitmap(self) -> [u8; 16] {
-        (1u128 << self as u8).to_le_bytes()
+        (1u128 << self.number()).to_le_bytes()
     }
 }
 
@@ -297,6 +328,9 @@ pub enum Match {
     /// The source lies in one of the networks of the named set.
     SourceIn(Family, String),
     DestIn(Family, String),
+    /// The packet's flow is in the named set.
+    FlowIn(FlowKey, String),
+    FlowNotIn(FlowKey, String),
     Dest(IpNet),
     SourcePort(u16),
     /// The user with this ID has created the packet's socket.
@@ -320,6 +354,8 @@ pub enum Match {
     EnteredByBridge,
     /// The packet arrived on an interface other than loopback.
     EnteredFromOutside,
+    /// The packet has arrived on some interface. In postrouting, that excludes the host's own packets and bridged frames.
+    Forwarded,
     LeavesBy(String),
     LeavesByBridge,
     /// The packet is ICMPv6 neighbour or router discovery (RFC 4861).
@@ -422,6 +458,12 @@ pub enum Action {
     Count(String),
     /// Adds the segment's addresses and ports to the set `sets::judged`.
     NoteJudged(Family),
+    /// Adds the packet's flow to the named set. If that is full, it skips the rest of the rule.
+    NoteFlow(FlowKey, String),
+    /// Gives the packet the addresses that its flow had before NAT. The packet must then be dropped.
+    RestoreAddresses(Family),
+    /// Does the same with the ports, and leaves the checksum wrong.
+    RestorePorts,
     /// Gives the flow to conntrack's helper for TFTP, and continues with the next rule.
     FollowTftp,
     Label(Label),

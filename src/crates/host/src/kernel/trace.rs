@@ -98,6 +98,11 @@ impl Trace {
         let ending = |matches| Rule { matches, action: Action::Drop, comment: "end the probe".to_owned() };
         let for_client = [ending(to_client), ending(error)];
         trace.endings.extend(for_client.clone().map(|rule| (Hook::Input, rule)));
+        // A server would otherwise send the first packet by plain routing, to see whether that masquerades it.
+        let first = and(&request, [Match::Unconfirmed]);
+        let skip_trial = Rule { matches: first, action: Action::SetPriority(TRACED_PRIORITY), comment: String::new() };
+        let before_trials = priority::BEFORE_CAPTURE - 1;
+        trace.steering.push(Chain::base("begin", ChainKind::Filter, Hook::Prerouting, before_trials, vec![skip_trial]));
         // Replies are dropped only after Arctic has repaired the connection's mark at the end of postrouting.
         trace.steering.push(Chain::base("end", ChainKind::Filter, Hook::Postrouting, i32::MAX, for_client.into()));
         trace.endings.extend([Hook::Input, Hook::Postrouting].map(|hook| (hook, ending(request.clone()))));

@@ -254,6 +254,17 @@ impl MarkReader {
         }
     }
 
+    /// Returns the first of `labels` that this connection has.
+    pub fn find_label(
+        &mut self,
+        server: SocketAddr,
+        client: SocketAddr,
+        mut labels: impl Iterator<Item = Label>,
+    ) -> Result<Option<Label>, KernelError> {
+        let entries = self.find(server, client)?;
+        Ok(labels.find(|label| entries.iter().any(|entry| has_label(entry, *label))))
+    }
+
     fn find(&mut self, server: SocketAddr, client: SocketAddr) -> Result<Vec<Message>, KernelError> {
         let netlink = self.0.take().map_or_else(open, Ok)?;
         let select = |w: &mut Writer| select_tcp(w, TUPLE_REPLY, server, client);

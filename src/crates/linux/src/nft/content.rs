@@ -111,7 +111,9 @@ pub(super) fn fingerprint(messages: &[Message]) -> Fingerprint {
 }
 
 fn is_expiring(set: &Message) -> bool {
-    field(set, 2).is_some_and(|name| EXPIRING.contains(&text(name).as_str()))
+    field(set, 2)
+        .map(text)
+        .is_some_and(|name| EXPIRING.contains(&name.as_str()) || name.starts_with(sets::TRIAL_PREFIX))
 }
 
 struct Digest(Sha256);

@@ -8,9 +8,10 @@ use super::{
 use crate::netlink::Writer;
 use arctic_core::wire::ip::octets;
 use arctic_host::kernel::{
-    ANNOUNCED_FOR, Covers, Elements, Family, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
+    ANNOUNCED_FOR, Covers, Elements, Family, FlowKey, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
 };
 use ipnet::IpNet;
+use std::time::Duration;
 
 const SET_INTERVAL: u32 = 0x4;
 const SET_MAP: u32 = 0x8;
@@ -62,6 +63,17 @@ impl SetShape {
         Self { key_type: (end << 12) | end, key_bytes: 2 * (bytes + 4), flags, timeout_ms, ..Self::default() }
     }
 
+    fn of_flows(key: FlowKey, timeout: Duration) -> Self {
+        let (address, bytes) = address_type(key.family);
+        let hosts = (address << 6) | address;
+        let (key_type, key_bytes) = match key.has_port {
+            true => ((hosts << 12) | (TYPE_INET_PROTOCOL << 6) | TYPE_INET_SERVICE, 2 * bytes + 8),
+            false => (hosts, 2 * bytes),
+        };
+        let timeout_ms = timeout.as_millis() as u64;
+        Self { key_type, key_bytes, flags: SET_TIMEOUT | SET_DYNAMIC, timeout_ms, ..Self::default() }
+    }
+
     pub fn of(elements: &Elements) -> Self {
         let plain = |key_type, key_bytes| Self { key_type, key_bytes, ..Self::default() };
         let socket = |address| (((address << 6) | TYPE_INET_PROTOCOL) << 6) | TYPE_INET_SERVICE;
@@ -79,6 +91,7 @@ impl SetShape {
                 Self { flags: SET_INTERVAL, ..plain(key_type, bytes) }
             }
             Elements::Judged(family) => Self::of_judged(*family),
+            Elements::Flows { key, timeout } => Self::of_flows(*key, *timeout),
             Elements::Clients(family) => Self::of_clients(*family),
             Elements::Vouched(family) => {
                 let (address, bytes) = address_type(*family);
@@ -173,7 +186,7 @@ impl Element {
             Elements::Marks(marks) => keys(marks.iter().map(|mark| mark.to_ne_bytes().to_vec()).collect()),
             Elements::Interfaces(names) => keys(names.iter().map(|name| padded_name(name)).collect()),
             Elements::Networks(_, networks) => Self::of_intervals(networks),
-            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) => vec![],
+            Elements::Vouched(_) | Elements::Judged(_) | Elements::Clients(_) | Elements::Flows { .. } => vec![],
             Elements::Jumps { jumps, .. } => {
                 let intervals = has_intervals(jumps);
                 jumps.iter().map(|jump| Self::of_jump(jump, intervals)).collect()

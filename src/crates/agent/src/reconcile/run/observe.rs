@@ -129,6 +129,7 @@ impl<S: Source> Reconcile<S> {
         let needs = Needs {
             tunnel: self.observed.device.is_some() && (is_source || is_target),
             delivery: self.observed.asks_firewall && is_target,
+            replay: self.observed.sites.keeps_for_host && is_source,
         };
         self.observed.features.update(&*self.kernel, &self.observed.neighbours.lacks, needs).await
     }

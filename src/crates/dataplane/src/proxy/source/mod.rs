@@ -29,19 +29,22 @@ use crate::{
 };
 use arctic_core::{
     model::{Destination, PeerId, PublicKey, ServiceId, Transport, lock},
-    routing::{ForwardedService, Forwarding, PublicSource},
+    routing::{ForwardedService, Forwarding, PublicSource, ServerAddress},
     wire::{
         ip::TCP,
         stream::{StreamHeader, StreamRefusal},
     },
 };
-use arctic_host::{env::FlowEnds, kernel::MarkMask};
+use arctic_host::{
+    env::FlowEnds,
+    kernel::{Label, MarkMask},
+};
 use arctic_linux::{conntrack::MarkReader, sockets};
 use arctic_transport::budget::Share;
 use arctic_transport::{Role, packet::OUTAGE_MAX};
 use std::{
     future::pending,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc, Mutex,
         atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
@@ -274,9 +277,27 @@ impl Source {
         }
     }
 
+    /// Returns the address under which the target peer learns of a client.
+    fn shown_address(&self, client: SocketAddr, dest: SocketAddr) -> IpAddr {
+        let forwarding = self.forwarding.borrow().clone();
+        self.masqueraded(&forwarding, client, dest)
+            .unwrap_or_else(|| PublicSource::of(&forwarding, client.ip(), dest.ip()))
+    }
+
+    /// Returns the address to which this server would masquerade a forwarded connection, as the trial of its SYN has shown.
+    fn masqueraded(&self, forwarding: &Forwarding, client: SocketAddr, dest: SocketAddr) -> Option<IpAddr> {
+        let labelled = Vec::from_iter((0..).map(Label::Masqueraded).zip(ServerAddress::all(forwarding)));
+        if labelled.is_empty() || labelled.iter().any(|(_, address)| address.own == client.ip()) {
+            return None;
+        }
+
+        let found = lock(&self.marks).find_label(dest, client, labelled.iter().map(|(label, _)| *label));
+        let found = found.inspect_err(|e| tracing::debug!("a forwarded connection keeps its source: {e}")).ok()??;
+        labelled.iter().find(|(label, _)| *label == found).map(|(_, address)| address.shown)
+    }
+
     fn opening(&self, service: ServiceId, source: SocketAddr, dest: SocketAddr) -> Opening {
-        let source =
-            SocketAddr::new(PublicSource::of(&self.forwarding.borrow(), source.ip(), dest.ip()), source.port());
+        let source = SocketAddr::new(self.shown_address(source, dest), source.port());
         let header = StreamHeader { service, source, dest, transparent: false, limited: false, ticket: None };
         Opening::new(
             header,

@@ -58,6 +58,11 @@ pub fn main_table_alias(family: Family) -> IpAddr {
     onward_network(family).network()
 }
 
+/// Returns the source address of the proxy's connections for the clients that a server must see under an alias. No client has it.
+pub fn shared_alias(family: Family) -> IpAddr {
+    alias_network(family).network()
+}
+
 pub fn probe_aliases(family: Family) -> [IpAddr; 3] {
     [probe_alias(family, false), probe_alias(family, true), main_table_alias(family)]
 }

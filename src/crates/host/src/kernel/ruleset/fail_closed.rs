@@ -9,6 +9,7 @@ use super::{
     exclusions::{FIRST_EPHEMERAL_PORT, FIRST_USER_PORT, NOT_TO_NFS, PLAIN_REPLIES, first_seen_from_below},
     marks::{from_loopback, to_loopback},
     priority,
+    trials::ON_TRIAL,
 };
 use crate::kernel::{
     Action, ChainKind, DEAD_END, Family, Hook, Match, Rule, Shape, alias_network,
@@ -35,6 +36,7 @@ impl Ruleset {
             accept([self.has_connection_mark(self.mask.own())], "fail closed: allow the connections of the agent"),
             self.forwarded_outer_packets(&of_line)
                 .map(|outer| accept(outer, "fail closed: allow the outer packets of a line")),
+            self.has_trials().then(|| accept(ON_TRIAL, "fail closed: allow a trial, which the other table ends")),
             self.deliveries().map(|delivered| accept(delivered, "fail closed: allow what the IP tunnel delivers")),
             self.exclusions(),
             self.exclude_neighbour_discovery(),
@@ -146,6 +148,7 @@ impl Ruleset {
             accept([from_loopback()], "skip a packet that has a route"),
             // The routing lock honours the agent's fwmark only in the host's own packets.
             self.forwarded_outer_packets(&self.has_mark(self.mask.own())).map(|outer| self.exempt(outer)),
+            self.has_trials().then(|| self.exempt(ON_TRIAL)),
             table.include(own.compile("locked_", &self.guards, &judge, shape)),
             unmatched,
         ]

@@ -84,7 +84,7 @@ impl Gauge {
 
 /// Returns the rules that count at a place. None of them ends its chain.
 pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
-    use Match::{DestForwarded, DestNotForwarded, SourceNotLocal, Unconfirmed};
+    use Match::{DestForwarded, DestNotForwarded, Forwarded, Unconfirmed};
     if !ruleset.can_count {
         return vec![];
     }
@@ -95,8 +95,8 @@ pub(super) fn rules_at(ruleset: &Ruleset, place: Place) -> Vec<Rule> {
         Place::Captured => {
             vec![count(of_tcp.before, TCP, &[Unconfirmed]), count(TO_TUNNEL.before, UDP, &[Unconfirmed])]
         }
-        // The host's own flows say nothing about the forward chains.
-        Place::IntoTunnel => count_both(TO_TUNNEL.after, &[Unconfirmed, SourceNotLocal]),
+        // The host's own flows say nothing about the forward chains. The source cannot tell, because it follows NAT.
+        Place::IntoTunnel => count_both(TO_TUNNEL.after, &[Unconfirmed, Forwarded]),
         Place::Answered if of_tcp == TO_PROXY => vec![count(TO_PROXY.after, TCP, &[DestForwarded])],
         Place::Answered => vec![],
         // Conntrack has not seen the packet yet, so this gauge cannot select new flows.

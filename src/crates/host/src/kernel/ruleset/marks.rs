@@ -136,7 +136,8 @@ impl Ruleset {
         }
 
         let remembered = goto([self.is_remembered()], "keep_mark");
-        let leaving = rules![remembered.clone(), (!self.has_labels).then(|| self.recognise_by_way())];
+        let leaving =
+            rules![self.dispatch_trials(), remembered.clone(), (!self.has_labels).then(|| self.recognise_by_way())];
         table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, leaving);
         table.chain("keep_mark", self.keep_mark());
 

@@ -18,18 +18,20 @@ mod tcp_output;
 mod tcp_packets;
 #[cfg(test)]
 mod tests;
+mod trials;
 mod tunnel;
 mod uplinks;
 
 pub use delivery::{
     ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP,
-    main_table_alias, probe_alias, probe_aliases,
+    main_table_alias, probe_alias, probe_aliases, shared_alias,
 };
 pub use gauges::Gauge;
 pub use tables::RENEWING_PRIORITY;
 pub use tcp_arriving::JUDGED_FOR;
 pub(super) use tcp_arriving::TRACED_PRIORITY;
 pub use tcp_output::REINJECTED_PRIORITY;
+pub use trials::TRIALS_GROUP;
 
 use super::{Action, Exceptions, Expression, Family, MarkMask, OuterPackets, POLICY_PLACES};
 use arctic_core::model::{Ports, RouteId, ServiceId};
@@ -71,6 +73,8 @@ pub mod sets {
     pub const MARKS: &str = "marks";
     pub const VOUCHED_V4: &str = "vouched4";
     pub const VOUCHED_V6: &str = "vouched6";
+    /// How the names of the sets with the results of trials begin.
+    pub const TRIAL_PREFIX: &str = "trial_";
 
     /// Returns the name of the map from the aliases of remote clients to their real addresses.
     pub const fn clients(family: super::Family) -> &'static str {
@@ -262,6 +266,10 @@ pub struct Ruleset {
     /// The public addresses of this host that peers route to it, each with the address that it has behind the NAT.
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
     pub public_sources: Vec<arctic_core::routing::PublicSource>,
+    /// The addresses of this host, if it is a server.
+    pub server_addresses: Vec<arctic_core::routing::ServerAddress>,
+    /// Whether rules can undo NAT in a packet, and pass it to the agent.
+    pub can_replay: bool,
     /// The services of the whole cluster that carry TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
     pub has_tftp_helper: bool,
@@ -303,6 +311,8 @@ impl Default for Ruleset {
             uplinks: BTreeMap::new(),
             public_addresses: BTreeMap::new(),
             public_sources: vec![],
+            server_addresses: vec![],
+            can_replay: false,
             tcp_as_packets: BTreeSet::new(),
             has_tftp_helper: false,
             has_flowtable: false,
@@ -378,9 +388,11 @@ impl Ruleset {
         !self.foreign_marks.contains(&number) || self.captures.iter().any(|capture| capture.mark == number)
     }
 
-    /// Returns whether this host has a route, or may still have connections that one has captured.
+    /// Returns whether this host has a route, or may still have connections that one has captured. A server always
+    /// counts, because its proxy needs the same rules to connect to it from an alias.
     fn is_source(&self) -> bool {
-        !self.captures.is_empty() || self.highest_mark > 0 && self.intercept != Intercept::default()
+        let may_have_connections = self.highest_mark > 0 || !self.server_addresses.is_empty();
+        !self.captures.is_empty() || may_have_connections && self.intercept != Intercept::default()
     }
 
     fn can_proxy(&self, family: Family) -> bool {

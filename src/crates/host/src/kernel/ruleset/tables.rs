@@ -50,6 +50,7 @@ impl Ruleset {
         self.write_forward(&mut table);
         self.write_delivery(&mut table);
         self.write_nat(&mut table);
+        self.write_trials(&mut table);
         self.write_mark_repair(&mut table);
         table.finish(&self.lacks)
     }

@@ -165,6 +165,7 @@ impl Ruleset {
         rules![
             self.count_unjudged_deliveries(),
             self.show_public_sources(),
+            self.masquerade_as_tried(),
             self.routed_families().map(into_tunnel),
             self.proxied_families().map(to_proxy)
         ]
@@ -194,7 +195,15 @@ impl Ruleset {
             rule(from_alias, [Action::Masquerade], "give packets from the IP tunnel a source address of this host")
         };
 
-        rules![self.routed_families().map(onward), in_both_families(delivered)]
+        rules![self.routed_families().map(onward), self.show_aliases(), in_both_families(delivered)]
+    }
+
+    /// Returns the rules for the clients of another server, to which the agent gives aliases from the onward half.
+    fn show_aliases(&self) -> Vec<Rule> {
+        let show = |family| {
+            accept([Match::Source(onward_network(family))], "keep the clients of another server from counting as local")
+        };
+        rules![(!self.server_addresses.is_empty()).then(|| in_both_families(show))]
     }
 
     fn masquerade_locally(&self) -> Vec<Rule> {
@@ -210,6 +219,7 @@ impl Ruleset {
 
         rules![
             self.count_unjudged_deliveries(),
+            self.show_aliases(),
             in_both_families(|family| translate(family, &[Match::Protocol(UDP)])),
             self.has_tcp_packets().then(|| in_both_families(|family| translate(family, &[IS_TCP, AS_PACKETS]))),
         ]

@@ -3,11 +3,11 @@
 use super::{
     Ruleset,
     draft::{Draft, accept, discard, goto, rule, rules},
-    marks::{IS_NOT_TCP, IS_TCP},
+    marks::IS_TCP,
     priority,
 };
 use crate::kernel::{Action, ChainKind, Expression, Family, Hook, Match, Rule};
-use arctic_core::{routing::is_single_address, wire::ip::UDP};
+use arctic_core::wire::ip::UDP;
 
 impl Ruleset {
     pub(super) fn write_uplinks(&self, table: &mut Draft) {
@@ -55,11 +55,8 @@ impl Ruleset {
     pub(super) fn show_public_sources(&self) -> Vec<Rule> {
         let Some(enters) = self.enters_tunnel() else { return vec![] };
         rules![self.public_sources.iter().map(|source| {
-            // A container's SYN passes the device on its way to the proxy, which translates the address itself.
-            let of_containers = (!is_single_address(source.own)).then_some(IS_NOT_TCP);
-            let to_server = [enters.clone(), Match::Source(source.own), Match::Dest(source.server.into())];
             rule(
-                Vec::from_iter(to_server.into_iter().chain(of_containers)),
+                [enters.clone(), Match::Source(source.own), Match::Dest(source.server.into())],
                 [Action::TranslateFrom(source.public)],
                 "show another server the public address of this host",
             )

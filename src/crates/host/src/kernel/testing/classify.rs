@@ -265,6 +265,9 @@ impl<'a> Walk<'a> {
             | Action::Count(_)
             | Action::Report { .. }
             | Action::NoteJudged(_)
+            | Action::NoteFlow(..)
+            | Action::RestoreAddresses(_)
+            | Action::RestorePorts
             | Action::Vouch(_)
             | Action::RenewLiveness => {}
             Action::Sequence(_) => unreachable!("sequences are not nested"),
@@ -351,6 +354,7 @@ impl<'a> Walk<'a> {
             ),
             Match::EnteredByBridge => self.entered_by().is_some_and(|name| self.host.bridges.contains(name)),
             Match::EnteredFromOutside => self.entered_by().is_none_or(|name| name != LOOPBACK),
+            Match::Forwarded => self.entered_by().is_some(),
             Match::LeavesBy(name) => self.leaves_by == Some(name),
             Match::Mark { value, mask } => self.mark & mask == *value,
             Match::MarkIsNot { value, mask } => self.mark & mask != *value,
@@ -381,6 +385,8 @@ impl<'a> Walk<'a> {
             Match::OriginalPackets(range) => range.contains(if packet.opening { &1 } else { &1000 }),
             Match::Judged(family) => Family::of(packet.dest) == *family,
             Match::OriginalBytesTo(_) | Match::LongerThan(_) | Match::Pushed => false,
+            // A test packet follows a trial which has found no masquerading.
+            Match::FlowIn(..) | Match::FlowNotIn(..) => false,
             // A test packet is valid and routed, comes from an ephemeral port, and is neither an error nor a SYN-ACK.
             Match::Invalid
             | Match::LeavesByBridge

@@ -3,6 +3,7 @@
 use crate::kernel::{Capture, Cause, DeliverySupport, Intercept, PeerSocket, Ruleset, Selector, TcpEntry, Tunnel};
 use arctic_core::{
     model::{Ports, Rng, ServiceId, UnixTime},
+    routing::ServerAddress,
     wire::ip::{TCP, UDP},
 };
 
@@ -41,6 +42,16 @@ pub fn source(dests: &[impl AsRef<str>]) -> Ruleset {
         engine_answers: true,
         highest_mark: 1,
         ..member()
+    }
+}
+
+/// Returns a server behind 1:1 NAT that has routes to the two addresses of another.
+pub fn server() -> Ruleset {
+    let addresses = [["10.71.1.1", "203.0.113.20"], ["2001:db8:2::20"; 2]];
+    Ruleset {
+        server_addresses: addresses.map(|[own, shown]| ServerAddress { own: parse(own), shown: parse(shown) }).into(),
+        can_replay: true,
+        ..also_target(source(&["198.51.100.2/32", "2001:db8:1::10/128"]))
     }
 }
 

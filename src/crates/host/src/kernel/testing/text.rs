@@ -1,8 +1,8 @@
 //! Writes tables in the language of nft, for snapshots. A namespace test checks that nft makes the agent's rules of this text.
 
 use crate::kernel::{
-    ANNOUNCED_FOR, Action, Chain, Covers, Elements, Family, Hook, JUDGED_FOR, Key, LIVENESS_TIMEOUT, Match, Origin,
-    PROBED_CLIENT_OFFSET, Rule, Set, Table, VOUCHED_FOR, onward_network, sets,
+    ANNOUNCED_FOR, Action, Chain, Covers, Elements, Family, FlowKey, Hook, JUDGED_FOR, Key, LIVENESS_TIMEOUT, Match,
+    Origin, PROBED_CLIENT_OFFSET, Rule, Set, Table, VOUCHED_FOR, onward_network, sets,
 };
 use arctic_core::wire::ip::{TCP, UDP};
 use ipnet::IpNet;
@@ -52,6 +52,10 @@ fn set(Set { name, elements }: &Set) -> String {
         Elements::Vouched(family) => expiring(format!("{} . inet_service . mark", address(family)), VOUCHED_FOR),
         Elements::Judged(family) => {
             expiring(format!("{0} . inet_service . {0} . inet_service", address(family)), JUDGED_FOR)
+        }
+        Elements::Flows { key, timeout } => {
+            let port = if key.has_port { " . inet_proto . inet_service" } else { "" };
+            expiring(format!("{0} . {0}{port}", address(&key.family)), *timeout)
         }
         Elements::Clients(family) => expiring(format!("{0} : {0}", address(family)), ANNOUNCED_FOR),
         Elements::Jumps { key, jumps } => {
@@ -127,6 +131,8 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::SourceNotLocal => "fib saddr type != local".into(),
         Match::Dest(net) => format!("{} daddr {net}", of(net)),
         Match::DestIn(family, set) => format!("{} daddr @{set}", ip(*family)),
+        Match::FlowIn(key, set) => format!("{} @{set}", flow(*key)),
+        Match::FlowNotIn(key, set) => format!("{} != @{set}", flow(*key)),
         Match::DestNotForwarded => "fib daddr type @not_forwarded".into(),
         Match::DestForwarded => "fib daddr type != @not_forwarded".into(),
         Match::SourcePort(port) => format!("th sport {port}"),
@@ -144,6 +150,7 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::EnteredByAnyOf(set) => format!("iifname @{set}"),
         Match::EnteredByBridge => r#"meta iifkind "bridge""#.into(),
         Match::EnteredFromOutside => r#"iifname != "lo""#.into(),
+        Match::Forwarded => "iif != 0".into(),
         Match::LeavesBy(name) => format!("oifname {name:?}"),
         Match::LeavesByBridge => r#"meta oifkind "bridge""#.into(),
         Match::NeighbourDiscovery => "icmpv6 type 133-137".into(),
@@ -162,8 +169,8 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::Answering => format!("{flags} == syn | ack"),
         Match::Judged(family) => format!("{} @{}", both_ends(*family), sets::judged(*family)),
         Match::NotVouched(family) => format!("{} != @{}", server(*family), sets::vouched(*family)),
-        Match::Label(label) => format!("ct label {}", *label as u8),
-        Match::NoLabel(label) => format!("ct label & {0} != {0}", *label as u8),
+        Match::Label(label) => format!("ct label {}", label.number()),
+        Match::NoLabel(label) => format!("ct label & {0} != {0}", label.number()),
         Match::Priority(priority) => format!("meta priority {:x}:0", priority >> 16),
         Match::PriorityIsNot(priority) => format!("meta priority != {:x}:0", priority >> 16),
         Match::Unconfirmed => "ct status ! confirmed".into(),
@@ -193,10 +200,15 @@ fn action(action: &Action, rule: &Rule) -> String {
         Action::SetPriority(priority) => format!("meta priority set {:x}:0", priority >> 16),
         Action::Count(counter) => format!("counter name {counter:?}"),
         Action::NoteJudged(family) => format!("update @{} {{ {} }}", sets::judged(*family), both_ends(*family)),
+        Action::NoteFlow(key, set) => format!("update @{set} {{ {} }}", flow(*key)),
+        Action::RestoreAddresses(family) => {
+            format!("{0} saddr set ct original {0} saddr {0} daddr set ct original {0} daddr", ip(*family))
+        }
+        Action::RestorePorts => "th sport set ct original proto-src th dport set ct original proto-dst".into(),
         Action::Vouch(family) => format!("update @{} {{ {} }}", sets::vouched(*family), server(*family)),
         Action::RenewLiveness => "update @liveness { meta nfproto } update @liveness { meta nfproto | ipv6 }".into(),
         Action::FollowTftp => r#"ct helper set "tftp""#.into(),
-        Action::Label(label) => format!("ct label set {}", *label as u8),
+        Action::Label(label) => format!("ct label set {}", label.number()),
         Action::Mark { value, mask } => set_bits("meta mark", value, mask),
         Action::SetMark { value, mask } => set_bits("meta mark", value, mask) + " accept",
         Action::MarkConnection { value, mask } => set_bits("ct mark", value, mask),
@@ -245,6 +257,11 @@ fn map_key(key: Key) -> String {
 
 fn both_ends(family: Family) -> String {
     format!("{0} saddr . tcp sport . {0} daddr . tcp dport", ip(family))
+}
+
+fn flow(key: FlowKey) -> String {
+    let port = if key.has_port { " . meta l4proto . th dport" } else { "" };
+    format!("ct original {0} saddr . {0} daddr{port}", ip(key.family))
 }
 
 fn server(family: Family) -> String {

@@ -3,6 +3,7 @@
 mod connections;
 mod repeating;
 mod saving;
+mod trials;
 
 pub use repeating::repeating;
 
@@ -302,7 +303,7 @@ impl Expressions {
     /// Replaces an address of the packet, updates the checksums, and accepts the packet.
     fn set_address(&mut self, family: Family, at: Offsets, origin: Origin) {
         self.family(family);
-        let (offset, bytes) = at.place(family);
+        let (_, bytes) = at.place(family);
         match origin {
             Origin::Probe => self.payload(REG_1, TRANSPORT_HEADER, PROBED_CLIENT_OFFSET.into(), bytes),
             Origin::Connection => self.opener(family),
@@ -311,6 +312,12 @@ impl Expressions {
                 self.look_up_in_map(sets::clients(family), REG_1);
             }
         }
+        self.write_address(family, at);
+        self.verdict(NF_ACCEPT);
+    }
+
+    fn write_address(&mut self, family: Family, at: Offsets) {
+        let (offset, bytes) = at.place(family);
         self.expression("payload", |w| {
             w.be32(5, REG_1);
             w.be32(2, NETWORK_HEADER);
@@ -321,7 +328,6 @@ impl Expressions {
             w.be32(7, if family == Family::V4 { IPV4_CHECKSUM_OFFSET } else { 0 });
             w.be32(8, 1 /* update the checksum of the transport header too */);
         });
-        self.verdict(NF_ACCEPT);
     }
 
     /// Looks up register 1 in a map, and loads the element's value into `register`.
@@ -404,6 +410,9 @@ impl Expressions {
                 self.key_address(*family, if matches!(m, Match::SourceIn(..)) { SOURCE } else { DEST });
                 self.lookup(set, false);
             }
+            Match::FlowIn(key, set) => self.look_up_flow(*key, set, false),
+            Match::FlowNotIn(key, set) => self.look_up_flow(*key, set, true),
+            Match::Forwarded => self.forwarded(),
             Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
             Match::OpenedFromPort(port) => self.opened_from_port(*port),
             Match::OriginalPackets(range) => self.original_packets(range),
@@ -586,6 +595,9 @@ impl Expressions {
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
             Action::NoteJudged(family) => self.note_judged(*family),
+            Action::NoteFlow(key, set) => self.note_flow(*key, set),
+            Action::RestoreAddresses(family) => self.restore_addresses(*family),
+            Action::RestorePorts => self.restore_ports(),
             Action::Label(label) => {
                 self.immediate(REG_1, &label.bitmap());
                 self.write_connection(CT_LABELS);

@@ -26,7 +26,7 @@ use super::{
 };
 use arctic_core::{
     model::{Denial, Destination, Mono, PeerId, ServiceId, words},
-    routing::{CompiledRoute, Forwarding, is_link_local, is_routable_host},
+    routing::{CompiledRoute, Forwarding, is_link_local, is_routable_host, shows_alias},
     wire::{ip::TCP, stream::StreamRefusal},
 };
 use std::{
@@ -345,7 +345,7 @@ impl Gate {
         // Only flows with ports stay translated, because the ends of a protocol such as GRE need each other's real addresses.
         let translated = key.filter(|key| key.numbers.is_some_and(|ports| ports != (0, 0))).and_then(|key| {
             let alias = self.aliases.existing(peer, key.client)?;
-            Some(FlowKey { client: with_onward(alias, self.forwarding.passes_on(peer, key.server)), ..key })
+            Some(FlowKey { client: with_onward(alias, skips_masquerading(&self.forwarding, peer, key.server)), ..key })
         });
         let flows = translated.zip(self.peer_flows.get_mut(&peer));
         if flows.is_some_and(|(key, flows)| flows.keep_if_active(&key, now)) { Kind::Translated } else { new }
@@ -364,7 +364,7 @@ impl Gate {
         let role = header.role(packet)?;
         let client = header.source;
         self.expire_aliases_by_time(now);
-        let is_onward = forwarding.passes_on(peer, header.dest);
+        let is_onward = skips_masquerading(&forwarding, peer, header.dest);
         let known = self.aliases.existing(peer, client).and_then(|alias| {
             let key = key_of(header, with_onward(alias, is_onward), role, false)?;
             self.peer_flows.get_mut(&peer)?.get(&key, now).filter(|flow| flow.snapshot == self.snapshots)
@@ -434,7 +434,7 @@ impl Gate {
     ) -> Result<(usize, Header, IpAddr), TunnelRefusal> {
         let quoted = header.quoted(packet, at)?;
         let alias = self.aliases.existing(peer, quoted.dest).ok_or(TunnelRefusal::NoFlow)?;
-        let alias = with_onward(alias, self.forwarding.passes_on(peer, quoted.source));
+        let alias = with_onward(alias, skips_masquerading(&self.forwarding, peer, quoted.source));
         let key = key_of(&quoted, alias, quoted.role(&packet[at..])?, true).ok_or(TunnelRefusal::NoFlow)?;
         let flows = self.peer_flows.get_mut(&peer).ok_or(TunnelRefusal::NoFlow)?;
         flows.get(&key, now).ok_or(TunnelRefusal::NoFlow)?;
@@ -473,6 +473,11 @@ pub fn filter(
     let changed = ends.into_iter().find(|(_, was, is)| was != is).map(|(end, _, is)| (end, is));
     gate.last = cache_key.map(|cache_key| CachedVerdict { cache_key, passed, changed });
     Ok(passed)
+}
+
+/// Returns whether a client gets its alias from the onward half of the network, which the rules do not masquerade on delivery.
+fn skips_masquerading(forwarding: &Forwarding, from: PeerId, dest: IpAddr) -> bool {
+    forwarding.passes_on(from, dest) || shows_alias(forwarding, from, dest)
 }
 
 fn reason_of(refusal: StreamRefusal) -> TunnelRefusal {
