@@ -64,9 +64,9 @@ impl Desired {
 
 #[inline]
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
-    let own::Compiled { ruleset, forwarding, versions, outgoing, skipped, .. } =
+    let own::Compiled { routes, forwarding, versions, outgoing, skipped, .. } =
         own::compile(&desired.joined_with(Default::default()), mask, intercept, marks);
-    Compiled { ruleset: Ruleset::from_own(&ruleset), forwarding, versions, outgoing, skipped }
+    Compiled { ruleset: Ruleset::from_own(&routes.on_bare_host()), forwarding, versions, outgoing, skipped }
 }
 
 #[inline]

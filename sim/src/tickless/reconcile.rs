@@ -1,9 +1,9 @@
 //! Applies a simulated node's stored services to its `FakeKernel`, using the production ruleset compiler and planner.
 
 use super::{node::Node, world::World};
-use arctic_agent::reconcile::{Compiled, Desired, FirewallStep, compile, plan};
+use arctic_agent::reconcile::{Compiled, Desired, compile, shrunk};
 use arctic_cluster::membership::LedgerView;
-use arctic_host::kernel::Kernel;
+use arctic_host::kernel::{Kernel, PolicyRouting, Ruleset};
 use std::{
     future::Future,
     task::{Context, Poll, Waker},
@@ -23,10 +23,7 @@ impl World {
             return;
         }
         let compiled = compiled(node);
-        let steps = plan(node.applied.as_ref(), &compiled.ruleset);
-        for step in steps {
-            self.nodes[n].apply(step);
-        }
+        node.apply(compiled.routes.on_bare_host());
         self.check_plan(n, &compiled);
     }
 }
@@ -53,14 +50,17 @@ fn desired(node: &Node) -> Desired {
 }
 
 impl Node {
-    fn apply(&mut self, step: FirewallStep) {
-        match step {
-            FirewallStep::Policy(policy) => drop(now(self.kernel.set_policy(&policy))),
-            FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset) => {
-                if now(self.kernel.replace_tables(&ruleset)).is_ok() {
-                    self.applied = Some(ruleset);
-                }
-            }
+    fn apply(&mut self, ruleset: Ruleset) {
+        if let Some(kept) = self.applied.as_ref().and_then(|old| shrunk(old, &ruleset)) {
+            self.write_tables(kept);
+        }
+        drop(now(self.kernel.set_policy(&PolicyRouting::needed_by(&ruleset))));
+        self.write_tables(ruleset);
+    }
+
+    fn write_tables(&mut self, ruleset: Ruleset) {
+        if now(self.kernel.replace_tables(&ruleset)).is_ok() {
+            self.applied = Some(ruleset);
         }
     }
 }

@@ -111,7 +111,7 @@ impl World {
         let node = &self.nodes[n];
         let Some(member) = node.member() else { return };
         let runs = member.entitlement.state < State::Suspended;
-        let (applied, captures) = (node.applied.clone(), compiled.ruleset.captures.len());
+        let (applied, captures) = (node.applied.clone(), compiled.routes.captures.len());
         let tables = node.kernel.tables();
         sometimes!(captures > 0, "a service captures traffic");
         if !runs && captures > 0 {
@@ -120,7 +120,8 @@ impl World {
         if runs && compiled.skipped.values().any(|s| s.reason == "LICENSE_SUSPENDED") {
             self.violate("L4", format!("n{} stops services that its license permits", n + 1));
         }
-        if applied.as_ref() != Some(&compiled.ruleset) || tables != Some(compiled.ruleset.program().to_vec()) {
+        let ruleset = compiled.routes.on_bare_host();
+        if applied.as_ref() != Some(&ruleset) || tables != Some(ruleset.program().to_vec()) {
             self.violate("K1", format!("n{} applied a different ruleset than it compiled", n + 1));
         }
     }

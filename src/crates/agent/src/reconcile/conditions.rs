@@ -62,7 +62,7 @@ pub(super) fn set_conditions(
             false => ("the TCP proxy carries this service", "the IP tunnel carries the service's non-TCP traffic"),
         };
         status.set_condition(id, skipped(Reconciler::Tproxy).unwrap_or_else(|| applied(Reconciler::Tproxy, by_proxy)));
-        let tunnelled = compiled.ruleset.tunnel.is_some() && compiled.forwarding.services.contains_key(&id);
+        let tunnelled = compiled.tunnel.is_some() && compiled.forwarding.services.contains_key(&id);
         match skipped(Reconciler::Iptun) {
             Some(tunnel) => status.set_condition(id, tunnel),
             None if tunnelled => status.set_condition(id, applied(Reconciler::Iptun, by_tunnel)),

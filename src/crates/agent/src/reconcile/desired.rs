@@ -18,7 +18,7 @@ use arctic_core::{
     wire::ip::{TCP, UDP},
 };
 use arctic_host::env::CutOff;
-use arctic_host::kernel::{Capture, Cause, Family, Intercept, MarkMask, PeerSocket, Ruleset, Selector};
+use arctic_host::kernel::{Capture, Cause, Family, Intercept, MarkMask, PeerSocket, Ruleset, Selector, Tunnel};
 use ipnet::IpNet;
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -241,10 +241,31 @@ impl Marks {
     }
 }
 
-/// The state that the kernel and the engines should have, and the problems of each service.
+/// The part of a [`Ruleset`] that follows from the services alone. `planning.rs` adds what depends on the host.
+#[derive(Debug, Clone, PartialEq, Eq, Default)]
+pub struct RouteSet {
+    pub mask: MarkMask,
+    pub intercept: Intercept,
+    pub peers: BTreeSet<PeerSocket>,
+    pub captures: Vec<Capture>,
+    pub guards: Vec<Capture>,
+    pub own_networks: BTreeSet<IpNet>,
+}
+
+impl RouteSet {
+    /// Returns the rules for a host that has no tunnel, no optional feature and no other network software.
+    pub fn on_bare_host(&self) -> Ruleset {
+        let Self { mask, intercept, peers, captures, guards, own_networks } = self.clone();
+        Ruleset { mask, intercept, peers, captures, guards, own_networks, ..Ruleset::default() }
+    }
+}
+
+/// The routes and the engines' configuration, and the problems of each service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Compiled {
-    pub ruleset: Ruleset,
+    pub routes: RouteSet,
+    /// The device of the IP tunnel, if that carries the datagrams of a service.
+    pub tunnel: Option<Tunnel>,
     pub forwarding: Forwarding,
     /// The version of each service from which these rules and this engine configuration were built. Only services whose
     /// source peer or target peer is this agent are listed.
@@ -282,7 +303,7 @@ impl Skipped {
     }
 }
 
-/// Compiles the desired state into firewall rules and engine configuration. The function is pure except that it updates `marks`.
+/// Compiles the desired state into routes and engine configuration. The function is pure except that it updates `marks`.
 pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &mut Marks) -> Compiled {
     let local = |peer| Some(peer) == desired.local;
     let ours = |s: &&Service| local(s.body.source_peer_id) || local(s.body.target_peer_id);
@@ -358,15 +379,8 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     forwarding.released_peers.clone_from(&desired.released_peers);
     forwarding.classes.clone_from(&desired.classes);
     Compiled {
-        ruleset: Ruleset {
-            mask,
-            intercept,
-            peers: peer_sockets(desired, &guards),
-            captures,
-            guards,
-            own_networks,
-            ..Ruleset::default()
-        },
+        routes: RouteSet { mask, intercept, peers: peer_sockets(desired, &guards), captures, guards, own_networks },
+        tunnel: None,
         forwarding,
         versions: involved.iter().map(|s| (s.id, s.version)).collect_map(),
         outgoing,

@@ -9,25 +9,9 @@ use arctic_host::kernel::{
 use ipnet::IpNet;
 use std::{collections::BTreeSet, fmt};
 
-/// One step of a firewall update. If the update stops after any step, the kernel has the old rules, the new rules, or
-/// only the rules that are in both.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum FirewallStep {
-    /// Removes the capture rules that the new ruleset no longer has. This step runs before the engines get their new
-    /// configuration.
-    Shrink(Ruleset),
-    /// Installs the policy routing, so that marked packets have a route before any packet is marked.
-    Policy(PolicyRouting),
-    Tables(Ruleset),
-}
-
-/// Plans the steps that change the firewall from the last applied ruleset, if there is one, to `new`. Even if the
-/// rulesets are equal, the plan rewrites the nftables tables and reapplies the policy routing, which is idempotent.
-pub fn plan(applied: Option<&Ruleset>, new: &Ruleset) -> Vec<FirewallStep> {
-    let kept = applied.map(|old| common(old, new));
-    let shrink = kept.filter(|kept| Some(kept) != applied).map(FirewallStep::Shrink);
-    let rest = [FirewallStep::Policy(PolicyRouting::needed_by(new)), FirewallStep::Tables(new.clone())];
-    shrink.into_iter().chain(rest).collect()
+/// Returns the rules that must replace `old` before the engines get their new configuration, if any route is going away.
+pub fn shrunk(old: &Ruleset, new: &Ruleset) -> Option<Ruleset> {
+    Some(common(old, new)).filter(|kept| kept != old)
 }
 
 /// Returns the old firewall ruleset with only those capture rules that the new ruleset also has. A route that blocks its
@@ -88,7 +72,10 @@ pub(crate) async fn install_guards(
     let outer_packets = kernel.read_outer_packets().await.unwrap_or_default();
     let ruleset = &Ruleset { outer_packets, ..ruleset.clone() };
     let tables = kernel.replace_tables(ruleset).await;
-    let place = kernel.read_neighbours().await.map_or(ruleset.place, |found| neighbours::place_for(ruleset, &found));
+    let place = kernel
+        .read_neighbours()
+        .await
+        .map_or(ruleset.place, |found| neighbours::place_for(ruleset.mask, &ruleset.guards, &found));
     let mut firewall = Firewall { server_ports, ..Firewall::default() };
     tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }

@@ -30,10 +30,18 @@ pub(crate) fn stored_ruleset(
 ) -> Option<Ruleset> {
     let mut desired = without_database(guards);
     desired.own_networks.extend(&exclusions.own_networks);
-    let mut compiled = compile(&desired, mask, Intercept::default(), &mut Marks::default());
-    // The returned findings are ignored here, because the agent reports them once it runs.
-    neighbours::complete(&mut compiled, found, None);
-    Ruleset { peers: exclusions.peers(), ..compiled.ruleset }.guards_alone()
+    let routes = compile(&desired, mask, Intercept::default(), &mut Marks::default()).routes;
+
+    let ruleset = Ruleset {
+        peers: exclusions.peers(),
+        place: neighbours::place_for(mask, &routes.guards, found),
+        foreign_marks: found.marks(mask),
+        bridged: found.bridged.clone(),
+        lacks: found.lacks.clone(),
+        is_v6_off: found.is_v6_off,
+        ..routes.on_bare_host()
+    };
+    ruleset.guards_alone()
 }
 
 pub(super) fn service(local: PeerId, held: &BTreeSet<Offer>) -> Option<Service> {

@@ -11,7 +11,7 @@ use arctic_host::{
     kernel::{Kernel, TcpEntry, Tunnel},
 };
 
-/// Adds the IP tunnel to the compiled firewall rules and engine configuration if the tunnel is licensed, running and
+/// Adds the IP tunnel to the compiled routes and engine configuration if the tunnel is licensed, running and
 /// needed by a service.
 pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &TunnelState) {
     let allowed = desired.features.allows(IP_TUNNEL);
@@ -23,7 +23,7 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, tunnel: &Tunn
     match tunnel {
         TunnelState::Off => {}
         TunnelState::Ready { device, index, silent, over_tcp } => {
-            compiled.ruleset.tunnel = Some(Tunnel { device: device.clone(), index: *index });
+            compiled.tunnel = Some(Tunnel { device: device.clone(), index: *index });
             for (id, service) in &compiled.forwarding.services {
                 let at = [service.source, service.target].iter().find_map(|end| silent.get_key_value(end));
                 let message = |(peer, at)| match over_tcp.contains(peer) {

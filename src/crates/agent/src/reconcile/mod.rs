@@ -13,7 +13,7 @@
 //! - `neighbours` adapts the firewall rules to other software on the host.
 //! - `adaptation` lets wide routes yield to direct routes and to the host's own routing.
 //! - `guests` decides which networks stay outside a route for everything.
-//! - `iptun` adds the tunnel device to the rules and enables IP forwarding.
+//! - `iptun` finds the tunnel device for the rules and enables IP forwarding.
 //! - `tcp_entry` sends the SYNs of clients through that device.
 //! - `tcp_packets` decides whether TCP crosses the tunnel as packets.
 //!
@@ -52,10 +52,10 @@ mod tests;
 
 pub use bindings::bound_to_tunnel;
 pub(crate) use capture::CaptureSetting;
-pub use desired::{Compiled, Desired, Marks, Skipped, TARGET_UNREACHABLE, compile};
+pub use desired::{Compiled, Desired, Marks, RouteSet, Skipped, TARGET_UNREACHABLE, compile};
 pub use explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain};
 pub use features::{ESSENTIAL_FEATURE, OPTIONAL_FEATURE, examine_kernel, lacking};
-pub use firewall::{FirewallStep, plan};
+pub use firewall::shrunk;
 pub(crate) use firewall::{install_guards, remove_routing_lock};
 pub(crate) use held::stored_ruleset;
 pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};

@@ -8,40 +8,38 @@ use super::{
 use arctic_cluster::license::IP_TUNNEL;
 use arctic_core::model::{Finding, PeerId, ServiceId};
 use arctic_host::kernel::{
-    Expression, Family, ForeignRule, HostFacts, Link, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
+    Capture, Expression, Family, ForeignRule, HostFacts, Link, MarkMask, Neighbours, POLICY_PLACES, Ruleset, TcpEntry,
     latest_place_of_lock, place_before,
 };
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 
-/// Adapts the compiled firewall rules to the kernel features and the other software that were found on the host, and
-/// returns the findings for the operator.
+/// Marks the services that the kernel's features or other software keep from working, and returns the findings for the operator.
 pub(super) fn complete(compiled: &mut Compiled, found: &Neighbours, local: Option<PeerId>) -> Vec<Finding> {
-    let ruleset = &mut compiled.ruleset;
-    let (place, before) = (place_for(ruleset, found), place_before(&found.rules, ruleset.mask).1);
-    (ruleset.place, ruleset.bridged, ruleset.lacks) = (place, found.bridged.clone(), found.lacks.clone());
-    (ruleset.foreign_marks, ruleset.is_v6_off) = (found.marks(ruleset.mask), found.is_v6_off);
+    let routes = &mut compiled.routes;
+    let (_, before) = place_before(&found.rules, routes.mask);
     if found.is_v6_off {
-        ruleset.intercept.v6 = None;
-        for (id, reason) in without_listener(&ruleset.captures, ruleset.intercept) {
+        routes.intercept.v6 = None;
+        for (id, reason) in without_listener(&routes.captures, routes.intercept) {
             compiled.skipped.entry((id, Reconciler::Firewall)).or_insert(reason);
         }
     }
+
     let mut findings: Vec<Finding> = before.map(|rule| preempting_rule(compiled, rule)).into_iter().collect();
     findings.extend(found.lacks.iter().map(|expression| without(compiled, *expression, local)));
     findings
 }
 
 /// Returns the priority of Arctic's first policy rules. With fail-closed routes, it leaves room for the routing lock after them.
-pub(super) fn place_for(ruleset: &Ruleset, found: &Neighbours) -> u32 {
-    let (place, _) = place_before(&found.rules, ruleset.mask);
-    if ruleset.guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }
+pub(super) fn place_for(mask: MarkMask, guards: &[Capture], found: &Neighbours) -> u32 {
+    let (place, _) = place_before(&found.rules, mask);
+    if guards.is_empty() { place } else { place.min(latest_place_of_lock(&found.rules)) }
 }
 
 /// Returns whether an applied firewall ruleset is still compatible with the kernel features and the other software that
 /// were found on the host.
 pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
-    let place = place_for(ruleset, found);
+    let place = place_for(ruleset.mask, &ruleset.guards, found);
     (ruleset.place, &ruleset.bridged, &ruleset.lacks) == (place, &found.bridged, &found.lacks)
         && (&ruleset.foreign_marks, ruleset.is_v6_off) == (&found.marks(ruleset.mask), found.is_v6_off)
 }
@@ -49,7 +47,7 @@ pub(super) fn fits(ruleset: &Ruleset, found: &Neighbours) -> bool {
 fn preempting_rule(compiled: &mut Compiled, rule: &ForeignRule) -> Finding {
     let cause =
         format!("policy rule `{rule}` of {} diverts captured packets before they reach Arctic's rules", rule.owner());
-    let services: Vec<ServiceId> = compiled.ruleset.captures.iter().map(|capture| capture.service).collect();
+    let services: Vec<ServiceId> = compiled.routes.captures.iter().map(|capture| capture.service).collect();
     skip(compiled, services, Reconciler::Firewall, "POLICY_RULE_BEFORE", &cause);
     let ip = if rule.family == Family::V4 { "ip" } else { "ip -6" };
     let behind = POLICY_PLACES.end() + 100;
@@ -64,7 +62,7 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
 
     match expression {
         Expression::Socket | Expression::Tproxy => {
-            let services = compiled.ruleset.captures.iter().map(|capture| capture.service);
+            let services = compiled.routes.captures.iter().map(|capture| capture.service);
             let dropping = Vec::from_iter(services.filter(|id| !forwarding.tcp_as_packets.contains(id)));
             if dropping.is_empty() {
                 return Finding { id: OPTIONAL_FEATURE, ..finding };
@@ -90,11 +88,12 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
 /// Returns a finding if TCP that arrives on a Linux bridge bypasses Arctic, and marks the affected services as failed.
 /// While br_netfilter is enabled, TProxy cannot take such TCP as it arrives. A forwarded SYN needs no TProxy there, but
 /// the rules still see the bridge instead of a service interface on it.
-pub(super) fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, entry: TcpEntry) -> Option<Finding> {
-    if compiled.ruleset.bridged.is_empty() || compiled.ruleset.captures.is_empty() {
+pub(super) fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, ruleset: &Ruleset) -> Option<Finding> {
+    let Ruleset { bridged, entry, captures, .. } = ruleset;
+    let entry = *entry;
+    if bridged.is_empty() || captures.is_empty() {
         return None;
     }
-    let bridged = compiled.ruleset.bridged.clone();
     let is_bridged = |net: &IpNet| bridged.contains(&Family::of(net.addr()));
     let served = |link: &Link| link.up && link.is_bridge() && link.set_addresses().any(|net| is_bridged(&net));
     let bridges: Vec<&Link> = host.links.values().filter(|link| entry == TcpEntry::Input && served(link)).collect();
@@ -105,7 +104,7 @@ pub(super) fn hidden_by_bridges(compiled: &mut Compiled, host: &HostFacts, entry
         let parent = host.links.values().find(|link| link.is_of(service)).and_then(|link| link.parent);
         parent.and_then(|parent| host.links.get(&parent)).is_some_and(Link::is_bridge)
     };
-    let hidden = compiled.ruleset.captures.iter().filter(|capture| match &capture.interface {
+    let hidden = captures.iter().filter(|capture| match &capture.interface {
         Some(_) => on_one(capture.service),
         None => capture.source.is_some_and(behind_one),
     });

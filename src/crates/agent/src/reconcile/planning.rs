@@ -2,24 +2,25 @@
 
 use super::{
     adaptation::{self, Surroundings},
-    desired::{Compiled, Desired, Marks, Skipped, compile},
+    desired::{Compiled, Desired, Marks, RouteSet, Skipped, compile},
     features::KernelFeatures,
-    firewall::{self, FirewallStep},
+    firewall,
     guests::ClientNetwork,
     iptun::{self, IpTunnel},
     neighbours,
     pace::Rewrite,
     status::Reconciler,
-    tcp_entry, tcp_packets,
+    tcp_entry::{self, Entry},
+    tcp_packets,
     tproxy::EngineState,
 };
 use arctic_core::{
     model::{Finding, TcpCapture},
-    routing::SiteMap,
+    routing::{PublicSource, ServerAddress, SiteMap},
 };
 use arctic_host::{
     env::TunnelState,
-    kernel::{Capture, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel},
+    kernel::{Capture, Exceptions, HostFacts, MarkMask, Neighbours, PolicyRouting, Ruleset, TcpEntry, Tunnel},
 };
 use std::collections::BTreeSet;
 
@@ -96,9 +97,11 @@ impl Plan {
         let mut compiled = compile_services(observed, &mut marks);
         let mut conflicts = neighbours::complete(&mut compiled, &observed.neighbours, observed.desired.local);
 
-        let mut ruleset = describe_host(&mut compiled, observed, previous);
-        let bypasses = adaptation::adapt(&mut ruleset, observed);
-        conflicts.extend(neighbours::hidden_by_bridges(&mut compiled, &observed.host, ruleset.entry));
+        let entry = tcp_entry::choose(&mut compiled, observed);
+        let (exceptions, bypasses) = adaptation::exceptions(&compiled.routes, observed);
+        let ruleset = ruleset(&compiled, entry, exceptions, observed, previous);
+
+        conflicts.extend(neighbours::hidden_by_bridges(&mut compiled, &observed.host, &ruleset));
         conflicts.extend(observed.features.findings(ruleset.is_target));
         if ruleset.entry != TcpEntry::Input && !observed.features.can_forward_tcp {
             conflicts.push(tcp_entry::not_permitted());
@@ -120,8 +123,6 @@ pub(super) fn compile_services(observed: &Observed, marks: &mut Marks) -> Compil
         sites.insert_public_address(*public, *own);
     }
     compiled.forwarding.set_sites(sites);
-    compiled.ruleset.public_sources = arctic_core::routing::PublicSource::all(&compiled.forwarding).collect();
-    compiled.ruleset.server_addresses = arctic_core::routing::ServerAddress::all(&compiled.forwarding).collect();
     compiled.forwarding.failed_open = desired.failed_open().map(|service| service.id).collect();
     compiled.forwarding.asks_firewall = observed.asks_firewall;
 
@@ -140,27 +141,58 @@ fn without_engines(compiled: &mut Compiled, reason: &str) {
     }
 }
 
-/// Completes the compiled routes with the capture mode, the kernel's features and what open connections still need.
-fn describe_host(compiled: &mut Compiled, observed: &Observed, previous: &Previous<'_>) -> Ruleset {
-    let capture = observed.tcp_capture.unwrap_or(TcpCapture::Forward);
-    let mut ruleset = tcp_entry::rules_for(compiled, capture, &observed.tunnel, observed.device.clone());
-    ruleset.engine_answers = observed.engine_answers && !ruleset.captures.is_empty();
-    ruleset.tcp_as_packets.clone_from(&compiled.forwarding.tcp_as_packets);
+/// Joins the routes with everything that the rules must know about the host.
+fn ruleset(
+    compiled: &Compiled,
+    entry: Entry,
+    exceptions: Exceptions,
+    observed: &Observed,
+    previous: &Previous<'_>,
+) -> Ruleset {
+    let Compiled { forwarding, .. } = compiled;
+    let RouteSet { mask, intercept, peers, captures, guards, own_networks } = compiled.routes.clone();
+    let Observed { neighbours, surroundings, features, .. } = observed;
+    let marks = captures.iter().map(|capture| capture.mark);
+    let may_have_lost_device = entry.device.is_none() && forwarding.ip_tunnel;
 
-    let features = &observed.features;
-    ruleset.has_labels = features.has_labels;
-    ruleset.can_replay = features.can_replay;
-    ruleset.can_count = features.can_count == Some(true);
-    ruleset.has_tftp_helper = features.has_tftp_helper == Some(true) && ruleset.tunnel.is_some();
-    ruleset.delivery = features.delivery.filter(|_| tcp_entry::is_judging_target(compiled));
+    Ruleset {
+        place: neighbours::place_for(mask, &guards, neighbours),
+        foreign_marks: neighbours.marks(mask),
+        bridged: neighbours.bridged.clone(),
+        lacks: neighbours.lacks.clone(),
+        is_v6_off: neighbours.is_v6_off,
 
-    let marks = ruleset.captures.iter().map(|capture| capture.mark);
-    ruleset.highest_mark = marks.fold(previous.ruleset.map_or(0, |old| old.highest_mark), u32::max);
-    ruleset.is_target = tcp_entry::is_target(compiled);
-    if ruleset.tunnel.is_none() && compiled.forwarding.ip_tunnel {
-        ruleset.lost_device = previous.tunnel.lost(None, &observed.tunnel);
+        outer_packets: surroundings.outer_packets.clone(),
+        balancer_mask: surroundings.balancer_mask & !mask.bits(),
+        uplinks: surroundings.uplinks.clone(),
+        public_addresses: surroundings.public_addresses.clone(),
+        has_flowtable: surroundings.has_flowtable,
+
+        has_labels: features.has_labels,
+        can_count: features.can_count == Some(true),
+        can_replay: features.can_replay,
+        has_tftp_helper: features.has_tftp_helper == Some(true) && entry.device.is_some(),
+        delivery: features.delivery.filter(|_| tcp_entry::is_judging_target(compiled)),
+        engine_answers: observed.engine_answers && !captures.is_empty(),
+
+        is_target: tcp_entry::is_target(compiled),
+        tcp_as_packets: forwarding.tcp_as_packets.clone(),
+        public_sources: PublicSource::all(forwarding).collect(),
+        server_addresses: ServerAddress::all(forwarding).collect(),
+
+        highest_mark: marks.fold(previous.ruleset.map_or(0, |old| old.highest_mark), u32::max),
+        lost_device: previous.tunnel.lost(None, &observed.tunnel).filter(|_| may_have_lost_device),
+        entry: entry.tcp,
+        tunnel: entry.device,
+
+        mask,
+        intercept,
+        peers,
+        captures,
+        guards,
+        own_networks,
+        exceptions,
     }
-    ruleset
 }
 
 fn steps(new: &Ruleset, observed: &Observed, previous: &Previous<'_>, rewrite: Rewrite) -> Vec<Step> {
@@ -172,16 +204,15 @@ fn steps(new: &Ruleset, observed: &Observed, previous: &Previous<'_>, rewrite: R
         steps.push(Step::MoveLock(Box::new(Ruleset { tunnel: new.tunnel.clone(), ..old.clone() })));
     }
 
-    for step in firewall::plan(previous.ruleset, new) {
-        match step {
-            FirewallStep::Shrink(kept) => {
-                let held_back = previous.ruleset.map_or(vec![], |old| firewall::replaced_routes(old, &kept, new));
-                steps.push(Step::Shrink { kept: Box::new(kept), held_back });
-            }
-            FirewallStep::Policy(policy) => steps.extend([Step::Engines, Step::Policy(policy)]),
-            FirewallStep::Tables(_) if rewrite == Rewrite::IfChanged && previous.ruleset == Some(new) => {}
-            FirewallStep::Tables(_) => steps.push(Step::Tables),
-        }
+    if let Some(old) = previous.ruleset
+        && let Some(kept) = firewall::shrunk(old, new)
+    {
+        let held_back = firewall::replaced_routes(old, &kept, new);
+        steps.push(Step::Shrink { kept: Box::new(kept), held_back });
+    }
+    steps.extend([Step::Engines, Step::Policy(PolicyRouting::needed_by(new))]);
+    if rewrite == Rewrite::Always || previous.ruleset != Some(new) {
+        steps.push(Step::Tables);
     }
     steps.push(Step::Lock);
 

@@ -2,13 +2,14 @@
 
 use super::{
     desired::{Compiled, Skipped},
+    planning::Observed,
     samples::TUNNEL_PREFIX,
     status::Reconciler,
 };
 use arctic_core::model::{Finding, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{HostFacts, Ruleset, TcpEntry, Tunnel},
+    kernel::{Expression, HostFacts, Ruleset, TcpEntry, Tunnel},
 };
 
 /// Returns the tunnel's device. It also exists while the tunnel has failed only because its UDP port is taken.
@@ -37,21 +38,27 @@ pub(super) fn is_judging_target(compiled: &Compiled) -> bool {
     compiled.forwarding.asks_firewall && is_target(compiled)
 }
 
-/// Returns the rules to install. They have the tunnel's device if TCP needs it, even if the tunnel carries no datagrams.
-pub(super) fn rules_for(
-    compiled: &mut Compiled,
-    capture: TcpCapture,
-    tunnel: &TunnelState,
-    device: Option<Tunnel>,
-) -> Ruleset {
-    let ruleset = Ruleset { entry: TcpEntry::Forward, ..compiled.ruleset.clone() };
+/// How TCP reaches the proxy, and the device that the rules name.
+pub(super) struct Entry {
+    pub tcp: TcpEntry,
+    pub device: Option<Tunnel>,
+}
+
+/// Chooses the entry. It has the tunnel's device if TCP needs it, even if the tunnel carries no datagrams.
+pub(super) fn choose(compiled: &mut Compiled, observed: &Observed) -> Entry {
+    let Observed { tunnel, device, neighbours, .. } = observed;
+    let capture = observed.tcp_capture.unwrap_or(TcpCapture::Forward);
+    let has_routes = !compiled.routes.captures.is_empty();
+    let has_only_device = compiled.tunnel.is_none() && device.is_some();
+    let only_tcp = Entry { tcp: TcpEntry::ForwardOnlyTcp, device: device.clone() };
+
     // The probes with which a target peer tests its firewall need the device too. In the capture mode `input` it is added only if
     // no route captures, because the rules would then also capture datagrams, which the tunnel does not carry.
-    let has_probes = is_judging_target(compiled) && (capture == TcpCapture::Forward || ruleset.captures.is_empty());
-    if has_probes && ruleset.tunnel.is_none() && device.is_some() {
-        return Ruleset { tunnel: device, entry: TcpEntry::ForwardOnlyTcp, ..ruleset };
+    let has_probes = is_judging_target(compiled) && (capture == TcpCapture::Forward || !has_routes);
+    if has_probes && has_only_device {
+        return only_tcp;
     }
-    if let (true, None, TunnelState::Failed(reason)) = (is_judging_target(compiled), &ruleset.tunnel, tunnel) {
+    if let (true, None, TunnelState::Failed(reason)) = (is_judging_target(compiled), &compiled.tunnel, tunnel) {
         let message = format!(
             "no TCP is delivered, because the firewall cannot be asked without the IP tunnel: {reason}. If this host cannot \
              have one, run `arctic capture set --delivery output`"
@@ -61,23 +68,25 @@ pub(super) fn rules_for(
             compiled.skipped.entry((*id, Reconciler::Firewall)).or_insert_with(failed);
         }
     }
-    if capture == TcpCapture::Input || !ruleset.must_forward_tcp() {
-        return Ruleset { entry: TcpEntry::Input, ..ruleset };
+
+    let lacks_proxy = [Expression::Socket, Expression::Tproxy].iter().any(|needed| neighbours.lacks.contains(needed));
+    if capture == TcpCapture::Input || !has_routes || lacks_proxy {
+        return Entry { tcp: TcpEntry::Input, device: compiled.tunnel.clone() };
     }
-    if ruleset.tunnel.is_none() && device.is_some() {
-        return Ruleset { tunnel: device, entry: TcpEntry::ForwardOnlyTcp, ..ruleset };
+    if has_only_device {
+        return only_tcp;
     }
     if let TunnelState::Failed(reason) = tunnel {
         let message = format!(
             "new TCP connections of clients are dropped, because they need the IP tunnel's device: {reason}. If \
              this host cannot have one, run `arctic capture set input`"
         );
-        for capture in &ruleset.captures {
+        for capture in &compiled.routes.captures {
             let failed = || Skipped::failed("ENGINE_UNAVAILABLE", message.as_str());
             compiled.skipped.entry((capture.service, Reconciler::Firewall)).or_insert_with(failed);
         }
     }
-    ruleset
+    Entry { tcp: TcpEntry::Forward, device: compiled.tunnel.clone() }
 }
 
 /// Returns what the installed rules capture, for readers such as `routes explain` that do not know how TCP enters.

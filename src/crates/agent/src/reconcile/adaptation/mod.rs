@@ -5,7 +5,7 @@ mod host_first;
 pub(super) use host_first::read_ways_out;
 
 use super::{
-    Desired,
+    Desired, RouteSet,
     guests::{self, ClientNetwork},
     planning::Observed,
     samples::Gateway,
@@ -15,8 +15,7 @@ use arctic_core::{
     routing::is_default_route,
 };
 use arctic_host::kernel::{
-    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, MarkMask, OuterPackets, Ruleset, Selector,
-    device_of,
+    Capture, Cause, Exceptions, Family, HostRouting, Kernel, KernelError, MarkMask, OuterPackets, Selector, device_of,
 };
 use ipnet::IpNet;
 use std::{
@@ -45,11 +44,11 @@ impl Desired {
 pub(super) struct Surroundings {
     pub routing: HostRouting,
     pub client_networks: Vec<ClientNetwork>,
-    outer_packets: Vec<OuterPackets>,
-    balancer_mask: u32,
-    uplinks: BTreeMap<String, Vec<IpAddr>>,
+    pub outer_packets: Vec<OuterPackets>,
+    pub balancer_mask: u32,
+    pub uplinks: BTreeMap<String, Vec<IpAddr>>,
     pub public_addresses: BTreeMap<IpAddr, IpAddr>,
-    has_flowtable: bool,
+    pub has_flowtable: bool,
 }
 
 /// The parts of the desired state that decide which [`Surroundings`] matter.
@@ -111,21 +110,14 @@ async fn devices_of(kernel: &dyn Kernel, uplinks: &[String]) -> Result<Vec<Strin
     Ok(uplinks.iter().filter_map(|name| Some(device_of(name, &devices, &logical)?.link.name.clone())).collect())
 }
 
-/// Adds the host's lines, addresses and exceptions to `ruleset`. Returns a finding for each kind of traffic that bypasses the
-/// routes without the operator's wish.
-pub(super) fn adapt(ruleset: &mut Ruleset, observed: &Observed) -> Vec<Finding> {
+/// Returns the exceptions to the routes, and a finding for each kind of traffic that bypasses them without the operator's wish.
+pub(super) fn exceptions(routes: &RouteSet, observed: &Observed) -> (Exceptions, Vec<Finding>) {
     let Observed { desired, surroundings, .. } = observed;
-    ruleset.outer_packets.clone_from(&surroundings.outer_packets);
-    ruleset.balancer_mask = surroundings.balancer_mask & !ruleset.mask.bits();
-    ruleset.uplinks.clone_from(&surroundings.uplinks);
-    ruleset.public_addresses.clone_from(&surroundings.public_addresses);
-    ruleset.has_flowtable = surroundings.has_flowtable;
-
     let mut exceptions = Exceptions {
         list: desired.direct_routes.clone(),
         defaults: desired.default_routes.clone(),
         failed: desired.failed_open().map(|service| service.id).collect(),
-        fail_closed: ruleset.guards.iter().map(|guard| guard.service).collect(),
+        fail_closed: routes.guards.iter().map(|guard| guard.service).collect(),
     };
     exceptions.list.extend(exceptions.failed.first().map(|_| (Selector::default(), Cause::TargetDown)));
     let mut findings = Vec::from_iter(desired.failed_open().map(|service| failed_open(&service.body.name)));
@@ -133,16 +125,15 @@ pub(super) fn adapt(ruleset: &mut Ruleset, observed: &Observed) -> Vec<Finding> 
     if !desired.default_routes.is_empty() {
         exceptions.list.extend(host_first::exceptions(&surroundings.routing, &observed.ways_out, desired));
         for family in Family::BOTH {
-            findings.extend(bypassing(desired, &surroundings.routing, &ruleset.captures, family));
+            findings.extend(bypassing(desired, &surroundings.routing, &routes.captures, family));
         }
     }
-    for guest in observed.guests.iter().filter(|guest| guest.default_route(desired, ruleset).is_some()) {
+    for guest in observed.guests.iter().filter(|guest| guest.default_route(desired, &routes.captures).is_some()) {
         exceptions.list.push((guest.selector(), Cause::Firewall));
         findings.push(guest.exempt_finding());
     }
 
-    ruleset.exceptions = exceptions;
-    findings
+    (exceptions, findings)
 }
 
 fn failed_open(service: &str) -> Finding {

@@ -46,12 +46,12 @@ pub(super) fn client_networks(gateway: &Gateway) -> Vec<ClientNetwork> {
 
 impl ClientNetwork {
     /// Returns the active route for everything that covers this network, unless a direct route exempts it.
-    pub fn default_route<'a>(&self, desired: &Desired, ruleset: &'a Ruleset) -> Option<&'a Capture> {
+    pub fn default_route<'a>(&self, desired: &Desired, routes: &'a [Capture]) -> Option<&'a Capture> {
         let covers = |route: &&Capture| {
             desired.is_default(route)
                 && route.source.or(route.dest).is_some_and(|source| source.contains(&self.network))
         };
-        ruleset.captures.iter().find(covers).filter(|_| !desired.is_direct(self.network))
+        routes.iter().find(covers).filter(|_| !desired.is_direct(self.network))
     }
 
     pub fn selector(&self) -> Selector {
@@ -154,7 +154,7 @@ impl Guests {
     /// Tells the watcher which networks the installed routes for everything cover.
     pub fn follow(&self, observed: &Observed, ruleset: &Ruleset) {
         let subject = |client: &ClientNetwork| {
-            let service = client.default_route(&observed.desired, ruleset)?.mark;
+            let service = client.default_route(&observed.desired, &ruleset.captures)?.mark;
             let device = match ruleset.entry {
                 TcpEntry::Input => None,
                 _ => Some(ruleset.tunnel.as_ref()?.device.clone()),

@@ -101,7 +101,7 @@ impl<S: Source> Reconcile<S> {
         let has_rules = outcome.rules.is_ok();
         let written = outcome.rules.and(outcome.routes);
         let has_changed = before.as_ref() != Some(&plan.ruleset) || !outcome.written.policy.is_empty();
-        self.report(&plan.compiled, outcome.published, &outcome.written, has_changed && written.is_ok(), started);
+        self.report(&plan, outcome.published, &outcome.written, has_changed && written.is_ok(), started);
         self.report_tunnel(&plan.compiled, &outcome.tunnel, started);
 
         let firewall = inspected.and(written).map_err(|e| e.to_string());

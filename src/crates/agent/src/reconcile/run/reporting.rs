@@ -7,6 +7,7 @@ use crate::reconcile::{
     desired::{Compiled, Skipped},
     firewall::Applied,
     iptun::TunnelChange,
+    planning::Plan,
     status::{PEER_UNREACHABLE, Reconciler},
     tcp_entry,
     tproxy::Published,
@@ -21,7 +22,7 @@ impl<S: Source> Reconcile<S> {
 
     pub(super) fn report(
         &mut self,
-        compiled: &Compiled,
+        Plan { compiled, ruleset, .. }: &Plan,
         published: Option<Published>,
         done: &Applied,
         firewall_changed: bool,
@@ -39,11 +40,11 @@ impl<S: Source> Reconcile<S> {
         let text = format!(
             "applied {} capture routes, {} excluded peer ports, policy +{} -{} at priority {}, {} transactions, in {took} \
              ms, revision {revision}",
-            compiled.ruleset.captures.len(),
-            compiled.ruleset.peers.len(),
+            ruleset.captures.len(),
+            ruleset.peers.len(),
             done.policy.added.len(),
             done.policy.deleted.len(),
-            compiled.ruleset.place,
+            ruleset.place,
             done.transactions,
         );
         if firewall_changed {
@@ -66,7 +67,7 @@ impl<S: Source> Reconcile<S> {
         let took = self.clock.mono().saturating_since(started).as_millis();
         let (services, peers) = (compiled.forwarding.services.len(), compiled.forwarding.peers.len());
         let revision = compiled.forwarding.revision;
-        let device_text = match &compiled.ruleset.tunnel {
+        let device_text = match &compiled.tunnel {
             Some(tunnel) => format!("via {}", tunnel.device),
             None => "without a device".to_owned(),
         };

@@ -37,7 +37,7 @@ fn check(routes: &[(Option<IpNet>, IpNet, u8)], list: &[(Option<IpNet>, IpNet, b
         exceptions.list.push((Selector { source, ..Selector::to(dest) }, cause));
     }
     let tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 9 });
-    let ruleset = Ruleset { tunnel, ..compiled(&desired(services)).ruleset };
+    let ruleset = Ruleset { tunnel, ..compiled(&desired(services)).routes.on_bare_host() };
     let tables = Ruleset { exceptions: exceptions.clone(), entry, ..ruleset.clone() }.program();
     for n in 0..256u16 {
         let [source, dest] = [n % 8, n / 8 % 8].map(|n| IpAddr::from([10, n as u8 / 4, n as u8, 9]));

@@ -17,7 +17,7 @@ fn exclusions_win_over_every_route() {
     let mut desired = desired(vec![service]);
     desired.peers.get_mut(&peer_id(THERE)).unwrap().endpoints.push(Endpoint::new("tokyo", 9090).unwrap());
     desired.addresses = BTreeMap::from([("tokyo".into(), BTreeSet::from(["2001:db8::7".parse().unwrap()]))]);
-    let tables = compiled(&desired).ruleset.program();
+    let tables = compiled(&desired).routes.on_bare_host().program();
     let mut host = view();
     host.not_forwarded.insert("10.0.0.1".parse().unwrap());
     let verdict = |p: &Packet| classify(&tables, p, &host);
@@ -54,7 +54,7 @@ fn exclusions_win_over_every_route() {
         let packet = Packet { protocol, dest_port, ..captured.clone() };
         assert!(!matches!(verdict(&packet), Verdict::Captured { .. }), "{packet:?}");
     }
-    let with_tunnel = Ruleset { tunnel: tunnel(), ..compiled(&desired).ruleset }.program();
+    let with_tunnel = Ruleset { tunnel: tunnel(), ..compiled(&desired).routes.on_bare_host() }.program();
     for neighbour_discovery in 133..=137 {
         let verdict = |p: &Packet| classify(&with_tunnel, p, &host);
         let packet = Packet { protocol: 58, dest_port: neighbour_discovery, ..packet("2001:db8::1", "2001:db8::9") };
@@ -95,7 +95,8 @@ fn an_exclusion_has_a_rule_only_if_a_route_covers_it() {
         (net("2001:db8::/32"), None, &[loopback, link_local, multicast, discovery]),
     ] {
         let service = service(10, peer_id(HERE), peer_id(THERE), vec![route(1, source, dest, 1)]);
-        let [_, table] = Ruleset { tunnel: tunnel(), ..compiled(&desired(vec![service])).ruleset }.program();
+        let [_, table] =
+            Ruleset { tunnel: tunnel(), ..compiled(&desired(vec![service])).routes.on_bare_host() }.program();
         let capture = table.chains.iter().find(|chain| chain.name == "capture").unwrap();
         let comments = capture.rules.iter().map(|rule| rule.comment.as_str());
         let found: Vec<_> = comments.filter(|what| of_v4.contains(what) || *what == discovery).collect();
@@ -126,7 +127,7 @@ fn a_catch_all_route_skips_local_networks_unless_a_route_names_them() {
         for (protocol, arrival) in
             [(TCP, Arrival::Local), (TCP, Arrival::Entered { interface: "lan0".into() }), (UDP, Arrival::Local)]
         {
-            let mut ruleset = compiled.ruleset.clone();
+            let mut ruleset = compiled.routes.on_bare_host();
             ruleset.tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
             let packet = Packet { protocol, arrival, ..packet(source, dest) };
             let actual = match classify(&ruleset.program(), &packet, &view()) {
@@ -144,13 +145,14 @@ fn a_catch_all_route_skips_local_networks_unless_a_route_names_them() {
         connection_mark,
         ..packet("10.8.0.1", "10.1.2.7")
     };
-    let no_listener = classify(&compiled.ruleset.program(), &later, &HostView { listener_v4: false, ..view() });
+    let no_listener =
+        classify(&compiled.routes.on_bare_host().program(), &later, &HostView { listener_v4: false, ..view() });
     assert_eq!(no_listener, Verdict::Dropped, "a captured connection must not continue unencrypted");
 }
 
 #[test]
 fn without_a_listener_a_new_forwarded_connection_is_routed_normally() {
-    let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).ruleset.program();
+    let tables = compiled(&desired(vec![outgoing(10, "10.0.0.0/8")])).routes.on_bare_host().program();
     let packet = Packet { arrival: Arrival::Entered { interface: "lan0".into() }, ..packet("192.168.0.1", "10.0.0.1") };
     let verdict = classify(&tables, &packet, &HostView { listener_v4: false, ..view() });
     assert_eq!(verdict, Verdict::Plain);
@@ -176,7 +178,7 @@ fn an_endpoint_exempts_nothing_if_its_peer_is_restricted_or_a_fail_closed_route_
         let mut desired = desired(vec![service]);
         desired.peers.insert(claimant, path("10.2.0.10"));
         let request = Packet { dest_port: 8080, ..packet("10.1.0.2", "10.2.0.10") };
-        let verdict = classify(&compiled(&desired).ruleset.program(), &request, &view());
+        let verdict = classify(&compiled(&desired).routes.on_bare_host().program(), &request, &view());
         assert_eq!(matches!(verdict, Verdict::Excluded(_)), is_exempt, "{claimant}: {:?}", desired.services);
     }
 }
@@ -189,9 +191,8 @@ fn an_inactive_fail_closed_route_yields_only_to_more_preferred_routes() {
     active.peers.insert(peer_id(3), path("192.0.2.3"));
     let tunnel = Some(arctic_host::kernel::Tunnel { device: "arctic-tun0".into(), index: 7 });
     let [active, inactive] =
-        [active, inactive].map(|state| Ruleset { tunnel: tunnel.clone(), ..compiled(&state).ruleset });
-    for step in plan(Some(&active), &inactive) {
-        let (FirewallStep::Shrink(ruleset) | FirewallStep::Tables(ruleset)) = step else { continue };
+        [active, inactive].map(|state| Ruleset { tunnel: tunnel.clone(), ..compiled(&state).routes.on_bare_host() });
+    for ruleset in shrunk(&active, &inactive).into_iter().chain([inactive]) {
         for protocol in [TCP, UDP] {
             let verdict =
                 |dest| classify(&ruleset.program(), &Packet { protocol, ..packet("192.168.0.2", dest) }, &view());

@@ -48,7 +48,7 @@ fn a_service_that_needs_an_unlicensed_feature_is_skipped_with_a_reason() {
             for by in [Reconciler::Firewall, Reconciler::Tproxy] {
                 assert_eq!(disabled(&output, service.id, by), lacks, "{missing} {feature:?}");
             }
-            let captured = output.ruleset.captures.iter().any(|c| c.service == service.id);
+            let captured = output.routes.captures.iter().any(|c| c.service == service.id);
             assert!(!(lacks && (captured || output.forwarding.services.contains_key(&service.id))));
             assert_eq!(captured, !lacks, "{missing} {feature:?}");
             assert_eq!(disabled(&output, service.id, Reconciler::Iptun), !lacks && missing == "ip_tunnel");
@@ -86,7 +86,7 @@ async fn a_suspended_license_clears_tables_and_engines_and_a_renewal_restores_th
             s.firewall.passes > 1 && s.conditions[&service_id(10)][0].reason == "LICENSE_SUSPENDED"
         })
         .await;
-    let base = Ruleset { captures: vec![], ..compiled(&suspended).ruleset };
+    let base = Ruleset { captures: vec![], ..compiled(&suspended).routes.on_bare_host() };
     assert_eq!(
         running.kernel.tables(),
         Some(
@@ -113,7 +113,7 @@ fn a_fail_closed_service_drops_its_traffic_while_it_is_inactive_and_explain_says
     let suspended = Desired { data_plane_runs: false, ..desired(services.clone()) };
     let without_target = Desired { peers: BTreeMap::new(), ..desired(services.clone()) };
     for inactive in [suspended, without_target] {
-        let ruleset = compiled(&inactive).ruleset;
+        let ruleset = compiled(&inactive).routes.on_bare_host();
         let status = Status { ruleset: Arc::new(ruleset.clone()), ..Status::default() };
         for (protocol, (dest, is_dropped)) in
             [6, 17].into_iter().flat_map(|p| [(p, ("10.1.0.1", true)), (p, ("10.2.0.1", false))])

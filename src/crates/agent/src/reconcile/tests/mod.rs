@@ -176,7 +176,7 @@ proptest! {
     ) {
         let own_networks = own.into_iter().flatten().filter(|net| net.prefix_len() > 0).collect();
         let compiled = compiled(&Desired { own_networks, ..desired(services) });
-        let mask = compiled.ruleset.mask;
+        let mask = compiled.routes.mask;
         for (source, dest, local, noise) in pairs {
             let arrival = if local { Arrival::Local } else { Arrival::Entered { interface: "lan0".into() } };
             let mark = noise & !mask.bits();
@@ -189,25 +189,21 @@ proptest! {
                 None => Verdict::Plain,
             };
             let left_alone = Verdict::Excluded("do not capture traffic to a local network unless a route names that network".to_owned());
-            let done = classify(&compiled.ruleset.program(), &packet, &view());
+            let done = classify(&compiled.routes.on_bare_host().program(), &packet, &view());
             prop_assert_eq!(if done == left_alone { Verdict::Plain } else { done }, expected);
         }
     }
 
     #[test]
     fn every_step_of_a_plan_captures_only_by_old_or_new_rules(old in any_services(), new in any_services()) {
-        let (old, new) = (compiled(&desired(old)).ruleset, compiled(&desired(new)).ruleset);
-        let steps = plan(Some(&old), &new);
-        for step in &steps {
-            if let FirewallStep::Shrink(common) = step {
-                prop_assert!(common.captures.iter().all(|c| old.captures.contains(c)));
-                let in_new = |c: &Capture| new.captures.contains(c);
-                prop_assert!(common.captures.iter().all(in_new));
-                prop_assert!(common.captures.len() < old.captures.len());
-            }
+        let (old, new) = (compiled(&desired(old)).routes.on_bare_host(), compiled(&desired(new)).routes.on_bare_host());
+        if let Some(common) = shrunk(&old, &new) {
+            prop_assert!(common.captures.iter().all(|c| old.captures.contains(c)));
+            let in_new = |c: &Capture| new.captures.contains(c);
+            prop_assert!(common.captures.iter().all(in_new));
+            prop_assert!(common.captures.len() < old.captures.len());
         }
-        prop_assert_eq!(steps.last(), Some(&FirewallStep::Tables(new.clone())));
-        prop_assert_eq!(plan(Some(&new), &new).len(), 2, "without a change, the plan still sets the policy and writes the tables");
+        prop_assert_eq!(shrunk(&new, &new), None);
     }
 
     #[test]
@@ -253,17 +249,17 @@ fn a_service_that_cannot_be_carried_has_a_reason_and_no_rules() {
     assert_eq!(reason(&now, 10), None);
     assert_eq!(reason(&now, 11), Some("TRANSPORT_UNAVAILABLE"));
     assert_eq!(reason(&now, 12), Some("PEER_UNKNOWN"));
-    assert_eq!(now.ruleset.captures.len(), 1);
+    assert_eq!(now.routes.captures.len(), 1);
     assert_eq!(now.forwarding.services.len(), 1);
 
     let contested = compiled(&Desired { contested: true, ..desired(services.clone()) });
     assert_eq!(reason(&contested, 10), Some("IDENTITY_CONFLICT"));
-    assert!(contested.ruleset.captures.is_empty() && contested.forwarding.services.is_empty());
+    assert!(contested.routes.captures.is_empty() && contested.forwarding.services.is_empty());
     let suspended = compiled(&Desired { data_plane_runs: false, ..desired(services) });
     assert_eq!(reason(&suspended, 10), Some("LICENSE_SUSPENDED"));
-    assert!(suspended.ruleset.captures.is_empty() && suspended.forwarding.services.is_empty());
-    let base = Ruleset { captures: vec![], ..suspended.ruleset.clone() };
-    assert_eq!(suspended.ruleset.program(), base.program());
+    assert!(suspended.routes.captures.is_empty() && suspended.forwarding.services.is_empty());
+    let base = Ruleset { captures: vec![], ..suspended.routes.on_bare_host() };
+    assert_eq!(suspended.routes.on_bare_host().program(), base.program());
 }
 
 #[test]
@@ -275,7 +271,7 @@ fn a_service_with_an_unreachable_target_reports_it_and_keeps_its_rules() {
     assert_eq!(actual, [(service_id(10), Reconciler::Tproxy, TARGET_UNREACHABLE)]);
     let mut expected = works.forwarding;
     expected.unreachable.insert(peer_id(THERE));
-    assert_eq!((silent.ruleset, silent.forwarding), (works.ruleset, expected));
+    assert_eq!((silent.routes, silent.forwarding), (works.routes, expected));
 }
 
 #[test]
@@ -287,7 +283,7 @@ fn the_target_captures_nothing_and_unshaped_peers_have_no_limit() {
     let mut input = desired(vec![incoming, limited]);
     let limits = |c: &Compiled| c.forwarding.services.values().map(|s| s.limit_mbps).collect::<Vec<_>>();
     let shaped = compiled(&input);
-    assert_eq!(shaped.ruleset.captures.iter().map(|c| c.service).collect::<Vec<_>>(), [service_id(11)]);
+    assert_eq!(shaped.routes.captures.iter().map(|c| c.service).collect::<Vec<_>>(), [service_id(11)]);
     assert_eq!(limits(&shaped), [5, 7]);
     input.unshaped.insert(peer_id(THERE));
     assert_eq!(limits(&compiled(&input)), [5, 0]);
@@ -380,7 +376,7 @@ impl Running {
     async fn in_sync(&mut self, with: &Desired) {
         let revision = with.revision;
         self.wait("in sync", |s| s.applied_revision == revision && is_ready(&s.firewall)).await;
-        let ruleset = compiled(with).ruleset;
+        let ruleset = compiled(with).routes.on_bare_host();
         let owned = self.kernel.read_owned().await.unwrap();
         assert_eq!(owned.tables, Some(self.fingerprint(&ruleset)));
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
@@ -562,7 +558,8 @@ async fn only_base_tables_are_installed_until_the_engines_start() {
     running.in_sync(&first).await;
     running.engines.send_replace(EngineState::Failed("port 61000/tcp is taken".into()));
     running.wait("the failure", |s| s.tproxy.failure.as_deref() == Some("port 61000/tcp is taken")).await;
-    let no_listener = compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).ruleset;
+    let no_listener =
+        compile(&first, MarkMask::default(), Intercept::default(), &mut Marks::default()).routes.on_bare_host();
     let owned = running.kernel.read_owned().await.unwrap();
     assert_eq!(owned.tables, Some(running.fingerprint(&no_listener)));
     assert!(owned.policy.is_empty(), "nothing is marked, so no policy routing is needed");
@@ -590,7 +587,7 @@ fn an_unreachable_tunnel_peer_is_reported_with_address_and_port() {
     iptun::complete(&mut compiled, &desired, &state([].into()));
     let skipped = compiled.skipped.get(&(silent.id, Reconciler::Iptun)).unwrap();
     assert_eq!(skipped.message, "no response from 192.0.2.2:51840/udp, so the service cannot carry UDP and ICMP");
-    assert!(compiled.ruleset.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
+    assert!(compiled.tunnel.is_some() && !compiled.skipped.contains_key(&(other.id, Reconciler::Iptun)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -661,14 +658,14 @@ async fn any_sequence_of_faults_ends_in_sync() {
             let services =
                 (0..rng.below(4)).map(|n| outgoing(10 + n as u8, &format!("10.{revision}.0.0/16"))).collect();
             let next = at_revision(revision, services);
-            let marks = compiled(&next).ruleset.captures.into_iter().map(|capture| capture.mark);
+            let marks = compiled(&next).routes.captures.into_iter().map(|capture| capture.mark);
             highest_mark = marks.fold(highest_mark, u32::max);
             running.set(&next);
             running.wait("applied", |s| s.applied_revision == revision).await;
         }
         let last = running.input.borrow().clone().unwrap();
         timeout(Duration::from_secs(5), async {
-            let ruleset = compiled(&last).ruleset;
+            let ruleset = compiled(&last).routes.on_bare_host();
             let expected = running.kernel.fingerprint(&Ruleset { highest_mark, has_labels: true, ..ruleset.clone() });
             let policy = PolicyRouting::needed_by(&ruleset).items;
             loop {

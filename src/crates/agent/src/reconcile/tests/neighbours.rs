@@ -1,25 +1,32 @@
 //! Tests for how other software on the host and missing kernel features restrict the firewall rules.
 
-use super::{
-    super::neighbours::{complete, hidden_by_bridges},
-    *,
+use super::*;
+use crate::reconcile::{
+    pace::Rewrite,
+    planning::{Observed, Plan, Previous},
 };
-use arctic_core::model::Finding;
-use arctic_host::kernel::{Expression, ForeignRule, Link, Neighbours, Tunnel};
+use arctic_core::model::TcpCapture;
+use arctic_host::kernel::{Expression, ForeignRule, Link, Neighbours};
 
 fn incoming(seed: u8) -> Service {
     service(seed, peer_id(THERE), peer_id(HERE), vec![route(1, None, net("10.9.0.0/16"), 100)])
 }
 
-/// Compiles `services` with an IP tunnel for a host whose other software and kernel features are described by `found`,
-/// and returns the result and the findings.
-async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) -> (Compiled, Vec<Finding>) {
+/// Plans `services` with an IP tunnel, for a host whose other software and kernel features are described by `found`.
+async fn beside(kernel: &FakeKernel, found: Neighbours, services: Vec<Service>) -> Plan {
     kernel.set_neighbours(found.clone());
-    let mut compiled = compiled(&desired(services));
-    compiled.ruleset.tunnel = Some(Tunnel { device: "arctic-tun0".into(), index: 1 });
-    let mut findings = complete(&mut compiled, &found, Some(peer_id(HERE)));
-    findings.extend(hidden_by_bridges(&mut compiled, &kernel.read_host().await.unwrap(), Default::default()));
-    (compiled, findings)
+    let observed = Observed {
+        desired: desired(services),
+        engines: EngineState::Ready(listening()),
+        tunnel: TunnelState::Ready { device: "arctic-tun0".into(), index: 1, silent: [].into(), over_tcp: [].into() },
+        tcp_capture: Some(TcpCapture::Input),
+        host: kernel.read_host().await.unwrap(),
+        neighbours: found,
+        ..Observed::default()
+    };
+    let previous =
+        Previous { ruleset: None, marks: &Marks::default(), tunnel: &Default::default(), awaits_tunnel_rules: false };
+    Plan::new(&observed, &previous, Rewrite::Always)
 }
 
 fn reasons(compiled: &Compiled) -> Vec<(ServiceId, Reconciler, &'static str)> {
@@ -52,10 +59,11 @@ async fn a_missing_kernel_expression_disables_only_the_traffic_that_needs_it() {
     for (lacking, takes_tcp, conditions) in cases {
         let kernel = FakeKernel::new();
         let found = Neighbours { lacks: BTreeSet::from([lacking]), ..Neighbours::default() };
-        let (compiled, findings) = beside(&kernel, found, vec![outgoing(10, "10.1.0.0/16"), incoming(11)]).await;
+        let Plan { compiled, ruleset, conflicts: findings, .. } =
+            beside(&kernel, found, vec![outgoing(10, "10.1.0.0/16"), incoming(11)]).await;
         assert_eq!(reasons(&compiled), conditions, "{lacking:?}");
         assert!(findings[0].fix.contains(&format!("`modprobe nft_{}`", lacking.text())));
-        kernel.replace_tables(&compiled.ruleset).await.expect("the remaining rules do not use the missing expression");
+        kernel.replace_tables(&ruleset).await.expect("the remaining rules do not use the missing expression");
         let is_captured = |protocol| {
             let packet = Packet { protocol, ..packet("192.0.2.9", "10.1.0.1") };
             matches!(kernel.classify(&packet, &view()), Verdict::Captured { .. })
@@ -75,7 +83,7 @@ async fn policy_rules_go_before_foreign_rules_or_the_conflict_is_reported() {
     for (others, place) in [(vec![rule(9999)], 9998), (vec![rule(9999), rule(9990)], 9989), (vec![], 10_000)] {
         running.kernel.set_neighbours(Neighbours { rules: others, ..Neighbours::default() });
         running.wait("the new rule priority", |s| s.ruleset.place == place).await;
-        let ruleset = Ruleset { place, ..compiled(&first).ruleset };
+        let ruleset = Ruleset { place, ..compiled(&first).routes.on_bare_host() };
         let owned = running.kernel.read_owned().await.unwrap();
         assert_eq!(owned.policy, PolicyRouting::needed_by(&ruleset).items);
     }
@@ -106,9 +114,9 @@ fn no_service_gets_a_mark_that_a_foreign_rule_matches() {
 async fn ipv4_is_still_captured_if_ipv6_is_disabled() {
     let v6 = service(11, peer_id(HERE), peer_id(THERE), vec![route(1, None, net("2001:db8:2::/48"), 100)]);
     let found = Neighbours { is_v6_off: true, ..Neighbours::default() };
-    let (compiled, _) = beside(&FakeKernel::new(), found, vec![outgoing(10, "10.1.0.0/16"), v6]).await;
+    let Plan { compiled, ruleset, .. } = beside(&FakeKernel::new(), found, vec![outgoing(10, "10.1.0.0/16"), v6]).await;
     assert_eq!(reasons(&compiled), [(service_id(11), Reconciler::Firewall, "ENGINE_UNAVAILABLE")]);
-    let items = PolicyRouting::needed_by(&compiled.ruleset).items;
+    let items = PolicyRouting::needed_by(&ruleset).items;
     assert!(!items.is_empty() && items.iter().all(|item| item.family() == Family::V4));
 }
 
@@ -126,13 +134,13 @@ async fn tcp_hidden_by_br_netfilter_is_reported_and_not_captured() {
     let of_containers =
         service(11, peer_id(HERE), peer_id(THERE), vec![route(1, net("172.17.0.0/24"), net("10.2.0.0/16"), 100)]);
     let services = vec![outgoing(10, "10.1.0.0/16"), of_containers];
-    let (without, findings) = beside(&kernel, found.clone(), services.clone()).await;
+    let Plan { compiled: without, conflicts: findings, .. } = beside(&kernel, found.clone(), services.clone()).await;
     assert_eq!((reasons(&without), findings), (vec![], vec![]), "there is no bridge");
     kernel.set_link(7, Some(bridge("docker0", "172.17.0.1/16")));
-    let (compiled, findings) = beside(&kernel, found, services).await;
+    let Plan { compiled, ruleset, conflicts: findings, .. } = beside(&kernel, found, services).await;
     assert_eq!(reasons(&compiled), [(service_id(11), Reconciler::Firewall, "HIDDEN_BY_BRIDGE")]);
     assert!(findings[0].cause.contains("bridge docker0:"), "{findings:?}");
-    kernel.replace_tables(&compiled.ruleset).await.unwrap();
+    kernel.replace_tables(&ruleset).await.unwrap();
     let verdict = |interface: &str, protocol| {
         let arrival = Arrival::Entered { interface: interface.into() };
         kernel.classify(&Packet { arrival, protocol, ..packet("172.17.0.2", "10.1.0.1") }, &view())

@@ -351,7 +351,7 @@ proptest! {
                 ..packet("10.0.0.1", "10.0.0.1")
             };
             let chosen = compiled.forwarding.select(source, dest, Some(&interface));
-            let actual = match classify(&compiled.ruleset.program(), &packet, &view()) {
+            let actual = match classify(&compiled.routes.on_bare_host().program(), &packet, &view()) {
                 Verdict::Captured { comment, .. } => Some(comment),
                 _ => None,
             };
@@ -380,7 +380,7 @@ proptest! {
 }
 
 fn explained_status(compiled: &Compiled) -> Status {
-    Status { ruleset: Arc::new(compiled.ruleset.clone()), ..Status::default() }
+    Status { ruleset: Arc::new(compiled.routes.on_bare_host()), ..Status::default() }
 }
 
 fn transparent(seed: u8, source: u8, target: u8) -> Service {

@@ -38,6 +38,6 @@ async fn a_stop_leaves_the_guards_of_a_service_that_has_only_just_been_stored() 
     running.set(&second);
     running.stop.cancel();
     running.task.await.unwrap();
-    let guards = Ruleset { has_labels: true, ..compiled(&second).ruleset }.guards_alone().unwrap();
+    let guards = Ruleset { has_labels: true, ..compiled(&second).routes.on_bare_host() }.guards_alone().unwrap();
     assert_eq!(running.kernel.read_owned().await.unwrap().tables, Some(running.kernel.fingerprint(&guards)));
 }

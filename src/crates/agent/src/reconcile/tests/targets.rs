@@ -66,7 +66,7 @@ fn both_primary_and_fallback_targets_accept_the_service() {
     for targets in [[HERE, OTHER], [OTHER, HERE]] {
         let compiled = with_paths(between(THERE, targets), &[]);
         assert_eq!(compiled.forwarding.services[&service_id(10)].target, peer_id(HERE));
-        assert!(compiled.ruleset.captures.is_empty());
+        assert!(compiled.routes.captures.is_empty());
     }
     assert!(with_paths(between(THERE, [OTHER, 9]), &[]).forwarding.services.is_empty());
 }
