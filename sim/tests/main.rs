@@ -7,6 +7,7 @@ mod company;
 mod endpoints;
 mod fleet;
 mod guards;
+mod host_first;
 mod leaks;
 mod lock;
 mod membership;

@@ -67,7 +67,7 @@ pub use setting::{HostSetting, IpForwarding, SettingsChange};
 pub use testing::{
     classify::{Arrival, Packet, Verdict, classify},
     contract::sample_rulesets,
-    fake::{FakeKernel, Fault, Operation},
+    fake::{Blocked, FakeKernel, Fault, Operation},
 };
 pub use uplinks::UplinkFacts;
 
@@ -201,7 +201,7 @@ pub trait Kernel: Send + Sync {
     /// server belongs to root, because a client may get that port as soon as a short-lived server has gone.
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
 
-    /// Returns the means to count packets around other programs' chains. A simulated kernel has none.
+    /// Returns the means to count packets around other programs' chains. A simulated kernel without a firewall has none.
     fn observer(&self) -> Option<&dyn FirewallObserver>;
 
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.

@@ -114,7 +114,7 @@ pub enum ProbePacket {
     Dial,
 }
 
-/// The part of a kernel that counts packets around the chains of other programs. A simulated kernel has none.
+/// The part of a kernel that counts packets around the chains of other programs.
 pub trait FirewallObserver: Send + Sync {
     /// Returns whether the kernel supports named counters.
     fn can_count(&self) -> BoxFuture<'_, Result<bool, KernelError>>;

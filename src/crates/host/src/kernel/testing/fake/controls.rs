@@ -1,13 +1,17 @@
 //! Lets tests inspect the fake kernel's routing lock and conntrack table, and slow it down.
 
 use super::FakeKernel;
-use crate::kernel::{RoutingLock, TrackedFlow};
+use crate::kernel::{RoutingLock, TrackedFlow, UplinkFacts};
 use arctic_core::wire::ip::TCP;
 use std::{net::IpAddr, time::Duration};
 
 impl FakeKernel {
     pub fn routing_lock(&self) -> RoutingLock {
         self.state().routing_lock.clone()
+    }
+
+    pub fn set_uplinks(&self, uplinks: Vec<UplinkFacts>) {
+        self.state().uplinks = uplinks;
     }
 
     /// Tracks a client's TCP connection from `port` that has taken plain routing.

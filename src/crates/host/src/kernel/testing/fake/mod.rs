@@ -1,6 +1,9 @@
 //! An in-memory kernel with the same methods and semantics as the real one, and with injectable faults.
 
 mod controls;
+mod firewall;
+
+pub use firewall::Blocked;
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
@@ -16,7 +19,7 @@ use sha2::{Digest, Sha256};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::sync::watch;
 
@@ -84,6 +87,8 @@ struct State {
     host: HostFacts,
     default_route: Option<DefaultRoute>,
     routes: Vec<KernelRoute>,
+    host_routing: HostRouting,
+    firewall: firewall::Firewall,
     neighbours: Neighbours,
     holders: BTreeMap<IpAddr, Mac>,
     one_mac: bool,
@@ -96,7 +101,7 @@ struct State {
 /// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the nftables element that
 /// shows that the agent is running.
 pub struct FakeKernel {
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
     hints: watch::Sender<Hints>,
 }
 
@@ -120,7 +125,8 @@ impl Default for FakeKernel {
             text: "from all lookup local".into(),
         };
         let neighbours = Neighbours { rules: vec![local], ..Neighbours::default() };
-        Self { state: Mutex::new(State { host, neighbours, ..State::default() }), hints: watch::Sender::default() }
+        let state = State { host, neighbours, ..State::default() };
+        Self { state: Arc::new(Mutex::new(state)), hints: watch::Sender::default() }
     }
 }
 
@@ -365,12 +371,6 @@ impl FramePort for Silence {
     }
 }
 
-impl FakeKernel {
-    pub fn set_uplinks(&self, uplinks: Vec<crate::kernel::UplinkFacts>) {
-        self.state().uplinks = uplinks;
-    }
-}
-
 impl Kernel for FakeKernel {
     fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<crate::kernel::UplinkFacts>, KernelError>> {
         Box::pin(async { Ok(self.state().uplinks.clone()) })
@@ -564,8 +564,8 @@ impl Kernel for FakeKernel {
         Box::pin(async { Ok(vec![]) })
     }
 
-    fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
+    fn read_obstacles<'a>(&'a self, samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
+        Box::pin(async { Ok(self.state().firewall.obstacles(samples)) })
     }
 
     fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -573,7 +573,7 @@ impl Kernel for FakeKernel {
     }
 
     fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
-        Box::pin(async { Ok(HostRouting::default()) })
+        Box::pin(async { Ok(self.state().host_routing.clone()) })
     }
 
     fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
@@ -589,7 +589,7 @@ impl Kernel for FakeKernel {
     }
 
     fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>> {
-        Box::pin(async { Ok(0) })
+        Box::pin(async { Ok(self.state().firewall.version()) })
     }
 
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
@@ -645,7 +645,7 @@ impl Kernel for FakeKernel {
     }
 
     fn observer(&self) -> Option<&dyn FirewallObserver> {
-        None
+        self.firewall_observer()
     }
 
     fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
