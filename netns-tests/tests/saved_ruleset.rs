@@ -32,6 +32,7 @@ fn samples() -> Vec<Ruleset> {
             has_tftp_helper: true,
             has_labels: true,
             can_count: true,
+            can_log: true,
             is_target: true,
             delivery,
             ..on_sample_host(ruleset)

@@ -1,7 +1,9 @@
 //! Receives the packets that an nftables rule logs to a group. The constants come from `linux/netfilter/nfnetlink_log.h`.
 
 use super::netlink::{NLM_F_ACK, NLM_F_REQUEST, Netlink, Writer, attribute, messages};
+use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::io;
+use tokio::io::unix::AsyncFd;
 
 const SUBSYSTEM: u16 = 4;
 const PACKET: u16 = 0;
@@ -14,7 +16,7 @@ const INCOMING_INTERFACE: u16 = 4;
 const OUTGOING_INTERFACE: u16 = 5;
 const PAYLOAD: u16 = 9;
 /// How many bytes of each packet nflog copies. That covers the IP and TCP headers with 40 bytes of options each.
-const COPY_BYTES: u32 = 160;
+pub const COPY_BYTES: u32 = 160;
 const MESSAGE_BYTES: u32 = 512;
 const NFGENMSG_BYTES: usize = 4;
 
@@ -23,8 +25,7 @@ pub fn bind(netlink: &Netlink, group: u16) -> io::Result<()> {
     bind_copying(netlink, group, COPY_BYTES)
 }
 
-/// Like [`bind`], for a listener that needs this many bytes of each packet.
-pub fn bind_copying(netlink: &Netlink, group: u16, bytes: u32) -> io::Result<()> {
+fn bind_copying(netlink: &Netlink, group: u16, bytes: u32) -> io::Result<()> {
     configure(netlink, group, |w| {
         w.bytes(1, &[BIND]);
         w.bytes(2, &[&bytes.to_be_bytes()[..], &[COPY_PACKET, 0]].concat());
@@ -46,6 +47,32 @@ fn configure(netlink: &Netlink, group: u16, attributes: impl FnOnce(&mut Writer)
         attributes(w);
     });
     netlink.request(&w.bytes)?.map_err(|refusal| io::Error::from_raw_os_error(refusal.errno))
+}
+
+/// The listener of a group whose packets may get lost, because their senders retransmit them. Dropping it leaves the group.
+pub struct Listener(AsyncFd<Netlink>);
+
+impl Listener {
+    /// Listens for the first `bytes` of each packet.
+    pub fn open(group: u16, bytes: u32) -> io::Result<Self> {
+        let netlink = Netlink::open(NETLINK_NETFILTER)?;
+        bind_copying(&netlink, group, bytes)?;
+        // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
+        Ok(Self(unsafe { AsyncFd::register(netlink) }?))
+    }
+
+    /// Waits for the next packets, and applies `parse` to each. This is cancel-safe.
+    pub async fn receive<T>(&self, parse: impl Fn(Logged<'_>) -> Option<T>) -> io::Result<Vec<T>> {
+        loop {
+            let mut ready = self.0.readable().await?;
+            match self.0.get_ref().receive() {
+                Ok(Some(datagram)) => return Ok(parse_packets(&datagram, parse)),
+                Ok(None) => ready.clear_ready(),
+                Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => {}
+                Err(e) => return Err(e),
+            }
+        }
+    }
 }
 
 /// A packet that a rule has logged.

@@ -1,14 +1,16 @@
 //! Lets the first packet of a forwarded flow arrive again after its trial (`kernel/ruleset/trials.rs` of `arctic-host`).
 
-use super::{failed, ingress::Ingress, netlink::Netlink, nflog};
+use super::{
+    failed,
+    ingress::Ingress,
+    nflog::{Listener, Logged},
+};
 use arctic_core::wire::ip::{TCP, UDP, checksum};
 use arctic_host::kernel::{KernelError, TRIALS_GROUP};
-use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     io,
 };
-use tokio::io::unix::AsyncFd;
 
 /// A longer packet is not replayed. The limit keeps nflog's message within what a netlink socket reads at once.
 const PACKET_BYTES_MAX: u32 = 60_000;
@@ -21,32 +23,21 @@ pub struct Tried {
 }
 
 /// The listener of the nflog group for such packets. Dropping it leaves the group to another process.
-pub struct Trials(AsyncFd<Netlink>);
+pub struct Trials(Listener);
 
 impl Trials {
     pub fn open() -> io::Result<Self> {
-        let netlink = Netlink::open(NETLINK_NETFILTER)?;
-        nflog::bind_copying(&netlink, TRIALS_GROUP, PACKET_BYTES_MAX)?;
-        // SAFETY: a `Netlink` keeps the same descriptor open until it is dropped, and `as_raw_fd` always returns it.
-        Ok(Self(unsafe { AsyncFd::register(netlink) }?))
+        Listener::open(TRIALS_GROUP, PACKET_BYTES_MAX).map(Self)
     }
 
     /// Waits for the next packets. This is cancel-safe.
     pub async fn receive(&self) -> io::Result<Vec<Tried>> {
-        let parse = |logged: nflog::Logged<'_>| {
-            Some(Tried { link: logged.entered_by?, packet: with_checksum(logged.packet.to_vec())? })
-        };
-        loop {
-            let mut ready = self.0.readable().await?;
-            match self.0.get_ref().receive() {
-                Ok(Some(datagram)) => return Ok(nflog::parse_packets(&datagram, parse)),
-                Ok(None) => ready.clear_ready(),
-                // The queue has overflowed. The clients retransmit the packets that were lost.
-                Err(e) if e.raw_os_error() == Some(libc::ENOBUFS) => {}
-                Err(e) => return Err(e),
-            }
-        }
+        self.0.receive(parse).await
     }
+}
+
+fn parse(logged: Logged<'_>) -> Option<Tried> {
+    Some(Tried { link: logged.entered_by?, packet: with_checksum(logged.packet.to_vec())? })
 }
 
 /// The ways into the interfaces on which packets have been replayed. Each has a TAP device until this is dropped.

@@ -32,15 +32,7 @@ pub struct SynAck {
 
 impl SynAck {
     fn parse(packet: &[u8], mark: u32) -> Option<Self> {
-        let address = |at: usize, length: usize| ip::address(packet.get(at..at + length)?);
-        let (from, to, protocol, start) = match packet.first()? >> 4 {
-            4 => (address(12, 4)?, address(16, 4)?, packet.get(9)?, usize::from(packet[0] & 0xf) * 4),
-            6 => (address(8, 16)?, address(24, 16)?, packet.get(6)?, 40),
-            _ => return None,
-        };
-        let segment = packet.get(start..).filter(|s| s.len() >= TCP_HEADER_BYTES && *protocol == TCP)?;
-        let port = |at: usize| u16::from_be_bytes([segment[at], segment[at + 1]]);
-        let (dest, client) = (SocketAddr::new(from, port(0)), SocketAddr::new(to, port(2)));
+        let ([dest, client], segment) = tcp_ends(packet)?;
         Some(Self { client, dest, mark, segment: segment.to_vec() })
     }
 
@@ -65,6 +57,19 @@ impl SynAck {
     fn acknowledged(&self) -> [u8; 4] {
         [self.segment[8], self.segment[9], self.segment[10], self.segment[11]]
     }
+}
+
+/// Returns the source and the destination of a TCP packet, and its segment.
+pub(crate) fn tcp_ends(packet: &[u8]) -> Option<([SocketAddr; 2], &[u8])> {
+    let address = |at: usize, length: usize| ip::address(packet.get(at..at + length)?);
+    let (from, to, protocol, start) = match packet.first()? >> 4 {
+        4 => (address(12, 4)?, address(16, 4)?, packet.get(9)?, usize::from(packet[0] & 0xf) * 4),
+        6 => (address(8, 16)?, address(24, 16)?, packet.get(6)?, 40),
+        _ => return None,
+    };
+    let segment = packet.get(start..).filter(|s| s.len() >= TCP_HEADER_BYTES && *protocol == TCP)?;
+    let port = |at: usize| u16::from_be_bytes([segment[at], segment[at + 1]]);
+    Some(([SocketAddr::new(from, port(0)), SocketAddr::new(to, port(2))], segment))
 }
 
 /// One result of reading from the nflog queue of intercepted SYN-ACKs.

@@ -173,6 +173,7 @@ fn ruleset(
         can_replay: features.can_replay,
         has_tftp_helper: features.has_tftp_helper == Some(true) && entry.device.is_some(),
         delivery: features.delivery.filter(|_| tcp_entry::is_judging_target(compiled)),
+        can_log: observed.engine_answers,
         engine_answers: observed.engine_answers && !captures.is_empty(),
 
         is_target: tcp_entry::is_target(compiled),

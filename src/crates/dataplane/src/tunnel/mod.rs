@@ -10,6 +10,7 @@ mod bursts;
 mod exchanges;
 mod origins;
 mod packets;
+mod reopened;
 mod replay;
 mod saved;
 pub(crate) mod tracking;
@@ -184,7 +185,9 @@ impl Tunnel {
         };
         let relaying = self.proxy.firewall.serve_predecessors();
         let replaying = replay::serve(&self.sessions().platform, &self.sessions().forwarding, &self.findings);
-        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying, replaying) };
+        let cleaning = reopened::serve(&self.sessions().platform, &self.findings);
+        let serving =
+            async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying, replaying, cleaning) };
         self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
         let device = self.take_device();
         tracking.save(&self.packets).await;

@@ -335,6 +335,8 @@ pub enum Match {
     SourcePort(u16),
     /// The user with this ID has created the packet's socket.
     SocketUser(u32),
+    /// The packet has a socket. In prerouting, only a `tproxy` rule can have given it one.
+    HasSocket,
     SourcePortBelow(u16),
     DestPort(u16),
     DestPortIsNot(u16),
@@ -356,7 +358,9 @@ pub enum Match {
     EnteredFromOutside,
     /// The packet has arrived on some interface. In postrouting, that excludes the host's own packets and bridged frames.
     Forwarded,
+    NotEnteredBy(String),
     LeavesBy(String),
+    NotLeavingBy(String),
     LeavesByBridge,
     /// The packet is ICMPv6 neighbour or router discovery (RFC 4861).
     NeighbourDiscovery,
@@ -368,6 +372,7 @@ pub enum Match {
     OpenedFrom(IpNet),
     /// Destination NAT applies to the packet's connection.
     DestTranslated,
+    SourceTranslated,
     /// The first packet of the packet's connection came from this port.
     OpenedFromPort(u16),
     /// The number of packets that the connection has had in its original direction, including this one. It is 0 for a connection
@@ -385,6 +390,7 @@ pub enum Match {
     NoLabel(Label),
     /// No earlier packet of the connection has passed this host.
     Unconfirmed,
+    Confirmed,
     /// The packet is not an initial SYN, which has SYN set and ACK, RST and FIN clear.
     NotOpening,
     Opening,
@@ -415,6 +421,7 @@ pub enum Match {
     NotEstablished,
     /// The packet is an ICMP error about a tracked connection, or opens one that a conntrack helper expects.
     Related,
+    Unrelated,
     /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply
     /// on the connection, or it considers the packet invalid.
     FirstSeen,

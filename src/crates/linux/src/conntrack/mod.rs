@@ -2,9 +2,11 @@
 
 mod offloading;
 mod probes;
+mod reopened;
 
 pub(crate) use offloading::reroute_carried;
 pub use probes::ProbedConnection;
+pub use reopened::Reopened;
 
 use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute};
 use arctic_core::wire::ip;

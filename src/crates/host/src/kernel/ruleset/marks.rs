@@ -3,6 +3,9 @@
 //! Such a flow has one of Arctic's connection marks. Many firewalls overwrite that mark, so the rules also *remember* the flow in
 //! a conntrack label. Either sign suffices, because a flow of an earlier release has only the mark. A kernel without labels
 //! remembers it in each packet's priority instead, for as long as that packet passes the chains of other programs.
+//!
+//! Conntrack gives an ICMP error the entry of the flow that it is about, so no rule may let a related packet make a flow a carried
+//! one. Conntrack also reuses the entry of a connection that was reset, whose labels no rule can remove. The agent deletes it.
 
 use super::{
     LOOPBACK, Ruleset, VOUCHING_PRIORITY,
@@ -18,6 +21,10 @@ const REMEMBERED_PRIORITY: u32 = 0xa7c9_0000;
 pub(super) const IS_TCP: Match = Match::Protocol(TCP);
 pub(super) const IS_NOT_TCP: Match = Match::ProtocolIsNot(TCP);
 pub(super) const AS_PACKETS: Match = Match::Label(Label::Packets);
+/// The conditions for an ICMP error about an existing flow. The first packet of a flow that a helper expects does not meet them.
+pub(super) const IS_ERROR: [Match; 2] = [Match::Related, Match::Confirmed];
+/// The nflog group that receives the SYNs whose conntrack entry must be deleted.
+pub const REOPENED_GROUP: u16 = 61_003;
 
 pub(super) fn from_loopback() -> Match {
     Match::EnteredBy(LOOPBACK.to_owned())
@@ -124,9 +131,26 @@ impl Ruleset {
     /// Returns the conditions for a reply that no route applies to. The replies of a carried flow do not count, because they are
     /// the client's packets if conntrack first saw the flow in one of the server's.
     pub(super) fn is_plain_reply(&self) -> [Match; 3] {
-        let forgotten =
-            if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) };
-        [Match::Reply, self.lacks_connection_mark(self.mask.carried()), forgotten]
+        [Match::Reply, self.lacks_connection_mark(self.mask.carried()), self.is_not_remembered()]
+    }
+
+    /// Returns the conditions for an ICMP error that must take plain routing, like the flow that it is about.
+    pub(super) fn is_plain_error(&self) -> Vec<Match> {
+        [IS_ERROR, [self.is_unmarked(), self.is_not_remembered()]].concat()
+    }
+
+    fn is_not_remembered(&self) -> Match {
+        if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) }
+    }
+
+    /// Returns the rule for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it. The
+    /// connection mark keeps the agent from taking its flow for a leak.
+    pub(super) fn leave_to_other_proxy(&self, has_arrived: Match) -> Rule {
+        rule(
+            [has_arrived, Match::HasSocket],
+            [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(self.mask.established())],
+            "deliver the packet to the transparent proxy that has already taken it",
+        )
     }
 
     /// Writes the chains that restore an overwritten connection mark, which the agent and an earlier release read.
@@ -170,14 +194,46 @@ impl Ruleset {
         };
 
         rules![
+            accept([Match::Related], "skip a packet that does not show the way of its flow"),
             goto([Match::Priority(VOUCHING_PRIORITY)], "keep_mark"),
             [Match::SourceNotLocal, Match::DestForwarded].map(by_loopback),
             self.leaves_tunnel().zip(self.enters_tunnel()).map(by_tunnel),
         ]
     }
 
+    /// Returns the rules for a SYN whose conntrack entry dates from when the routes were different. The agent deletes the entry,
+    /// so the retransmitted SYN gets a clean one, with the NAT of its present way.
+    fn clean_reopened(&self) -> Vec<Rule> {
+        let hand_over = |conditions: Vec<Match>, comment| {
+            let matches = [vec![Match::Opening, Match::Confirmed], conditions, vec![Match::Alive]].concat();
+            rule(matches, [Action::Report { group: REOPENED_GROUP }, Action::Drop], comment)
+        };
+        let device = self.tunnel.as_ref().map(|tunnel| &tunnel.device);
+
+        let not_of_agent = Match::MarkIsNot { value: self.mask.own(), mask: self.mask.bits() };
+        let mut is_plain = vec![Match::NotLeavingBy(LOOPBACK.to_owned()), not_of_agent];
+        is_plain.extend(
+            device.into_iter().flat_map(|name| [Match::NotLeavingBy, Match::NotEnteredBy].map(|by| by(name.clone()))),
+        );
+        let is_masqueraded = |enters| {
+            let for_proxy = self.has_tcp_packets().then_some(Match::NoLabel(Label::Packets));
+            [enters, Match::SourceTranslated].into_iter().chain(for_proxy).collect()
+        };
+
+        rules![
+            hand_over(is_plain, "let the agent forget a carried connection whose ports now take plain routing"),
+            self.enters_tunnel().map(|enters| {
+                hand_over(
+                    is_masqueraded(enters),
+                    "let the agent forget a plain connection whose ports are now captured",
+                )
+            }),
+        ]
+    }
+
     fn keep_mark(&self) -> Vec<Rule> {
         rules![
+            self.can_log.then(|| self.clean_reopened()),
             rule(
                 [self.is_unmarked()],
                 [self.mark_connection(self.mask.carried())],

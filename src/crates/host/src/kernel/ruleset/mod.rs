@@ -27,6 +27,7 @@ pub use delivery::{
     main_table_alias, probe_alias, probe_aliases, shared_alias,
 };
 pub use gauges::Gauge;
+pub use marks::REOPENED_GROUP;
 pub use tables::RENEWING_PRIORITY;
 pub use tcp_arriving::JUDGED_FOR;
 pub(super) use tcp_arriving::TRACED_PRIORITY;
@@ -256,6 +257,8 @@ pub struct Ruleset {
     /// Whether the SYN-ACK of a captured connection is held back until Arctic's TCP proxy releases it to the client
     /// (dataplane.md §1).
     pub engine_answers: bool,
+    /// Whether rules can pass packets to the agent by nflog.
+    pub can_log: bool,
     pub entry: TcpEntry,
     pub exceptions: Exceptions,
     pub outer_packets: Vec<OuterPackets>,
@@ -304,6 +307,7 @@ impl Default for Ruleset {
             lacks: BTreeSet::new(),
             is_v6_off: false,
             engine_answers: false,
+            can_log: false,
             entry: TcpEntry::default(),
             exceptions: Exceptions::default(),
             outer_packets: vec![],

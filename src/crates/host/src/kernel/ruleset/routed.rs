@@ -6,7 +6,7 @@
 use super::{
     Capture, Ruleset,
     draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
-    marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, to_loopback},
+    marks::{AS_PACKETS, IS_ERROR, IS_NOT_TCP, IS_TCP, to_loopback},
     priority,
 };
 use crate::kernel::{
@@ -77,7 +77,6 @@ impl Ruleset {
             rules![
                 self.covers(Family::V6.everything()).then(|| offloadable.map(unmark)),
                 rule([enters.clone(), IS_TCP], [self.remember()], "note that Arctic carries this connection"),
-                go_back([enters.clone()], "skip a packet that is on its right way"),
             ]
         };
         // With br_netfilter, the routes also mark frames that only cross a bridge. The connection mark keeps the agent from taking
@@ -85,16 +84,19 @@ impl Ruleset {
         let bridged = [Match::EnteredByBridge, Match::LeavesByBridge];
         let only_family = self.bridged.first().filter(|_| self.bridged.len() == 1).map(|family| Match::Family(*family));
         let bridged = Vec::from_iter(only_family.into_iter().chain(bridged));
-        let cross_bridge = [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(0)]
-            .map(|action| rule(bridged.clone(), [action], "let a frame cross its bridge"));
+        let of_flow = [&bridged[..], &[Match::Unrelated]].concat();
+        let cross_bridge =
+            [(of_flow, self.mark_connection(self.mask.tunnel_bit())), (bridged, self.accept_with_mark(0))]
+                .map(|(matches, action)| rule(matches, [action], "let a frame cross its bridge"));
+        let elsewhere = self.tunnel.as_ref().map(|tunnel| Match::NotLeavingBy(tunnel.device.clone()));
         // The routing lock's device may itself be a bridge.
         let may_be_locked = !self.bridged.is_empty() && !self.guards.is_empty();
 
         rules![
-            self.enters_tunnel().map(into_tunnel),
             may_be_locked.then(|| stop_leak([Match::LeavesBy(DEAD_END.to_owned())])),
             (!self.bridged.is_empty()).then_some(cross_bridge),
-            stop_leak([]),
+            stop_leak(Vec::from_iter(elsewhere)),
+            self.enters_tunnel().map(into_tunnel),
         ]
     }
 
@@ -115,8 +117,12 @@ impl Ruleset {
         };
         let carry = |kind: Match| {
             [
-                rule([kind.clone(), self.is_unmarked()], [mark_connection.clone()], ""),
-                rule([kind], [remember.clone(), Action::Accept], "note that the IP tunnel carries this flow"),
+                rule([kind.clone(), Match::Unrelated, self.is_unmarked()], [mark_connection.clone()], ""),
+                rule(
+                    [kind, Match::Unrelated],
+                    [remember.clone(), Action::Accept],
+                    "note that the IP tunnel carries this flow",
+                ),
             ]
         };
 
@@ -127,7 +133,7 @@ impl Ruleset {
             self.rejudges().then(|| self.proxied_families().map(note_verdict)),
             self.signs_of_carrying().map(give_service_mark),
             // The policy rules of last resort lead here.
-            discard([Match::SourceNotLocal], "discard TCP that no route captures"),
+            discard([IS_TCP, Match::SourceNotLocal], "discard TCP that no route captures"),
         ]
     }
 
@@ -168,6 +174,7 @@ impl Ruleset {
 
         rules![
             stop_leak([Match::NotOpening]),
+            stop_leak(IS_ERROR),
             stop_leak([self.is_remembered()]),
             stop_leak([self.has_connection_mark(self.mask.carried())]),
             // The agent has reinjected this SYN.

@@ -40,7 +40,7 @@ impl Ruleset {
         table.chain("adopt", self.adopt());
 
         table.chain("capture", self.capture_tcp());
-        table.chain("plain_tcp", plain_tcp());
+        table.chain("plain_tcp", rules![plain_tcp(), goto([], "exclusions")]);
         table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
         let routes = self.arriving_routes(table, shape);
         table.chain("routes", routes);
@@ -56,10 +56,7 @@ impl Ruleset {
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
         // A target peer has transparent sockets too, with which it connects from the addresses of clients.
         let carried = match self.is_source() {
-            true => rules![
-                goto([self.is_remembered()], "carried"),
-                rule([self.is_marked()], [self.remember(), Action::goto("carried")], ""),
-            ],
+            true => rules![self.signs_of_carrying().map(|sign| goto([sign], "carried"))],
             false => rules![goto(HAS_PROXY_SOCKET, "adopt")],
         };
 
@@ -110,7 +107,6 @@ impl Ruleset {
             // A connection of an earlier release has no label, so only its socket shows it once its mark is overwritten.
             jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
             jump([], "plain_tcp"),
-            jump([], "exclusions"),
             goto([], "routes"),
         ]
     }
@@ -128,6 +124,7 @@ impl Ruleset {
     fn captured(&self) -> Vec<Rule> {
         let from_clients = match self.tcp_device() {
             Some(_) => rules![
+                self.leave_to_other_proxy(Match::EnteredFromOutside),
                 self.count(Place::Captured, &[IS_TCP, Match::EnteredFromOutside]),
                 rule(
                     [Match::EnteredFromOutside],
@@ -205,7 +202,7 @@ impl Ruleset {
         rules![
             rule(
                 HAS_PROXY_SOCKET,
-                [self.mark(established), to_socket],
+                [self.remember(), self.mark(established), to_socket],
                 "deliver the segment to its transparent socket"
             ),
             self.skip_probes(),
@@ -218,7 +215,12 @@ impl Ruleset {
                 [self.has_mark(self.mask.own()), Match::Reply],
                 "let a reply of the proxy cross a bridge"
             )),
-            rule([Match::Opening], [self.mark(0), Action::goto("capture")], "apply the routes to a repeated SYN"),
+            // The mark may be that of an earlier connection with these ports, or of one whose helper has expected this one.
+            rule(
+                [Match::Opening],
+                [self.mark(0), self.mark_connection(0), Action::goto("capture")],
+                "apply the routes to a repeated SYN",
+            ),
             rule([Match::NotAlive], [self.accept_with_mark(0)], "use plain routing while the agent is not running"),
             discard([Match::Reply, is_marked, by_service], outside_replies),
             discard([Match::DestNotForwarded], outside_replies),

@@ -84,7 +84,6 @@ impl Ruleset {
                 "deliver a connection that version 0.4.0 has captured to the proxy",
             ),
             jump([], "plain_tcp"),
-            jump([], "exclusions"),
             goto([], "routes_output"),
         ]
     }

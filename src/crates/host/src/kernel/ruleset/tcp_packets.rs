@@ -95,6 +95,7 @@ impl Ruleset {
             |sign| rule([sign, Match::NotOpening], self.send_as_packet(), "keep an open connection as it is");
 
         rules![
+            self.leave_to_other_proxy(Match::Forwarded),
             self.signs_of_carrying().map(of_proxy),
             discard([Match::Invalid], "discard a segment that conntrack does not track"),
             label(),

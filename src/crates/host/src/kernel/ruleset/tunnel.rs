@@ -28,11 +28,10 @@ impl Ruleset {
 
         table.base("prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
         table.chain("from_tunnel", self.leaving_tunnel());
-        table.chain("errors", self.errors());
         let capture = self.capture_datagrams(table, shape);
         table.chain("capture", capture);
         let counting = self.count(Place::Captured, &[Match::Protocol(UDP), Match::SourceNotLocal]);
-        table.chain("captured", rules![counting, accept([], "")]);
+        table.chain("captured", rules![self.leave_to_other_proxy(Match::Forwarded), counting, accept([], "")]);
         let related = self.related_routes(table, shape);
         table.chain("related_routes", related);
 
@@ -59,7 +58,7 @@ impl Ruleset {
         rules![
             // Only a target peer has rules for the TCP that comes out of the tunnel.
             if self.is_target { [from_tunnel, leave_tcp()] } else { [leave_tcp(), from_tunnel] },
-            jump([Match::Related], "errors"),
+            self.deliver_errors(),
             routed.iter().map(|routed| goto([routed.clone()], "capture")),
         ]
     }
@@ -88,24 +87,22 @@ impl Ruleset {
         let unmark = |restored| rule([restored], [self.mark(0)], "remove an fwmark that a firewall has restored");
         let carry = |family| {
             rule(
-                [Match::SourceOutside(alias_network(family))],
+                [Match::SourceOutside(alias_network(family)), Match::Unrelated],
                 self.carry(),
                 "note that the IP tunnel carries this flow",
             )
         };
-        rules![self.tunnel_marks().map(unmark), in_both_families(carry)]
+        let families = Family::BOTH.into_iter().filter(|family| self.is_target || self.covers(family.everything()));
+        rules![self.tunnel_marks().map(unmark), families.map(carry)]
     }
 
     /// The proxy's sockets need these errors for path MTU discovery.
-    fn errors(&self) -> Vec<Rule> {
-        let deliver = |sign| {
-            rule(
-                [sign, Match::TransparentSocket],
-                [self.accept_with_mark(self.mask.established())],
-                "deliver an ICMP error to the transparent socket that it is about",
-            )
-        };
-        rules![self.signs_of_carrying().map(deliver)]
+    fn deliver_errors(&self) -> Rule {
+        rule(
+            [Match::Related, Match::TransparentSocket, self.has_own_socket()],
+            [self.accept_with_mark(self.mask.established())],
+            "deliver an ICMP error to the transparent socket that it is about",
+        )
     }
 
     fn capture_datagrams(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
@@ -115,6 +112,7 @@ impl Ruleset {
 
         rules![
             accept(self.is_plain_reply(), PLAIN_REPLIES),
+            accept(self.is_plain_error(), "do not capture an ICMP error about a flow that is not carried"),
             self.exclusions(),
             self.exclude_neighbour_discovery(),
             unless_alive(),

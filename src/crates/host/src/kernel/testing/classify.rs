@@ -356,6 +356,8 @@ impl<'a> Walk<'a> {
             Match::EnteredFromOutside => self.entered_by().is_none_or(|name| name != LOOPBACK),
             Match::Forwarded => self.entered_by().is_some(),
             Match::LeavesBy(name) => self.leaves_by == Some(name),
+            Match::NotEnteredBy(name) => self.entered_by() != Some(name),
+            Match::NotLeavingBy(name) => self.leaves_by != Some(name),
             Match::Mark { value, mask } => self.mark & mask == *value,
             Match::MarkIsNot { value, mask } => self.mark & mask != *value,
             Match::Priority(priority) => self.priority == *priority,
@@ -378,6 +380,9 @@ impl<'a> Walk<'a> {
             Match::OpenedFrom(net) => net.contains(if packet.reply { &packet.dest } else { &packet.source }),
             Match::Untracked => !is_tracked,
             Match::FirstSeen | Match::Unconfirmed => self.is_new(),
+            Match::Confirmed => is_tracked && !self.is_new(),
+            Match::Unrelated => true,
+            Match::HasSocket => packet.arrival == Arrival::Local,
             Match::Established => is_tracked && !packet.opening,
             Match::NotEstablished => !is_tracked || packet.opening,
 
@@ -391,6 +396,7 @@ impl<'a> Walk<'a> {
             Match::Invalid
             | Match::LeavesByBridge
             | Match::DestTranslated
+            | Match::SourceTranslated
             | Match::SourcePort(_)
             | Match::SourcePortBelow(_)
             | Match::OpenedFromPort(_)

@@ -72,6 +72,7 @@ fn member() -> Ruleset {
         tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 1 }),
         has_labels: true,
         can_count: true,
+        can_log: true,
         ..Ruleset::default()
     }
 }

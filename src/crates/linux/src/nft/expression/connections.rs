@@ -1,7 +1,8 @@
 //! The expressions that look at how far a connection has got.
 
 use super::{
-    CMP_EQ, CMP_GTE, CMP_LTE, CMP_NEQ, CT_LABELS, CT_STATUS, DEST, Expressions, REG_1, SOURCE, TRANSPORT_HEADER,
+    CMP_EQ, CMP_GTE, CMP_LTE, CMP_NEQ, CT_LABELS, CT_STATUS, DEST, Expressions, META_SKUID, REG_1, SOURCE,
+    TRANSPORT_HEADER,
 };
 use arctic_host::kernel::{Family, Label, sets};
 use std::ops::RangeInclusive;
@@ -12,6 +13,7 @@ const CT_SOURCE_PORT: u32 = 11;
 const CT_PACKETS: u32 = 14;
 const CT_BYTES: u32 = 15;
 const CT_DEST_NAT: u32 = 0x20;
+const CT_SOURCE_NAT: u32 = 0x10;
 const TCP_PSH: u8 = 0x08;
 
 impl Expressions {
@@ -24,6 +26,22 @@ impl Expressions {
         self.connection(CT_STATUS, REG_1);
         self.mask(&CT_DEST_NAT.to_ne_bytes(), &[0; 4]);
         self.compare(CMP_EQ, &CT_DEST_NAT.to_ne_bytes());
+    }
+
+    pub(super) fn source_translated(&mut self) {
+        self.flag(CT_STATUS, CT_SOURCE_NAT, true);
+    }
+
+    /// Tests one bit of the connection's state or status.
+    pub(super) fn flag(&mut self, key: u32, bit: u32, is_set: bool) {
+        self.connection(key, REG_1);
+        self.mask(&bit.to_ne_bytes(), &[0; 4]);
+        self.compare(if is_set { CMP_NEQ } else { CMP_EQ }, &[0; 4]);
+    }
+
+    pub(super) fn has_socket(&mut self) {
+        self.meta(META_SKUID, REG_1);
+        self.compare(CMP_NEQ, &u32::MAX.to_ne_bytes());
     }
 
     pub(super) fn original_packets(&mut self, range: &RangeInclusive<u64>) {

@@ -220,8 +220,7 @@ impl Expressions {
         // chain lacks. Reading the socket's owner first ends the rule for such a packet, even on a kernel that has only a
         // part of the fix that `support` looks for.
         if std::mem::take(&mut self.needs_socket_check) {
-            self.meta(META_SKUID, REG_1);
-            self.compare(CMP_NEQ, &u32::MAX.to_ne_bytes());
+            self.has_socket();
         }
         self.expression(Expression::Socket.text(), |w| {
             w.be32(1, key);
@@ -440,14 +439,13 @@ impl Expressions {
                 self.lookup(sets::NOT_FORWARDED, *m == Match::DestForwarded);
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
-            Match::EnteredBy(name) => self.link(META_IIFNAME, name),
-            Match::EnteredByBridge => self.link(META_IIFKIND, "bridge"),
-            Match::EnteredFromOutside => {
-                self.meta(META_IIFNAME, REG_1);
-                self.compare(CMP_NEQ, &padded_name(LOOPBACK));
-            }
-            Match::LeavesBy(name) => self.link(META_OIFNAME, name),
-            Match::LeavesByBridge => self.link(META_OIFKIND, "bridge"),
+            Match::EnteredBy(name) => self.link(META_IIFNAME, CMP_EQ, name),
+            Match::EnteredByBridge => self.link(META_IIFKIND, CMP_EQ, "bridge"),
+            Match::EnteredFromOutside => self.link(META_IIFNAME, CMP_NEQ, LOOPBACK),
+            Match::NotEnteredBy(name) => self.link(META_IIFNAME, CMP_NEQ, name),
+            Match::LeavesBy(name) => self.link(META_OIFNAME, CMP_EQ, name),
+            Match::NotLeavingBy(name) => self.link(META_OIFNAME, CMP_NEQ, name),
+            Match::LeavesByBridge => self.link(META_OIFKIND, CMP_EQ, "bridge"),
             Match::NeighbourDiscovery => {
                 self.family(Family::V6);
                 self.protocol(ICMP_V6);
@@ -468,11 +466,11 @@ impl Expressions {
             }
             Match::Label(label) => self.label(*label, true),
             Match::NoLabel(label) => self.label(*label, false),
-            Match::Unconfirmed => {
-                self.connection(CT_STATUS, REG_1);
-                self.mask(&CT_CONFIRMED.to_ne_bytes(), &[0; 4]);
-                self.compare(CMP_EQ, &[0; 4]);
-            }
+            Match::Unconfirmed => self.flag(CT_STATUS, CT_CONFIRMED, false),
+            Match::Confirmed => self.flag(CT_STATUS, CT_CONFIRMED, true),
+            Match::Unrelated => self.flag(CT_STATE, CT_RELATED, false),
+            Match::SourceTranslated => self.source_translated(),
+            Match::HasSocket => self.has_socket(),
             Match::Opening => self.tcp_flags(CMP_EQ, TCP_SYN),
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
@@ -503,9 +501,9 @@ impl Expressions {
         }
     }
 
-    fn link(&mut self, key: u32, name: &str) {
+    fn link(&mut self, key: u32, op: u32, name: &str) {
         self.meta(key, REG_1);
-        self.compare(CMP_EQ, &padded_name(name));
+        self.compare(op, &padded_name(name));
     }
 
     /// Compares the SYN, ACK, FIN and RST flags with `flags`.
