@@ -47,6 +47,18 @@ fn a_connection_to_a_published_port_is_new_only_once_and_keeps_what_its_syn_left
 }
 
 #[test]
+fn the_counters_that_find_a_first_request_are_turned_on_again() {
+    require!(PRODUCT);
+    let world = guarded("open-accounting");
+    let london = &world.sites.london;
+
+    london.sysctl("net/netfilter/nf_conntrack_acct", "0").unwrap();
+    eventually("conntrack counts again", DEADLINE, || {
+        london.sh("cat /proc/sys/net/netfilter/nf_conntrack_acct").unwrap().trim() == "1"
+    });
+}
+
+#[test]
 fn a_connection_that_is_accepted_by_a_conntrack_label_goes_on() {
     require!(PRODUCT);
     let world = guarded("open-label");
@@ -186,7 +198,7 @@ mod shared_entries {
     use crate::target_firewall::{echo, nft, open};
     use netns_tests::lab::Host;
     use netns_tests::service::seen_from;
-    use netns_tests::topology::{CLIENT, LONDON_WAN, Profile, SERVER, TOKYO_LAN, at};
+    use netns_tests::topology::{CLIENT, Profile, SERVER, TOKYO_LAN, at};
     use netns_tests::world::{DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, World};
     use socket2::{Domain, Socket, Type};
     use std::io::{Read, Write};
@@ -199,8 +211,7 @@ mod shared_entries {
     }
 
     fn service_command(world: &World, verb: &str) {
-        let london = format!("http://{}", at(LONDON_WAN, 8080));
-        world.cluster.operator.ok(&["--url", &london, "services", verb, &world.tcp, "--wait"]).unwrap();
+        world.cluster.operator.ok(&["services", verb, &world.tcp, "--wait"]).unwrap();
     }
 
     #[test]

@@ -332,7 +332,13 @@ impl Kernel for LinuxKernel {
 
     fn hold_host_settings(&self) -> BoxFuture<'_, Result<SettingsChange, KernelError>> {
         let sysctls = self.sysctls.clone();
-        self.run("checking the sysctl settings", move |_| lock(&sysctls).hold())
+        self.run("checking the sysctl settings", move |s| {
+            let mut change = lock(&sysctls).hold()?;
+            // Writing the rules again works even where /proc/sys is read-only.
+            let accounting = sysctl::missing_accounting().filter(|_| s.tables.needs_accounting());
+            change.set.extend(accounting.filter(|_| s.tables.put_back(&s.netfilter)));
+            Ok(change)
+        })
     }
 
     fn frame_port<'a>(&'a self, link: &'a str) -> BoxFuture<'a, Result<Box<dyn FramePort>, KernelError>> {

@@ -21,6 +21,7 @@ const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
 /// The agent turns this off while it forwards captured SYNs. With early demultiplexing, the kernel refuses to forward a segment
 /// that matches a local socket, even one in TIME-WAIT.
 const EARLY_DEMUX: &str = "net/ipv4/tcp_early_demux";
+const ACCOUNTING: &str = "net/netfilter/nf_conntrack_acct";
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
 /// This socket option comes from `linux/socket.h`. The libc crate lacks it.
 const SO_NETNS_COOKIE: libc::c_int = 71;
@@ -87,6 +88,11 @@ pub fn raises_send_buffers() -> bool {
 
 pub fn can_turn_off_early_demux() -> bool {
     read(EARLY_DEMUX) == Ok(0) || fs::OpenOptions::new().write(true).open(path(EARLY_DEMUX)).is_ok()
+}
+
+/// Returns the assignment that turns conntrack's counters on again, if another program has turned them off.
+pub fn missing_accounting() -> Option<String> {
+    (read(ACCOUNTING) == Ok(0)).then(|| format!("{ACCOUNTING} = 1"))
 }
 
 /// Returns the names of Arctic's TUN devices.

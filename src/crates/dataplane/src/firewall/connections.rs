@@ -230,7 +230,10 @@ impl Firewall {
         let (segment, syn) = (permission.segment, permission.syn());
         let segment_timeout = if permission.misses < MISSES_MAX { timeout } else { Duration::ZERO };
         let verdict = match self.ask(segment, segment_timeout).await {
-            Err(e) if e.kind() == io::ErrorKind::Unsupported => None,
+            Err(e) if e.kind() == io::ErrorKind::Unsupported => {
+                permission.is_recognised = false;
+                None
+            }
             asked => asked?,
         };
         if matches!(verdict, Some(Verdict::Accepted(_))) {

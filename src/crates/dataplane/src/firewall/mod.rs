@@ -26,7 +26,10 @@ use probe::{Probe, Verdict, read_accepted, read_rejection};
 use std::{
     collections::BTreeMap,
     io,
-    sync::{Arc, Mutex},
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     time::Duration,
 };
 use tokio::time::{Instant, sleep_until};
@@ -42,6 +45,8 @@ pub(crate) struct Firewall {
     routes: Mutex<SocketRoutes>,
     /// When a connection was last refused for its way, while that is reported.
     last_steered: Mutex<Option<Instant>>,
+    /// Whether the kernel has refused the last conntrack entry for a probe.
+    is_tracking_refused: AtomicBool,
 }
 
 #[derive(Default)]
@@ -69,6 +74,7 @@ impl Firewall {
             rules: Mutex::default(),
             routes: Mutex::default(),
             last_steered: Mutex::default(),
+            is_tracking_refused: AtomicBool::new(false),
         })
     }
 
@@ -152,15 +158,33 @@ impl Firewall {
         let frame = [&[0; FRAME_HEADER_BYTES][..], &probe.packet(*last_token)?].concat();
 
         if probe.is_established {
-            verdicts.track(&probe.connection()).map_err(|e| match e.errno {
-                // The kernel lacks nf_conntrack_netlink, or its support for NAT.
-                Some(libc::EINVAL | libc::EOPNOTSUPP) => io::ErrorKind::Unsupported.into(),
-                _ => io::Error::other(e),
-            })?;
+            self.track(verdicts, &probe)?;
         }
         device.write(&frame)?;
         waiting.insert(*last_token, None);
         Ok(Sent { state: &self.state, token: *last_token })
+    }
+
+    /// Creates the conntrack entry for the probe of an open connection. The error `Unsupported` asks for a SYN instead.
+    fn track(&self, verdicts: &Verdicts, probe: &Probe) -> io::Result<()> {
+        let refusal = match verdicts.track(&probe.connection()) {
+            Ok(()) => None,
+            // Conntrack is full, so it would drop a SYN too.
+            Err(e) if e.errno == Some(libc::ENOMEM) => return Err(io::Error::other(e)),
+            Err(e) => Some(e),
+        };
+
+        if self.is_tracking_refused.swap(refusal.is_some(), Relaxed) != refusal.is_some() {
+            let finding = refusal.as_ref().map(|e| {
+                Finding::new(
+                    "kernel.feature",
+                    format!("the firewall counts a delivered connection as new each second, because the kernel refuses {e}"),
+                    "Install your distribution's kernel updates, and check that the kernel has the module nf_conntrack_netlink.",
+                )
+            });
+            self.findings.set("probe entries", Vec::from_iter(finding));
+        }
+        refusal.map_or(Ok(()), |_| Err(io::ErrorKind::Unsupported.into()))
     }
 }
 

@@ -5,7 +5,7 @@
 
 use super::{content, generation, rewrite::rewrite};
 use crate::netlink::Netlink;
-use arctic_host::kernel::{Fingerprint, KernelError, Table};
+use arctic_host::kernel::{Fingerprint, KernelError, Match, Table};
 
 #[derive(Default)]
 pub struct Written {
@@ -34,6 +34,12 @@ impl Written {
     /// Restores Arctic's nftables tables as they were last written, and returns whether that succeeded.
     pub fn put_back(&self, netlink: &Netlink) -> bool {
         self.tables.as_ref().is_some_and(|tables| rewrite(netlink, tables).is_ok())
+    }
+
+    /// Returns whether a rule reads conntrack's counters. The kernel turns those on whenever such a rule is written.
+    pub fn needs_accounting(&self) -> bool {
+        let rules = self.tables.iter().flatten().flat_map(|table| &table.chains).flat_map(|chain| &chain.rules);
+        rules.flat_map(|rule| &rule.matches).any(|condition| matches!(condition, Match::OriginalPackets(_)))
     }
 
     pub fn tables(&self) -> Option<&[Table; 2]> {

@@ -23,6 +23,12 @@ pub(super) struct Gap {
     ended: usize,
 }
 
+/// A search for escaped connections that must be repeated.
+pub(super) struct FailedSearch {
+    pub due: Instant,
+    failures: u32,
+}
+
 impl<S: Source> Reconcile<S> {
     /// Ends the connections that took plain routing until the rules were repaired, and reports the repair of `drift`.
     pub(super) async fn close_gap(&mut self, drift: Drift) {
@@ -57,11 +63,27 @@ impl<S: Source> Reconcile<S> {
         self.publish(|_| _ = self.escaped.fetch_add(ended as u64, Ordering::Relaxed));
     }
 
+    /// Returns how many escaped connections it has ended. After an error, the search is due again.
     pub(super) async fn end_escaped(&mut self) -> usize {
+        let failures = self.failed_search.take().map_or(0, |search| search.failures);
         self.plain_flows.end_escaped(&*self.kernel).await.unwrap_or_else(|e| {
-            self.reports.firewall.warn(&format!("connections that opened meanwhile may stay unencrypted ({e})"));
+            if failures == 0 {
+                let text = format!("connections that opened meanwhile stay unencrypted until a search succeeds ({e})");
+                self.reports.firewall.warn(&text);
+            }
+            let failures = failures.saturating_add(1);
+            self.failed_search =
+                Some(FailedSearch { due: Instant::now() + self.settings.pace.retry(failures), failures });
             0
         })
+    }
+
+    pub(super) async fn repeat_search(&mut self) {
+        let ended = self.end_escaped().await as u64;
+        if ended > 0 {
+            self.reports.firewall.warn(&describe_escaped(ended));
+            self.publish(|_| _ = self.escaped.fetch_add(ended, Ordering::Relaxed));
+        }
     }
 
     /// Applies a change of the rules to the flows that were already open. After an error, the next pass tries again.

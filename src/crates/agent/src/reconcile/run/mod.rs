@@ -34,7 +34,7 @@ use arctic_host::{
     kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, MarkMask, TcpEntry},
 };
 use ipnet::IpNet;
-use leaks::Gap;
+use leaks::{FailedSearch, Gap};
 use liveness::Liveness;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -124,6 +124,7 @@ pub struct Reconcile<S> {
     guests: Guests,
     liveness: Liveness,
     gaps: VecDeque<Gap>,
+    failed_search: Option<FailedSearch>,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
@@ -167,6 +168,8 @@ enum Wake {
     Lapse,
     /// The second search for the connections that escaped before a repair is due.
     Gap,
+    /// A search for those connections has failed, and is due again.
+    Search,
     /// The facts about which the kernel sends no notification are due to be read.
     Poll,
     Pass,
@@ -217,6 +220,7 @@ impl<S: Source> Reconcile<S> {
             guests: Guests::new(None),
             liveness: Liveness::new(),
             gaps: VecDeque::new(),
+            failed_search: None,
             kernel,
             clock,
             source,
@@ -339,6 +343,7 @@ impl<S: Source> Reconcile<S> {
                     due.pass = self.repairing_pass(drift, Rewrite::Always).await;
                 }
                 Wake::Gap => self.finish_gap().await,
+                Wake::Search => self.repeat_search().await,
                 Wake::Poll => {
                     if !self.fits().await {
                         due.pass = Instant::now();
@@ -371,6 +376,7 @@ impl<S: Source> Reconcile<S> {
             biased;
             () = stop.cancelled() => Wake::Stop,
             () = until(self.gaps.front().map(|gap| gap.due)) => Wake::Gap,
+            () = until(self.failed_search.as_ref().map(|search| search.due)) => Wake::Search,
             () = until(due.hinted_at.map(|at| at + self.settings.pace.coalesce)) => Wake::HintsSince(hinted_at),
             () = self.liveness.lapse() => Wake::Lapse,
             () = sleep_until(due.poll) => Wake::Poll,

@@ -49,6 +49,20 @@ async fn a_late_connection_is_ended_and_the_wait_for_it_delays_no_change() {
     assert!(running.kernel.plain_connections().is_empty());
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_search_for_escaped_connections_is_repeated_until_it_succeeds() {
+    let running = with_one_route().await;
+    running.kernel.set_flows_unreadable(true);
+    running.kernel.foreign_flush();
+    running.kernel.open_plain_connection(1, [10, 1, 0, 1].into());
+    sleep(Duration::from_secs(5)).await;
+    assert_eq!(running.kernel.plain_connections(), [1]);
+
+    running.kernel.set_flows_unreadable(false);
+    sleep(Duration::from_secs(5)).await;
+    assert!(running.kernel.plain_connections().is_empty());
+}
+
 /// Returns the destinations that are captured, and those that are dropped, while the routes change from `old` to `new`.
 fn during_change(old: &[&str], new: &[&str], direct: Option<IpNet>) -> [Vec<IpNet>; 2] {
     let planned = |dests: &[&str], ruleset: Option<&Ruleset>| {

@@ -32,6 +32,10 @@ impl FakeKernel {
         self.state().flows.iter().filter(|flow| flow.mark == 0).filter_map(|flow| Some(flow.ports?.0)).collect()
     }
 
+    pub fn set_flows_unreadable(&self, are_unreadable: bool) {
+        self.state().are_flows_unreadable = are_unreadable;
+    }
+
     /// Simulates a host on which other programs' state takes `delay` to read.
     pub fn delay_reads(&self, delay: Duration) {
         self.state().read_delay = delay;

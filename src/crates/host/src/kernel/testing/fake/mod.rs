@@ -80,6 +80,7 @@ struct State {
     policy: BTreeSet<PolicyItem>,
     routing_lock: RoutingLock,
     flows: Vec<TrackedFlow>,
+    are_flows_unreadable: bool,
     forwards: bool,
     uplinks: Vec<crate::kernel::UplinkFacts>,
     faults: VecDeque<Fault>,
@@ -653,6 +654,11 @@ impl Kernel for FakeKernel {
     }
 
     fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
+        if self.state().are_flows_unreadable {
+            return Box::pin(async {
+                Err(KernelError::new("reading tracked connections", "the dump was interrupted"))
+            });
+        }
         let selected = self.state().flows.clone().into_iter().filter(is_selected);
         let open = selected.map(|flow| OpenFlow { flow, is_reversed: false, is_assured: true }).collect();
         Box::pin(async { Ok(open) })
