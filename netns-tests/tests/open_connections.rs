@@ -6,7 +6,7 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 
 use netns_tests::lab::Host;
 use netns_tests::service::seen_from;
-use netns_tests::topology::{CLIENT, LONDON_LAN, Profile, SERVER, TOKYO_LAN, at};
+use netns_tests::topology::{API_PORT, CLIENT, LONDON_LAN, Profile, SERVER, TOKYO_LAN, TOKYO_WAN, at};
 use netns_tests::world::{DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, World, eventually};
 use socket2::{Domain, Socket, Type};
 
@@ -44,6 +44,19 @@ fn a_connection_to_a_published_port_is_new_only_once_and_keeps_what_its_syn_left
     outlast_a_verdict(tokyo, &stream);
     outlast_a_verdict(tokyo, &stream);
     assert!(nft(tokyo, "list counter inet fw opened").contains("packets 1 "));
+}
+
+#[test]
+fn the_list_of_flows_names_the_firewall_that_has_reset_a_connection() {
+    require!(PRODUCT);
+    let world = guarded("open-reason");
+    let stream = open(&world.sites.client, at(SERVER, ECHO_PORT)).unwrap();
+
+    set_rule(&world.sites.tokyo, "first", "meta l4proto tcp reject with tcp reset");
+    eventually("the connection is reset", DEADLINE, || echo(&stream).is_err());
+    let tokyo = format!("http://{}", at(TOKYO_WAN, API_PORT));
+    let flows = world.cluster.operator.ok(&["flows", "--url", &tokyo, "--state", "ended", "-j"]).unwrap();
+    assert!(flows.contains("the firewall of the target peer") && !flows.contains("service or peer"), "{flows}");
 }
 
 #[test]

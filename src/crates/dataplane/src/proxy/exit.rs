@@ -377,12 +377,17 @@ impl Exit {
         let limiters = header.limited.then(|| self.shaper.limiters(service));
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
+        let supervision = flow.supervision();
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         let socket = Arc::downgrade(&server);
         // Boxing keeps this memory out of idle connections that wait for their next stream.
-        let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
-        let supervised =
-            self.firewall.supervise(permission, socket, || self.firewall.is_asked(&self.forwarding.borrow()), copying);
+        let mut copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
+        let supervised = self.firewall.supervise(
+            permission,
+            socket,
+            || self.firewall.is_asked(&self.forwarding.borrow()),
+            &mut copying,
+        );
         tokio::select! {
             biased;
             () = snapshots::until(&self.forwarding, |f| !still_valid(f) || is_denied(f)) => {
@@ -395,6 +400,7 @@ impl Exit {
                 None
             }
             ended = Box::pin(supervised) => ended.unwrap_or_else(|| {
+                supervision.blame_firewall();
                 span().in_scope(|| tracing::debug!("reset a flow because the host's firewall no longer accepts it"));
                 None
             }),

@@ -19,6 +19,8 @@ const PAST_MAX: usize = 1000;
 /// The end reason of a flow whose task was cancelled because its service or peer was removed, or the peer is no longer trusted.
 const CUT: &str = "reset because the service or peer was removed";
 
+const REFUSED_BY_FIREWALL: &str = "reset because the firewall of the target peer no longer accepts it";
+
 /// The table of flows. It does not limit the number of open flows, so its callers must.
 #[derive(Default)]
 pub(crate) struct FlowTable {
@@ -52,6 +54,7 @@ struct Entry {
     opened_at: Instant,
     /// What a TCP flow waits for.
     waits: Mutex<Option<Box<WaitRecorder>>>,
+    reason: Mutex<&'static str>,
 }
 
 /// A flow, with the sequence number of its last state change.
@@ -142,9 +145,10 @@ impl FlowTable {
             round_trip,
             opened_at: Instant::now(),
             waits: Mutex::default(),
+            reason: Mutex::new(CUT),
         });
         listed.open.insert(entry.flow.number, entry.clone());
-        OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None, reason: CUT }
+        OpenFlow { table: self.clone(), entry, connection_of, shared_meter: None }
     }
 
     pub fn refuse(&self, ends: FlowEnds, reason: Cow<'static, str>) {
@@ -229,10 +233,23 @@ pub(crate) struct OpenFlow {
     connection_of: Option<Arc<ServiceCounters>>,
     /// A meter that this flow shares with others, in addition to that of its service.
     pub shared_meter: Option<Arc<Meter>>,
-    reason: &'static str,
+}
+
+/// Lets the task that supervises a flow say why it cancels that flow.
+pub(crate) struct Supervision(Arc<Entry>);
+
+impl Supervision {
+    /// Call this before the flow is dropped.
+    pub fn blame_firewall(&self) {
+        *lock(&self.0.reason) = REFUSED_BY_FIREWALL;
+    }
 }
 
 impl OpenFlow {
+    pub fn supervision(&self) -> Supervision {
+        Supervision(self.entry.clone())
+    }
+
     /// Makes a TCP flow's bytes count in the usage records, as traffic with `peer`.
     pub fn with_peer(self, peer: PeerId) -> Self {
         *lock(&self.entry.accounted) = Some((peer, [0; 2]));
@@ -291,7 +308,7 @@ impl OpenFlow {
 
     /// Sets the reason for the flow's end, which the flow table records when the flow is dropped.
     pub fn ends(&mut self, reason: &'static str) {
-        self.reason = reason;
+        *lock(&self.entry.reason) = reason;
     }
 }
 
@@ -301,7 +318,7 @@ impl Drop for OpenFlow {
             service.active.fetch_sub(1, Relaxed);
         }
         self.table.settle(&self.entry);
-        let flow = self.entry.ended(self.table.platform.unix(), self.reason);
+        let flow = self.entry.ended(self.table.platform.unix(), *lock(&self.entry.reason));
         let now = Instant::now();
         self.count_waits(|recorder| recorder.finish(self.age(now)));
         let observed = self.entry.observe(now);
