@@ -119,7 +119,7 @@ fn the_stored_guards_close_a_route_without_an_agent_and_lock_nobody_out() {
     gateway.sh(&set_links("up")).unwrap();
     gateway.route("default", "10.70.2.1").unwrap();
     world.assert_closed();
-    assert!(gateway.sh("nft list chain inet arctic guard").unwrap().contains(MASK));
+    assert!(gateway.sh("nft list chain inet arctic fail_closed").unwrap().contains(MASK));
 
     let _ssh = TcpService::mirror(&gateway, at(BRANCH, 22)).unwrap();
     for lock in ["both locks", "the routing lock"] {

@@ -124,7 +124,7 @@ fn only_the_operator_changes_the_mode_once_it_is_decided() {
     firewall(london, MARK_RULE, "meta l4proto udp accept;");
     world.cluster.london = upgraded(world.cluster.london, AgentSettings { disk: Some(SmallDisk::Full), ..settings });
     world.wait_until_carried(DEADLINE);
-    london.sh(&format!("{NO_FIREWALL}; nft flush chain inet arctic prerouting")).unwrap();
+    london.sh(&format!("{NO_FIREWALL}; nft flush chain inet arctic tcp_prerouting")).unwrap();
     wait_for_tcp(client);
     assert_eq!(mode(operator), "input");
 }

@@ -36,17 +36,17 @@ const EDITS: [&str; 18] = [
     // Delete single rules, found by their text.
     "nft delete rule inet arctic routes_output handle $(nft -a list chain inet arctic routes_output | sed -n '/daddr 10.71.2.0/s/.*handle //p')",
     "nft delete rule inet arctic to_listener handle $(nft -a list chain inet arctic to_listener | sed -n '/tproxy ip6 to/s/.*handle //p' | head -1)",
-    "nft delete rule inet arctic prerouting handle $(nft -a list chain inet arctic prerouting | sed -n '/not TCP/s/.*handle //p')",
+    "nft delete rule inet arctic tcp_prerouting handle $(nft -a list chain inet arctic tcp_prerouting | sed -n '/not TCP/s/.*handle //p')",
     "nft delete rule inet arctic_iptun postrouting handle $(nft -a list chain inet arctic_iptun postrouting | sed -n '/masquerade/s/.*handle //p' | head -1)",
     // Add foreign rules, chains, sets and elements.
-    "nft insert rule inet arctic prerouting accept",
+    "nft insert rule inet arctic tcp_prerouting accept",
     "nft add chain inet arctic more",
     "nft add set inet arctic_iptun more '{ type ipv4_addr; }'",
     "nft add element inet arctic marks '{ 7 }'",
     // Flush, change or delete whole sets, chains and tables.
     "nft flush set inet arctic not_forwarded",
-    "nft flush set inet arctic_iptun routed_to6",
-    "nft chain inet arctic output '{ policy drop; }'",
+    "nft flush set inet arctic_iptun $(nft list table inet arctic_iptun | grep -om1 'routed_to6_[0-9a-f]*')",
+    "nft chain inet arctic tcp_output '{ policy drop; }'",
     "nft flush chain inet arctic postrouting && nft delete chain inet arctic postrouting",
     "nft delete table inet arctic_iptun",
     "nft flush ruleset",

@@ -36,7 +36,7 @@ fn a_branch_without_its_database_leaks_nothing_and_returns_unless_it_was_removed
         run(&office, &format!("peers invitations revoke {}", issued["id"].as_str().unwrap()));
     }
     let assert_no_leak = watch_for_leaks(&company);
-    let is_guarded = |site: &Site| site.gateway.sh("nft list chain inet arctic guard").is_ok();
+    let is_guarded = |site: &Site| site.gateway.sh("nft list chain inet arctic fail_closed").is_ok();
     lose_database(&mut branch);
     eventually("the guard is back", DEADLINE, || is_guarded(&branch));
     wait("the branch is back", DEADLINE, || branch.reaches(1).map(drop));

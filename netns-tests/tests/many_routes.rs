@@ -172,11 +172,13 @@ mod slow {
             }
             let owned = kernel.read_owned().await.expect("own state can be read");
             assert_eq!(owned.tables, Some(kernel.fingerprint(&ruleset)));
+            let maps = ruleset.program().into_iter().flat_map(|table| table.sets);
+            let map = maps.map(|set| set.name).find(|name| name.starts_with("intercept_dest4_24")).unwrap();
             assert_eq!(
-                sh(r"nft list map inet arctic intercept_dest4_24 | grep -oE '[0-9.]+/24 [^ ]+' | wc -l").trim(),
+                sh(&format!("nft list map inet arctic {map} | grep -oE '[0-9.]+/24 [^ ]+' | wc -l")).trim(),
                 "10000"
             );
-            sh("nft add element inet arctic intercept_dest4_24 '{ * : drop }'");
+            sh(&format!("nft add element inet arctic {map} '{{ * : drop }}'"));
             let owned = kernel.read_owned().await.expect("own state can be read");
             assert_ne!(owned.tables, Some(kernel.fingerprint(&ruleset)), "a foreign catch-all element is detected");
         });

@@ -2,16 +2,18 @@
 //!
 //! nft prints a rule from its bytecode, and may print one that it cannot read back, or that means something else. The tests use
 //! this machine's nft. If `OTHER_NFT` names another version, each also loads what the other has saved.
+//!
+//! The folder `saved_ruleset` has what `nft list ruleset` printed beside each release, on a gateway with every kind of route.
 
 use crate::support::{Namespace, in_namespace, sh};
 use arctic::os::LinuxKernel;
-use arctic_core::routing::PublicSource;
+use arctic_core::{model::ServiceId, routing::PublicSource};
 use arctic_host::kernel::{
     Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
     testing::contract::{on_sample_host, sample_rulesets},
     testing::gateways::{failing_closed, server, source},
 };
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, fs, path::Path};
 
 const DEFINITIONS: &str = include_str!("../../src/crates/host/src/kernel/program.rs");
 
@@ -86,10 +88,26 @@ fn listing(nft: &str) -> BTreeSet<String> {
         .collect()
 }
 
+fn programs() -> Vec<String> {
+    ["nft".to_owned()].into_iter().chain(std::env::var("OTHER_NFT")).collect()
+}
+
+/// Loads a saved ruleset before the agent starts and beside it, and checks that the agent's rules then replace it.
+async fn load_beside(kernel: &LinuxKernel, ruleset: &Ruleset, file: &Path) {
+    for nft in programs() {
+        kernel.remove_tables().await.unwrap();
+        for _ in ["before the start", "beside the agent"] {
+            sh(&format!("{nft} -f {}", file.display()));
+            kernel.replace_tables(ruleset).await.unwrap();
+            assert_eq!(kernel.read_owned().await.unwrap().tables, Some(kernel.fingerprint(ruleset)), "{file:?}");
+        }
+    }
+}
+
 /// Saves the ruleset of this thread's namespace with each nft, and loads it into an empty namespace with each. `check` gets that
 /// namespace and both programs.
 fn save_and_load(check: impl Fn(&Namespace, &str, &str)) {
-    let programs = Vec::from_iter(["nft".to_owned()].into_iter().chain(std::env::var("OTHER_NFT")));
+    let programs = programs();
     let file = tempfile::NamedTempFile::new().unwrap();
     for saver in &programs {
         sh(&format!("{saver} list ruleset >{}", file.path().display()));
@@ -139,6 +157,44 @@ fn the_agents_tables_load_unchanged_after_they_were_saved() {
                 let (lost, new) = (&before - &after, &after - &before);
                 assert!(before == after, "saved by {saver} and loaded by {loader}, {lost:#?} became {new:#?}");
             });
+        }
+    });
+}
+
+#[test]
+fn a_ruleset_that_was_saved_beside_any_release_loads_and_is_replaced() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().unwrap();
+        let has_tftp_helper = kernel.has_tftp_helper().await;
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saved_ruleset");
+        let files = Vec::from_iter(fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
+        assert!(files.len() >= 7, "{files:?}");
+
+        // Between them, these have every chain: for TCP as packets, the proxy, a server and a kernel without labels.
+        let samples = samples();
+        let server = samples.iter().find(|ruleset| !ruleset.server_addresses.is_empty());
+        for ruleset in samples.iter().rev().take(2).chain(server).chain(&samples[1..2]) {
+            for file in &files {
+                load_beside(&kernel, &Ruleset { has_tftp_helper, ..ruleset.clone() }, file).await;
+            }
+        }
+    });
+}
+
+#[test]
+fn a_ruleset_that_was_saved_with_other_routes_loads_and_is_replaced() {
+    in_namespace(|| async {
+        let kernel = LinuxKernel::open().unwrap();
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let many = Vec::from_iter((0..150).map(|n| format!("10.5.{n}.0/24")));
+        let mut of_another_service = source(&many);
+        of_another_service.captures.iter_mut().for_each(|route| route.service = ServiceId::from_bytes([7; 16]));
+
+        let overlapping = [source(&["10.2.0.0/24", "10.4.0.0/24"]), source(&["10.2.0.0/16", "10.4.0.0/25"])];
+        for [earlier, later] in [overlapping, [source(&many), of_another_service]] {
+            kernel.replace_tables(&earlier).await.unwrap();
+            sh(&format!("nft list ruleset >{}", file.path().display()));
+            load_beside(&kernel, &later, file.path()).await;
         }
     });
 }

@@ -515,9 +515,9 @@ fn foreign_changes_cause_a_hint_and_show_in_the_state() {
         last
     };
     let edits = [
-        "nft flush chain inet arctic prerouting",
+        "nft flush chain inet arctic tcp_prerouting",
         "nft delete chain inet arctic postrouting",
-        "nft add rule inet arctic_iptun output accept",
+        "nft add rule inet arctic_iptun ip_output accept",
     ];
     for edit in edits {
         lab.apply(&["10.2.0.0/24"]);

@@ -75,8 +75,8 @@ impl Ruleset {
         let Some((support, leaves)) = self.delivery.zip(self.leaves_tunnel()) else { return };
         let dispatch = |chain| rules![goto([leaves.clone()], chain)];
 
-        table.base("first_prerouting", ChainKind::Filter, Hook::Prerouting, priority::FIRST, dispatch("announced"));
-        table.chain("announced", self.announced(support));
+        table.base("first_prerouting", ChainKind::Filter, Hook::Prerouting, priority::FIRST, dispatch("announcements"));
+        table.chain("announcements", self.announced(support));
         table.chain("show_client", self.show_client());
         for hook in [Hook::Input, Hook::Postrouting] {
             table.base(

@@ -3,7 +3,9 @@
 use crate::kernel::{
     Action, Chain, ChainKind, Elements, Expression, Family, Hook, Match, Rule, Set, Table, captures::Captured,
 };
-use std::collections::BTreeSet;
+use arctic_core::model::hex;
+use sha2::{Digest, Sha256};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Lists the rules of a chain. An entry is a rule, or an `Option`, an array or a `Vec` of entries.
 macro_rules! rules {
@@ -106,6 +108,45 @@ impl Draft {
         let mut used = BTreeSet::new();
         used.extend(table.chains.iter().flat_map(|chain| &chain.rules).flat_map(Rule::sets));
         table.sets.retain(|set| used.contains(set.name.as_str()));
+
+        name_by_content(&mut table);
         table
+    }
+}
+
+/// Appends a digest to the names of the sets that follow from the routes. A ruleset that was saved with other routes could not be
+/// loaded otherwise, because the kernel refuses an overlapping interval, or a second verdict for a key.
+fn name_by_content(table: &mut Table) {
+    const DIGEST_BYTES: usize = 3;
+
+    let mut new_names = BTreeMap::new();
+    for set in &mut table.sets {
+        if matches!(set.elements, Elements::Networks(..) | Elements::Jumps { .. }) {
+            let digest = Sha256::digest(format!("{:?}", set.elements));
+            let new_name = format!("{}_{}", set.name, hex(&digest[..DIGEST_BYTES]));
+            new_names.insert(std::mem::replace(&mut set.name, new_name.clone()), new_name);
+        }
+    }
+
+    let rename = |name: &mut String| {
+        if let Some(new_name) = new_names.get(name) {
+            name.clone_from(new_name);
+        }
+    };
+    for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+        for condition in &mut rule.matches {
+            if let Match::SourceIn(_, set) | Match::DestIn(_, set) = condition {
+                rename(set);
+            }
+        }
+        let actions = match &mut rule.action {
+            Action::Sequence(actions) => actions.as_mut_slice(),
+            only => std::slice::from_mut(only),
+        };
+        for action in actions {
+            if let Action::JumpBy { map, .. } = action {
+                rename(map);
+            }
+        }
     }
 }

@@ -43,7 +43,7 @@ impl Ruleset {
             self.exclude_dhcp_client(),
             table.include(drops),
         ];
-        table.chain("guard", guard);
+        table.chain("fail_closed", guard);
 
         // The other table does this too. If that were deleted, a local client could get the agent's fwmark from its connection,
         // and later pass the routing lock with it.
@@ -63,18 +63,18 @@ impl Ruleset {
             |guard: &Capture| Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, ..guard.clone() };
         let reversed = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse));
         let senders = dispatch::conditions(table, "locked", &reversed);
-        let senders = rules![senders.into_iter().map(|locked| goto([locked], "from_locked"))];
+        let senders = rules![senders.into_iter().map(|locked| goto([locked], "locked_senders"))];
         table.base("lock_senders", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_REVERSE_PATH, senders);
         let from_locked = self.arriving_from_locked(table, &reversed, shape);
-        table.chain("from_locked", from_locked);
+        table.chain("locked_senders", from_locked);
         table.chain("lock_arriving", self.lock_arriving());
 
         let guarded = dispatch::conditions(table, "guarded", &self.guards);
         let dispatch = |chain| rules![guarded.iter().map(|guarded| goto([guarded.clone()], chain))];
         // An unbound socket is routed before it has a source, so the routing lock stops it even for another source's route.
         let output = rules![dispatch("lock_own"), goto([at_dead_end()], "lock_own")];
-        table.base("lock_prerouting", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
-        table.base("lock_output", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
+        table.base("lock_received", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
+        table.base("lock_sent", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
         table.chain("lock_own", self.lock_own());
         let locked = self.locked(table, shape);
         table.chain("locked", locked);
@@ -119,7 +119,7 @@ impl Ruleset {
         let own = self.mask.own();
         rules![
             accept([self.has_mark(own)], "skip a packet of the agent"),
-            // The chain `guard` runs after routing, where the socket cannot be read.
+            // The chain `fail_closed` runs after routing, where the socket cannot be read.
             rule(
                 [self.has_connection_mark(0), self.has_own_socket()],
                 [self.mark_connection(own)],
@@ -154,7 +154,7 @@ impl Ruleset {
         ]
     }
 
-    /// Returns the rules for an uncaptured packet of a fail-closed route. They exempt the same packets as the chain `guard`.
+    /// Returns the rules for an uncaptured packet of a fail-closed route. They exempt the same packets as the chain `fail_closed`.
     fn lock_verdict(&self) -> Vec<Rule> {
         // A new fwmark would make the kernel route these packets again, and forget the interface that their sender chose.
         let special = special_networks().filter(|(net, _)| self.covers(*net));

@@ -28,9 +28,15 @@ impl Ruleset {
         // Only a packet that the routing lock has stopped is routed again, because that forgets the interface of its tunnel.
         let locked = sent.clone().filter(|_| !self.guards.is_empty()).map(|sent| [vec![at_dead_end()], sent].concat());
 
-        table.base("outer", ChainKind::Filter, Hook::Prerouting, BEFORE_CAPTURE, rules![forwarded.map(dispatch)]);
-        table.base("outer_locked", ChainKind::Route, Hook::Output, BEFORE_CAPTURE - 1, rules![locked.map(dispatch)]);
-        table.base("outer_output", ChainKind::Filter, Hook::Output, BEFORE_CAPTURE, rules![sent.map(dispatch)]);
+        table.base(
+            "line_forwarded",
+            ChainKind::Filter,
+            Hook::Prerouting,
+            BEFORE_CAPTURE,
+            rules![forwarded.map(dispatch)],
+        );
+        table.base("line_locked", ChainKind::Route, Hook::Output, BEFORE_CAPTURE - 1, rules![locked.map(dispatch)]);
+        table.base("line_output", ChainKind::Filter, Hook::Output, BEFORE_CAPTURE, rules![sent.map(dispatch)]);
         let marking = self.mark_outer_packets(table, shape);
         table.chain("outer_packets", marking);
     }

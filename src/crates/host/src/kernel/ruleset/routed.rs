@@ -18,14 +18,14 @@ impl Ruleset {
     pub(super) fn write_forward(&self, table: &mut Draft) {
         let has_routes = !self.captures.is_empty();
         let forward = rules![
-            (has_routes && self.has_flowtable).then(|| jump([Match::Reply], "replies")),
-            self.is_source().then(|| jump([self.has_any_mark()], "marked")),
+            (has_routes && self.has_flowtable).then(|| jump([Match::Reply], "forward_replies")),
+            self.is_source().then(|| jump([self.has_any_mark()], "forward_marked")),
             self.dispatch_deliveries(),
         ];
 
         table.base("forward", ChainKind::Filter, Hook::Forward, priority::FIRST, forward);
-        table.chain("replies", self.forwarded_replies());
-        table.chain("marked", rules![self.captured_marks().map(|captured| goto([captured], "forwarded"))]);
+        table.chain("forward_replies", self.forwarded_replies());
+        table.chain("forward_marked", rules![self.captured_marks().map(|captured| goto([captured], "forwarded"))]);
         table.chain("forwarded", self.forwarded());
     }
 
@@ -37,7 +37,7 @@ impl Ruleset {
             (self.is_source() || !self.guards.is_empty()).then(|| jump([self.has_any_mark()], "marked")),
             // Conntrack still addresses a server's replies to the alias after the service and its policy rules have gone.
             in_both_families(|family| stop_leak([Match::Dest(alias_network(family)), Match::DestForwarded])),
-            guarded.iter().map(|guarded| goto([guarded.clone()], "guard")),
+            guarded.iter().map(|guarded| goto([guarded.clone()], "fail_closed")),
         ];
 
         table.base("postrouting", ChainKind::Filter, Hook::Postrouting, priority::FIRST, postrouting);

@@ -1,4 +1,7 @@
 //! Lists the sets and chains of both tables. docs/internals/kernel-state.md follows three packets through them.
+//!
+//! A ruleset that was saved beside any release must load on top of these tables. A chain whose hook, priority or type differs from
+//! that of a release therefore needs a new name, and so does a set whose type differs. `saved_ruleset.rs` of the tests checks that.
 
 use super::{
     Ruleset, TABLE_TCP, TABLE_TUNNEL, dispatch,

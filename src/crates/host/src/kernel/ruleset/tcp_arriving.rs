@@ -35,7 +35,13 @@ const HAS_PROXY_SOCKET: [Match; 2] = [Match::NotOpening, Match::TransparentSocke
 impl Ruleset {
     /// Writes the chains. `routed` has the conditions for the packets that a route might match.
     pub(super) fn write_arriving_tcp(&self, table: &mut Draft, routed: &[Match], shape: Shape) {
-        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, priority::CAPTURE, self.tcp_prerouting(routed));
+        table.base(
+            "tcp_prerouting",
+            ChainKind::Filter,
+            Hook::Prerouting,
+            priority::CAPTURE,
+            self.tcp_prerouting(routed),
+        );
         table.chain("first_seen", self.first_seen());
         table.chain("adopt", self.adopt());
 
@@ -44,7 +50,7 @@ impl Ruleset {
         table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
         let routes = self.arriving_routes(table, shape);
         table.chain("routes", routes);
-        table.chain("captured", self.captured());
+        table.chain("routed_tcp", self.captured());
         table.chain("record_service", self.record_service());
 
         table.chain("carried", self.carried());
@@ -115,7 +121,7 @@ impl Ruleset {
         // The listener resets a connection that was carried as packets, once no route takes it.
         let last = rules![self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener"))];
         let routes = Routes { ruleset: self, last: last.clone() };
-        let take = |capture: &_, family| self.take_tcp(capture, family, "captured");
+        let take = |capture: &_, family| self.take_tcp(capture, family, "routed_tcp");
 
         rules![table.include(routes.compile("intercept_", &self.captures, &take, shape)), last]
     }

@@ -23,7 +23,7 @@ impl Ruleset {
         }
 
         table.base("first_output", ChainKind::Filter, Hook::Output, priority::EARLIEST, self.first_output());
-        table.base("output", ChainKind::Route, Hook::Output, priority::CAPTURE, self.tcp_output(routed));
+        table.base("tcp_output", ChainKind::Route, Hook::Output, priority::CAPTURE, self.tcp_output(routed));
         table.chain("capture_output", self.capture_own_tcp());
         let routes = self.output_routes(table, shape);
         table.chain("routes_output", routes);
@@ -112,7 +112,7 @@ impl Ruleset {
         rules![
             jump([Match::Answering], "answers"),
             rule([self.has_own_socket()], [self.accept_with_mark(own)], to_client),
-            self.has_tcp_packets().then(|| jump([AS_PACKETS], "packets_output")),
+            self.has_tcp_packets().then(|| jump([AS_PACKETS], "packets_leaving")),
             // No rule can read the mark of a socket that the proxy has not accepted yet, or has closed.
             rule([Match::Reply, Match::SourceNotLocal], [self.accept_with_mark(own)], to_client),
             accept([self.has_mark(own), Match::SourceNotLocal], to_client),

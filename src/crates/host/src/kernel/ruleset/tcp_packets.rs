@@ -61,7 +61,7 @@ impl Ruleset {
 
         table.chain("packets_from_tunnel", self.packets_from_tunnel());
         table.chain("packets_arriving", rules![to_alias.clone(), jump([], "exclusions"), goto([], "routes")]);
-        table.chain("packets_output", rules![to_alias, jump([], "exclusions"), goto([], "routes_output")]);
+        table.chain("packets_leaving", rules![to_alias, jump([], "exclusions"), goto([], "routes_output")]);
         table.chain("as_packets", self.as_packets());
         table.chain("without_proxy", rules![self.keep_as_packets(), uncarried]);
     }

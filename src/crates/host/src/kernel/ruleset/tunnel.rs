@@ -26,7 +26,7 @@ impl Ruleset {
         // These chains follow those for TCP, because they have the last say on a target peer's probes and rejections.
         let after_tcp = priority::CAPTURE + 1;
 
-        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
+        table.base("ip_prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
         table.chain("from_tunnel", self.leaving_tunnel());
         let capture = self.capture_datagrams(table, shape);
         table.chain("capture", capture);
@@ -37,7 +37,7 @@ impl Ruleset {
 
         let renewal = rules![self.is_source().then(|| self.renew_liveness(Action::Drop))];
         table.base("first_output", ChainKind::Filter, Hook::Output, priority::EARLIEST + 1, renewal);
-        table.base("output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
+        table.base("ip_output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
         table.chain(
             "capture_output",
             rules![accept([self.has_own_socket()], OWN_PACKETS), self.exclude_dhcp_client(), goto([], "capture")],
@@ -48,7 +48,7 @@ impl Ruleset {
         let in_input = priority::SRCNAT - priority::UNNAMED_DISTANCE;
         table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
         table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
-        table.base("input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
+        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
     }
 
     fn tunnel_prerouting(&self, routed: &[Match]) -> Vec<Rule> {

@@ -21,8 +21,8 @@ impl Ruleset {
 
         if !self.lacks.contains(&Expression::SourceNat) {
             let delivered = rules![self.leaves_tunnel().map(|leaves| self.translate_public(&[leaves]))];
-            table.base("public", ChainKind::Nat, Hook::Prerouting, priority::BEFORE_DSTNAT, delivered);
-            table.base("public_tcp", ChainKind::Nat, Hook::Output, priority::BEFORE_DSTNAT, self.translate_dials());
+            table.base("to_public", ChainKind::Nat, Hook::Prerouting, priority::BEFORE_DSTNAT, delivered);
+            table.base("to_public_tcp", ChainKind::Nat, Hook::Output, priority::BEFORE_DSTNAT, self.translate_dials());
         }
     }
 
