@@ -34,6 +34,10 @@ pub trait Source: Send + 'static {
     fn desired(&mut self) -> Result<Desired, StoreError>;
     /// Waits until the desired state should be read again.
     fn changed(&mut self) -> BoxFuture<'_, Change>;
+    /// Returns whether a target has gone down or come back since `known` was read. Unlike reading, this is cheap.
+    fn has_other_paths_than(&self, _known: &Desired) -> bool {
+        false
+    }
     /// Returns which site each network belongs to, as far as the cluster's records tell.
     fn sites(&self) -> Result<SiteMap, StoreError> {
         Ok(SiteMap::default())
@@ -187,6 +191,10 @@ impl Source for StoreSource {
                 () = change_of(&mut self.cut_off) => Change::State,
             }
         })
+    }
+
+    fn has_other_paths_than(&self, known: &Desired) -> bool {
+        *self.paths.borrow() != known.paths || *self.cut_off.borrow() != known.cut_off
     }
 
     fn sites(&self) -> Result<SiteMap, StoreError> {

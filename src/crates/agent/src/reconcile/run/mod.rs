@@ -5,6 +5,7 @@ mod liveness;
 mod observe;
 mod pass;
 mod reporting;
+mod targets;
 
 use super::{
     bindings,
@@ -121,6 +122,8 @@ pub struct Reconcile<S> {
     engines: watch::Receiver<EngineState>,
     /// What the last pass has read.
     observed: Observed,
+    /// A change of the desired state for which no pass has been scheduled yet.
+    unnoted: Option<Change>,
     guests: Guests,
     liveness: Liveness,
     gaps: VecDeque<Gap>,
@@ -217,6 +220,7 @@ impl<S: Source> Reconcile<S> {
             addresses: BTreeSet::new(),
             engines: watch::Sender::default().subscribe(),
             observed: Observed { mask: settings.mask, ..Observed::default() },
+            unnoted: None,
             guests: Guests::new(None),
             liveness: Liveness::new(),
             gaps: VecDeque::new(),
@@ -312,10 +316,8 @@ impl<S: Source> Reconcile<S> {
 
         // The first pass reads all this again, and reports any error.
         let Ok((desired, sites)) = self.read_source() else { return };
-        self.observed.desired = desired;
-        self.observed.sites = sites;
+        _ = self.observe_host(desired, sites).await;
         self.observed.asks_firewall = self.must_ask_firewall();
-        _ = self.observe_host().await;
         _ = self.observe_features().await;
         self.configure_engines(compile_services(&self.observed, &mut self.marks.clone()).forwarding);
     }
@@ -333,6 +335,9 @@ impl<S: Source> Reconcile<S> {
         };
 
         loop {
+            if let Some(change) = self.unnoted.take() {
+                due.changes.note(change, pace.coalesce, Instant::now());
+            }
             match self.wake(stop, &mut hints, &due).await {
                 Wake::Stop => return,
                 Wake::Lapse => {
@@ -358,7 +363,7 @@ impl<S: Source> Reconcile<S> {
                 }
                 Wake::Links => self.handle_links(&mut due).await,
                 Wake::Engines => due.pass = self.repairing_pass(Ok(None), Rewrite::Always).await,
-                Wake::Changed(change) => due.changes.note(change, pace.coalesce, Instant::now()),
+                Wake::Changed(change) => self.note_change(change),
                 Wake::Act => self.handle_changes(&mut due).await,
                 Wake::Hint => due.hinted_at = Some(Instant::now()),
                 Wake::HintsSince(first) => {

@@ -64,30 +64,34 @@ impl<S: Source> Reconcile<S> {
     /// Brings `self.observed` up to date. What cannot be read keeps its last value, so the pass can go on after an error.
     pub(super) async fn observe(&mut self, mut desired: Desired, sites: SiteMap) -> Result<(), KernelError> {
         desired.own_networks.extend(&self.own_networks);
-        self.observed.desired = desired;
-        self.observed.sites = sites;
-
-        let host = self.observe_host().await;
+        let host = self.observe_host(desired, sites).await;
         self.observe_engines();
         self.settle_modes().await;
         self.observed.guests = self.guests.settle(&*self.kernel, &self.observed, &self.reports.firewall).await;
         host.and(self.observe_features().await)
     }
 
-    pub(super) async fn observe_host(&mut self) -> Result<(), KernelError> {
-        let kernel = &*self.kernel;
-        let observed = &mut self.observed;
-        let query = SurroundingsQuery::of(&observed.desired);
-        match Surroundings::read(kernel, &query).await {
-            Ok(found) => observed.surroundings = found,
+    /// Reads what `desired` needs to know about the host, and only then makes it the observed state.
+    pub(super) async fn observe_host(&mut self, desired: Desired, sites: SiteMap) -> Result<(), KernelError> {
+        let kernel = &*self.kernel.clone();
+        let query = SurroundingsQuery::of(&desired);
+        let before = self.observed.desired.clone();
+
+        match self.following_targets(Surroundings::read(kernel, &query)).await {
+            Ok(found) => self.observed.surroundings = found,
             Err(e) => self.reports.firewall.warn(&e.to_string()),
         }
         if query.has_default_routes {
-            observed.ways_out = read_ways_out(kernel, &observed.surroundings.routing, &observed.desired).await;
+            self.observed.ways_out = read_ways_out(kernel, &self.observed.surroundings.routing, &desired).await;
         }
+        let neighbours = self.following_targets(kernel.read_neighbours()).await;
+        let neighbours = neighbours.map(|found| self.observed.neighbours = found);
+        let host = self.following_targets(kernel.read_host()).await.map(|found| self.observed.host = found);
 
-        let neighbours = kernel.read_neighbours().await.map(|found| observed.neighbours = found);
-        neighbours.and(kernel.read_host().await.map(|found| observed.host = found))
+        let has_new_targets = self.observed.desired != before;
+        self.observed.desired = if has_new_targets { desired.with_targets_of(&self.observed.desired) } else { desired };
+        self.observed.sites = sites;
+        neighbours.and(host)
     }
 
     fn observe_engines(&mut self) {
@@ -141,9 +145,11 @@ impl<S: Source> Reconcile<S> {
     }
 
     /// Returns whether the rules still suit the facts about the host that must be polled.
-    pub(super) async fn fits(&self) -> bool {
+    pub(super) async fn fits(&mut self) -> bool {
+        let kernel = self.kernel.clone();
         let query = SurroundingsQuery::of(&self.observed.desired);
-        if Surroundings::read(&*self.kernel, &query).await.is_ok_and(|found| found != self.observed.surroundings) {
+        let surroundings = self.following_targets(Surroundings::read(&*kernel, &query)).await;
+        if surroundings.is_ok_and(|found| found != self.observed.surroundings) {
             return false;
         }
         let fits = self.firewall.fits(&*self.kernel).await;

@@ -80,6 +80,7 @@ impl<S: Source> Reconcile<S> {
                 return false;
             }
         };
+        self.publish_targets(&desired);
         let network = self.work_on_interfaces(&desired).await;
         let network_ms = self.took_ms(started);
         let inspected = self.observe(desired, sites).await;

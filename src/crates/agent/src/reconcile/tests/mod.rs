@@ -308,6 +308,9 @@ impl Source for TestSource {
             Change::State
         })
     }
+    fn has_other_paths_than(&self, known: &Desired) -> bool {
+        self.0.borrow().as_ref().is_ok_and(|desired| desired.paths != known.paths)
+    }
     fn marks(&self) -> BTreeMap<u32, ServiceId> {
         lock(&self.1).clone()
     }

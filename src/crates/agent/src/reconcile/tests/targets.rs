@@ -70,3 +70,31 @@ fn both_primary_and_fallback_targets_accept_the_service() {
     }
     assert!(with_paths(between(THERE, [OTHER, 9]), &[]).forwarding.services.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_new_target_is_published_before_the_host_is_read_and_while_it_is() {
+    const READING: Duration = Duration::from_secs(4);
+    let state = |revision, down: u8| {
+        let mut input = at_revision(revision, vec![between(HERE, [THERE, OTHER])]);
+        input.peers.insert(peer_id(OTHER), path("192.0.2.3"));
+        input.paths.insert(peer_id(down), PathState::Down);
+        input.with_active_targets()
+    };
+    let mut running = Running::at_pace(state(1, OTHER), Pace::default(), true, KeptMarks::default());
+    running.wait("the first pass", |s| s.applied_revision == 1).await;
+    running.kernel.delay_reads(READING);
+    let target = |running: &Running| running.forwarding.borrow().services[&service_id(10)].target;
+
+    for (revision, down, used) in [(2, THERE, OTHER), (3, OTHER, THERE)] {
+        running.set(&state(revision, down));
+        sleep(Duration::from_millis(100)).await;
+        assert_eq!((target(&running), running.status.borrow().applied_revision), (peer_id(used), 1));
+    }
+
+    // The pass that began for the second revision must not bring its target back.
+    while running.status.borrow().applied_revision < 3 {
+        assert_eq!(target(&running), peer_id(THERE));
+        sleep(Duration::from_millis(100)).await;
+    }
+    assert_eq!(running.status.borrow().targets[&service_id(10)], peer_id(THERE));
+}
