@@ -147,6 +147,13 @@ fn a_connection_follows_the_mark_of_its_probe_and_is_refused_where_it_cannot() {
     start_vpn();
     outlast_a_verdict(tokyo, &stream);
 
+    let set_filter = |mode: u8| {
+        tokyo.sh(&format!("cd /proc/sys/net/ipv4/conf; echo {mode} | tee all/rp_filter vpn0/rp_filter")).unwrap()
+    };
+    set_filter(1);
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "the VPN would drop the replies");
+    set_filter(0);
+
     tokyo.ip("rule delete priority 20000").unwrap();
     tokyo.ip(&format!("rule add priority 20000 iif lo to {SERVER} lookup 100")).unwrap();
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "only the host itself uses the VPN");

@@ -99,6 +99,23 @@ fn the_firewall_can_end_an_exemption_but_never_begin_one() {
 }
 
 #[test]
+fn a_guest_that_may_not_reach_the_router_stays_outside_because_it_could_not_reach_the_proxy() {
+    twin_run(
+        "a_guest_that_may_not_reach_the_router_stays_outside_because_it_could_not_reach_the_proxy",
+        1..2,
+        |seed| {
+            let mut cluster = router(seed, vec![Blocked::ToHost("guest".into())]);
+            cluster.run_for(120 * SECOND);
+            assert_eq!(captured(&cluster, WEB), [true, false]);
+
+            cluster.kernel(ROUTER).load_firewall(vec![]);
+            cluster.run_for(NOTICED_WITHIN);
+            assert_eq!(captured(&cluster, WEB), [true, true]);
+        },
+    );
+}
+
+#[test]
 fn a_route_for_everything_gives_way_to_a_route_of_the_host_while_that_exists() {
     twin_run("a_route_for_everything_gives_way_to_a_route_of_the_host_while_that_exists", 1..2, |seed| {
         let mut cluster = router(seed, vec![]);

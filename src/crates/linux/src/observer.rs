@@ -17,6 +17,7 @@ use arctic_host::kernel::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, SockFilter, Socket, Type};
 use std::{
+    collections::BTreeSet,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
     io,
     net::{SocketAddr, UdpSocket},
@@ -77,7 +78,7 @@ impl FirewallObserver for LinuxKernel {
                 exempt_mark,
                 ingress: None,
                 socket: None,
-                connection: None,
+                connections: BTreeSet::new(),
             };
             Ok(Box::new(LinuxTracer(Arc::new(Mutex::new(Some(probe))))) as _)
         })
@@ -92,8 +93,8 @@ struct Probe {
     ingress: Option<Ingress>,
     /// The socket that sends the probe if this host is the client.
     socket: Option<Socket>,
-    /// The ends of the TCP connection whose conntrack entry must be deleted.
-    connection: Option<[SocketAddr; 2]>,
+    /// The ends of the TCP connections whose conntrack entries must be deleted.
+    connections: BTreeSet<[SocketAddr; 2]>,
     /// This field is last, because the table must drop the probe's packets for as long as the socket can send them.
     table: TraceTable,
 }
@@ -131,8 +132,8 @@ impl Tracer for LinuxTracer {
 
 impl Probe {
     fn send(&mut self, kind: ProbePacket, client: SocketAddr, dest: SocketAddr) -> Result<(), KernelError> {
-        if kind == ProbePacket::Syn {
-            self.connection = Some([client, dest]);
+        if matches!(kind, ProbePacket::Syn | ProbePacket::SynAck) {
+            self.connections.insert([client, dest]);
         }
         let built = || build(kind, client, dest).map_err(|e| failed(SENDING, &e));
         let sent = if kind == ProbePacket::Dial {
@@ -189,10 +190,11 @@ impl Probe {
 
 impl Drop for Probe {
     fn drop(&mut self) {
-        if let (Some([client, dest]), Ok(netlink)) = (self.connection, Netlink::open(NETLINK_NETFILTER))
-            && let Err(e) = conntrack::delete_tcp(&netlink, client, dest)
-        {
-            tracing::debug!("the connection of a probe stays tracked: {e}");
+        let Ok(netlink) = Netlink::open(NETLINK_NETFILTER) else { return };
+        for &[client, dest] in &self.connections {
+            if let Err(e) = conntrack::delete_tcp(&netlink, client, dest) {
+                tracing::debug!("the connection of a probe stays tracked: {e}");
+            }
         }
     }
 }

@@ -37,12 +37,15 @@ pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelEr
         }
     }
     found.values_mut().for_each(|facts| facts.networks = table.networks_of(facts.index));
-    // The kernel applies the higher of an interface's `rp_filter` value and that of `all`.
-    let of_all = filter_of("all");
     for facts in found.values_mut().filter(|facts| facts.default_routes.contains(&Family::V4)) {
-        facts.has_strict_filter = filter_of(&facts.link.name).max(of_all) == STRICT_FILTER;
+        facts.has_strict_filter = has_strict_filter(&facts.link.name);
     }
     Ok(found.into_values().collect())
+}
+
+/// The kernel applies the higher of an interface's `rp_filter` value and that of `all`.
+pub fn has_strict_filter(interface: &str) -> bool {
+    filter_of(interface).max(filter_of("all")) == STRICT_FILTER
 }
 
 fn filter_of(interface: &str) -> u8 {

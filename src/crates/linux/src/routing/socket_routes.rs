@@ -5,11 +5,16 @@ use crate::{
     egress::source_towards,
     failed,
     netlink::{Message, NLM_F_ACK, Netlink, attribute},
+    uplinks::has_strict_filter,
 };
 use arctic_core::wire::ip::{TCP, octets};
 use arctic_host::kernel::KernelError;
 use netlink_sys::protocols::NETLINK_ROUTE;
-use std::net::{IpAddr, SocketAddr};
+use rustix::net::netdevice::index_to_name;
+use std::{
+    net::{IpAddr, SocketAddr},
+    os::unix::net::UnixDatagram,
+};
 
 const RTA_IP_PROTO: u16 = 27;
 const RTA_DPORT: u16 = 29;
@@ -35,10 +40,20 @@ impl SocketRoutes {
         Ok(self.look_up(Some(source), dest, mark, None)?.contains(&link))
     }
 
-    /// Returns whether a connection with this fwmark has a route to `dest` once it is bound to `link`.
+    /// Returns whether a connection with this fwmark has a route to `dest` once it is bound to `link`, and gets its replies.
     pub fn can_bind_to(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
-        Ok(self.look_up(None, dest, mark, Some(link))?.contains(&Some(link))
-            || self.leads_by(Some(link), dest, mark)?)
+        let has_route = self.look_up(None, dest, mark, Some(link))?.contains(&Some(link))
+            || self.leads_by(Some(link), dest, mark)?;
+        Ok(has_route && self.passes_reverse_path_filter(link, dest, mark)?)
+    }
+
+    /// A strict filter checks a reply without the connection's fwmark.
+    fn passes_reverse_path_filter(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
+        let name = || index_to_name(UnixDatagram::unbound().ok()?, link).ok();
+        if dest.is_ipv6() || !name().is_some_and(|name| has_strict_filter(&name)) {
+            return Ok(true);
+        }
+        Ok(self.look_up(source_towards(dest, mark, Some(link)), dest, 0, None)?.contains(&Some(link)))
     }
 
     fn look_up(

@@ -73,8 +73,8 @@ impl ClientNetwork {
         // The command comes first, so that `status` does not wrap it.
         let fix = format!(
             "Run `arctic routes add --source-cidr {network} --direct` if this network is meant to bypass Arctic, unencrypted. \
-             Otherwise allow forwarding from {interface} to arctic-tun*. On OpenWrt, add a `config forwarding` with `option \
-             dest 'arctic'` to /etc/config/firewall."
+             Otherwise allow forwarding from {interface} to arctic-tun*, and its established connections in the input \
+             chain. On OpenWrt, add a `config forwarding` with `option dest 'arctic'` to /etc/config/firewall."
         );
         Finding::new("route.firewall", cause, fix)
     }

@@ -1,7 +1,7 @@
-//! Asks the firewall where a network may go, with two SYNs that arrive as if a client had sent them.
+//! Asks the firewall where a network may go, with segments that arrive as if a client had sent them.
 //!
-//! A temporary table steers one towards the tunnel and leaves the other to plain routing. It counts and drops both behind the
-//! firewall, so neither leaves the host.
+//! A temporary table steers one SYN towards the tunnel, and leaves another to plain routing. It leads the ACK of an open connection to
+//! the input chains, as for the proxy. It counts and drops all three behind the firewall, so none leaves the host.
 
 use super::ClientNetwork;
 use crate::reconcile::samples::stranger;
@@ -13,9 +13,10 @@ use arctic_host::kernel::{
 use std::{net::IpAddr, time::Duration};
 use tokio::time::interval;
 
-/// The source ports of the two SYNs.
+/// The source ports of the three segments.
 const PORT_FOR_TUNNEL: u16 = 54_318;
 const PORT_FOR_UPLINK: u16 = 54_319;
+const PORT_FOR_PROXY: u16 = 54_320;
 const HTTPS: u16 = 443;
 /// Follows the usual chains that mark packets, and precedes Arctic's capture rules.
 const PRIORITY_BEFORE_CAPTURE: i32 = 199;
@@ -67,16 +68,27 @@ impl Subject {
     pub async fn probe(&self, observer: &dyn FirewallObserver) -> Result<Access, KernelError> {
         let tracer = observer.start_trace(self.table(), self.mask).await?;
         let access = async {
-            let tunnel = self.passes(&*tracer, PORT_FOR_TUNNEL).await?;
-            Ok(Access::of(tunnel, !tunnel && self.passes(&*tracer, PORT_FOR_UPLINK).await?))
+            let tunnel =
+                self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_TUNNEL).await? && self.reaches_proxy(&*tracer).await?;
+            Ok(Access::of(tunnel, !tunnel && self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_UPLINK).await?))
         };
         let access = access.await;
         tracer.close().await;
         access
     }
 
-    async fn passes(&self, tracer: &dyn Tracer, port: u16) -> Result<bool, KernelError> {
-        tracer.send(ProbePacket::Syn, (self.sender, port).into(), (self.server(), HTTPS).into()).await?;
+    /// The SYN-ACK gives the connection its conntrack entry.
+    async fn reaches_proxy(&self, tracer: &dyn Tracer) -> Result<bool, KernelError> {
+        self.send(tracer, ProbePacket::SynAck, PORT_FOR_PROXY).await?;
+        self.passes(tracer, ProbePacket::Ack, PORT_FOR_PROXY).await
+    }
+
+    async fn send(&self, tracer: &dyn Tracer, packet: ProbePacket, port: u16) -> Result<(), KernelError> {
+        tracer.send(packet, (self.sender, port).into(), (self.server(), HTTPS).into()).await
+    }
+
+    async fn passes(&self, tracer: &dyn Tracer, packet: ProbePacket, port: u16) -> Result<bool, KernelError> {
+        self.send(tracer, packet, port).await?;
         let mut readings = interval(READING_INTERVAL);
         for _ in 0..READINGS {
             readings.tick().await;
@@ -97,8 +109,10 @@ impl Subject {
             ];
             Rule::new(matches, action, comment)
         };
-        let both = |action: Action, comment| {
-            Vec::from([PORT_FOR_TUNNEL, PORT_FOR_UPLINK].map(|port| rule(port, action.clone(), comment)))
+        let all = |action: Action, comment| {
+            Vec::from(
+                [PORT_FOR_TUNNEL, PORT_FOR_UPLINK, PORT_FOR_PROXY].map(|port| rule(port, action.clone(), comment)),
+            )
         };
         let mark = |value| Action::SetMark { value, mask: self.mask.bits() };
         let count = |port| rule(port, Action::Count(counter(port)), "count a probe that the firewall has accepted");
@@ -108,22 +122,31 @@ impl Subject {
         let steering = vec![
             rule(PORT_FOR_TUNNEL, mark(captured), "route the probe like a captured SYN"),
             rule(PORT_FOR_UPLINK, mark(0), "leave the probe to plain routing"),
+            rule(PORT_FOR_PROXY, mark(self.mask.established()), "deliver the probe like a segment for the proxy"),
         ];
         let mut admitted = count(PORT_FOR_TUNNEL);
         admitted.matches.extend(self.device.clone().map(Match::LeavesBy));
 
+        let to_client = [Match::Dest(self.sender.into()), Match::Protocol(TCP), Match::DestPort(PORT_FOR_PROXY)];
         let chains = vec![
             chain(
                 "hide",
                 Hook::Prerouting,
                 PRIORITY_BEFORE_CAPTURE,
-                both(mark(self.mask.own()), "keep the capture rules off the probe"),
+                all(mark(self.mask.own()), "keep the capture rules off the probe"),
             ),
             chain("steer", Hook::Prerouting, i32::MAX, steering),
             chain("to_tunnel", self.hook(), i32::MAX - 2, vec![admitted]),
+            chain("to_proxy", Hook::Input, i32::MAX - 2, vec![count(PORT_FOR_PROXY)]),
             chain("to_uplink", Hook::Forward, i32::MAX - 2, vec![count(PORT_FOR_UPLINK)]),
-            chain("end_forward", Hook::Forward, i32::MAX - 1, both(Action::Drop, "end the probe")),
-            chain("end_input", Hook::Input, i32::MAX - 1, both(Action::Drop, "end the probe")),
+            chain("end_forward", Hook::Forward, i32::MAX - 1, all(Action::Drop, "end the probe")),
+            chain("end_input", Hook::Input, i32::MAX - 1, all(Action::Drop, "end the probe")),
+            chain(
+                "end_synack",
+                Hook::Postrouting,
+                i32::MAX - 1,
+                vec![Rule::new(to_client, Action::Drop, "end the probe")],
+            ),
         ];
         Table { name: "", sets: vec![], chains }
     }

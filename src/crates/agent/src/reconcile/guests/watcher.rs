@@ -8,7 +8,7 @@ use super::{
 };
 use crate::reconcile::{Reconciler, report::log, source::change_of};
 use arctic_core::model::{Findings, TcpCapture};
-use arctic_host::kernel::{FirewallObserver, Kernel, KernelError};
+use arctic_host::kernel::{FirewallObserver, Hook, Kernel, KernelError};
 use std::{sync::Arc, time::Duration};
 use tokio::{
     sync::watch,
@@ -88,7 +88,7 @@ impl Watcher<'_> {
         }
 
         let chains = self.observer.read_chains().await?;
-        let has_firewall = chains.iter().any(|chain| chain.hook == subjects[0].hook());
+        let has_firewall = chains.iter().any(|chain| [subjects[0].hook(), Hook::Input].contains(&chain.hook));
         let access =
             if has_firewall { self.ask_firewall(subjects).await } else { Ok(vec![Access::Tunnel; subjects.len()]) };
 
