@@ -25,14 +25,17 @@ use crate::{
     timing::Timing,
 };
 use arctic_core::{
-    model::{Destination, PeerId, PublicKey, Transport, lock},
-    routing::{Forwarding, is_credible_client},
+    model::{Destination, Family, PeerId, PublicKey, Transport, lock},
+    routing::{Forwarding, is_credible_client, shows_alias},
     wire::{
         ip::TCP,
         stream::{HEADER_MAX_BYTES, StreamError, StreamHeader, StreamRefusal, encode_reply},
     },
 };
-use arctic_host::env::{Detours, FlowEnds, Handshake};
+use arctic_host::{
+    env::{Detours, FlowEnds, Handshake},
+    kernel::shared_alias,
+};
 use arctic_linux::{
     conntrack::Tuple,
     listener::UplinkListener,
@@ -393,12 +396,13 @@ impl Exit {
         let limiters = header.limited.then(|| self.shaper.limiters(service));
         let shape = limiters.map(|limiters| Shape { outward: limiters.quota_to_source(), inward: None });
         let (role, to_carrier) = (Role::Exit, encode_reply(Ok(())).to_vec());
+        let supervision = flow.supervision();
         let start = Start { role, flow, delivery, to_carrier, to_edge: early, shape, edge_was_reset: false };
         let socket = Arc::downgrade(&server);
         // Boxing keeps this memory out of idle connections that wait for their next stream.
-        let copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
+        let mut copying = Box::pin(self.copier.carry(carrier, server, start, (Some(peer), header.source.ip())));
         let is_asked = || is_routed && self.firewall.is_asked(&self.forwarding.borrow());
-        let supervised = self.firewall.supervise(permission, socket, is_asked, copying);
+        let supervised = self.firewall.supervise(permission, socket, is_asked, &mut copying);
         tokio::select! {
             biased;
             () = taken.abandoned() => None,
@@ -412,6 +416,7 @@ impl Exit {
                 None
             }
             ended = Box::pin(supervised) => ended.unwrap_or_else(|| {
+                supervision.blame_firewall();
                 span().in_scope(|| tracing::debug!("reset a flow because the host's firewall no longer accepts it"));
                 None
             }),
@@ -501,7 +506,12 @@ impl Exit {
             Some(way) => EdgeOptions { mark: mark | way.mark, mss: permission.mss, link: way.link },
             None => EdgeOptions { mark, mss: permission.mss, link: None },
         };
-        let dialling = timeout_at(deadline, self.dial(client, dest, is_kept, options));
+        let alias = SocketAddr::new(shared_alias(Family::of(dest.ip())), client.port());
+        let dialling = match !is_kept && !is_onward && shows_alias(&forwarding, peer, named.ip()) {
+            true => self.dial(alias, dest, true, options),
+            false => self.dial(client, dest, is_kept, options),
+        };
+        let dialling = timeout_at(deadline, dialling);
         let (server, dialled) = tokio::select! {
             biased;
             connected = dialling => connected.map_err(|_| StreamRefusal::ConnectionTimedOut)??,

@@ -10,6 +10,8 @@ mod bursts;
 mod exchanges;
 mod origins;
 mod packets;
+mod reopened;
+mod replay;
 mod saved;
 pub(crate) mod tracking;
 mod treatment;
@@ -184,7 +186,10 @@ impl Tunnel {
             }
         };
         let relaying = self.proxy.firewall.serve_predecessors();
-        let serving = async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying) };
+        let replaying = replay::serve(&self.sessions().platform, &self.sessions().forwarding, &self.findings);
+        let cleaning = reopened::serve(&self.sessions().platform, &self.findings);
+        let serving =
+            async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying, replaying, cleaning) };
         self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
         let device = self.take_device();
         tracking.save(&self.packets).await;

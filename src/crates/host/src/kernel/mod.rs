@@ -39,8 +39,8 @@ pub use routing_lock::{
 };
 pub use ruleset::{
     ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
-    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, TcpEntry, VERDICTS_GROUP, main_table_alias,
-    probe_alias, probe_aliases, sets,
+    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, REOPENED_GROUP, TRIALS_GROUP, TcpEntry,
+    VERDICTS_GROUP, main_table_alias, probe_alias, probe_aliases, sets, shared_alias,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 
@@ -55,7 +55,7 @@ pub use policy::{
     PolicyRule, TABLE_CAPTURE, TABLE_TUNNEL_DEVICE, place_before,
 };
 pub use program::{
-    Action, Base, Chain, ChainKind, Covers, Elements, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
+    Action, Base, Chain, ChainKind, Covers, Elements, FlowKey, Hook, Jump, Key, Label, Match, Origin, Rule, Set, Table,
 };
 pub use ruleset::{
     ANSWERS_GROUP, Capture, Intercept, LOOPBACK, NEIGHBOUR_DISCOVERY, PeerSocket, Ruleset, TABLE_TCP, TABLE_TUNNEL,
@@ -67,7 +67,7 @@ pub use setting::{HostSetting, IpForwarding, SettingsChange};
 pub use testing::{
     classify::{Arrival, Packet, Verdict, classify},
     contract::sample_rulesets,
-    fake::{FakeKernel, Fault, Operation},
+    fake::{Blocked, FakeKernel, Fault, Operation},
 };
 pub use uplinks::UplinkFacts;
 
@@ -201,7 +201,7 @@ pub trait Kernel: Send + Sync {
     /// server belongs to root, because a client may get that port as soon as a short-lived server has gone.
     fn read_server_ports(&self) -> BoxFuture<'_, Result<BTreeSet<u16>, KernelError>>;
 
-    /// Returns the means to count packets around other programs' chains. A simulated kernel has none.
+    /// Returns the means to count packets around other programs' chains. A simulated kernel without a firewall has none.
     fn observer(&self) -> Option<&dyn FirewallObserver>;
 
     /// Returns whether any firewall has a flowtable, whose flows skip all nftables chains.

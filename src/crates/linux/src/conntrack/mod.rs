@@ -2,10 +2,12 @@
 
 mod offloading;
 mod probes;
+mod reopened;
 pub(crate) mod short_cut;
 
 pub(crate) use offloading::reroute_carried;
 pub use probes::ProbedConnection;
+pub use reopened::Reopened;
 
 use super::netlink::{Message, NLM_F_ACK, NLM_F_CREATE, NLM_F_DUMP, NLM_F_EXCL, Netlink, Writer, attribute};
 use arctic_core::wire::ip;
@@ -253,6 +255,17 @@ impl MarkReader {
             Err(e) if e.is_missing() => Ok(false),
             found => Ok(found?.iter().any(|entry| parse(entry).is_some() && !has_label(entry, Label::Packets))),
         }
+    }
+
+    /// Returns the first of `labels` that this connection has.
+    pub fn find_label(
+        &mut self,
+        server: SocketAddr,
+        client: SocketAddr,
+        mut labels: impl Iterator<Item = Label>,
+    ) -> Result<Option<Label>, KernelError> {
+        let entries = self.find(server, client)?;
+        Ok(labels.find(|label| entries.iter().any(|entry| has_label(entry, *label))))
     }
 
     fn find(&mut self, server: SocketAddr, client: SocketAddr) -> Result<Vec<Message>, KernelError> {

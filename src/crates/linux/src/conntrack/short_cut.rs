@@ -3,13 +3,11 @@
 use super::{CHANGE, GET, HEADER_BYTES, LABELS, STATUS_NAT, TUPLE_ORIGINAL, Tuple, select_tcp, status};
 use crate::netlink::{NLM_F_ACK, Netlink, attribute};
 use arctic_core::model::Doubt;
-use arctic_host::kernel::KernelError;
+use arctic_host::kernel::{KernelError, Label};
 
-/// The label 99 keeps the segments of a connection on this host, between a program and the proxy.
-pub const PROXIED: [u8; 16] = (1u128 << 99).to_le_bytes();
-/// The label 100 cancels that, because a new connection has begun with the same entry.
-pub const REOPENED: [u8; 16] = (1u128 << 100).to_le_bytes();
-const BOTH_LABELS: [u8; 16] = (0b11u128 << 99).to_le_bytes();
+pub const PROXIED: [u8; 16] = Label::ShortCut.bitmap();
+pub const REOPENED: [u8; 16] = Label::ShortCutEnded.bitmap();
+const BOTH_LABELS: [u8; 16] = (u128::from_le_bytes(PROXIED) | u128::from_le_bytes(REOPENED)).to_le_bytes();
 const HELPER: u16 = 5;
 const LABELS_MASK: u16 = 23;
 const SYNPROXY: u16 = 24;

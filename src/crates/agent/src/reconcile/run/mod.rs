@@ -5,6 +5,7 @@ mod liveness;
 mod observe;
 mod pass;
 mod reporting;
+mod targets;
 
 use super::{
     bindings,
@@ -34,7 +35,7 @@ use arctic_host::{
     kernel::{Arriving, Exceptions, FlowFilter, Hints, HostSetting, Kernel, MarkMask, TcpEntry},
 };
 use ipnet::IpNet;
-use leaks::Gap;
+use leaks::{FailedSearch, Gap};
 use liveness::Liveness;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -121,9 +122,12 @@ pub struct Reconcile<S> {
     engines: watch::Receiver<EngineState>,
     /// What the last pass has read.
     observed: Observed,
+    /// A change of the desired state for which no pass has been scheduled yet.
+    unnoted: Option<Change>,
     guests: Guests,
     liveness: Liveness,
     gaps: VecDeque<Gap>,
+    failed_search: Option<FailedSearch>,
     /// Publishes the exceptions that the kernel has.
     exceptions: watch::Sender<Exceptions>,
     firewall: Firewall,
@@ -167,6 +171,8 @@ enum Wake {
     Lapse,
     /// The second search for the connections that escaped before a repair is due.
     Gap,
+    /// A search for those connections has failed, and is due again.
+    Search,
     /// The facts about which the kernel sends no notification are due to be read.
     Poll,
     Pass,
@@ -214,9 +220,11 @@ impl<S: Source> Reconcile<S> {
             addresses: BTreeSet::new(),
             engines: watch::Sender::default().subscribe(),
             observed: Observed { mask: settings.mask, ..Observed::default() },
+            unnoted: None,
             guests: Guests::new(None),
             liveness: Liveness::new(),
             gaps: VecDeque::new(),
+            failed_search: None,
             kernel,
             clock,
             source,
@@ -308,10 +316,8 @@ impl<S: Source> Reconcile<S> {
 
         // The first pass reads all this again, and reports any error.
         let Ok((desired, sites)) = self.read_source() else { return };
-        self.observed.desired = desired;
-        self.observed.sites = sites;
+        _ = self.observe_host(desired, sites).await;
         self.observed.asks_firewall = self.must_ask_firewall();
-        _ = self.observe_host().await;
         _ = self.observe_features().await;
         self.configure_engines(compile_services(&self.observed, &mut self.marks.clone()).forwarding);
     }
@@ -329,6 +335,9 @@ impl<S: Source> Reconcile<S> {
         };
 
         loop {
+            if let Some(change) = self.unnoted.take() {
+                due.changes.note(change, pace.coalesce, Instant::now());
+            }
             match self.wake(stop, &mut hints, &due).await {
                 Wake::Stop => return,
                 Wake::Lapse => {
@@ -339,6 +348,7 @@ impl<S: Source> Reconcile<S> {
                     due.pass = self.repairing_pass(drift, Rewrite::Always).await;
                 }
                 Wake::Gap => self.finish_gap().await,
+                Wake::Search => self.repeat_search().await,
                 Wake::Poll => {
                     if !self.fits().await {
                         due.pass = Instant::now();
@@ -353,7 +363,7 @@ impl<S: Source> Reconcile<S> {
                 }
                 Wake::Links => self.handle_links(&mut due).await,
                 Wake::Engines => due.pass = self.repairing_pass(Ok(None), Rewrite::Always).await,
-                Wake::Changed(change) => due.changes.note(change, pace.coalesce, Instant::now()),
+                Wake::Changed(change) => self.note_change(change),
                 Wake::Act => self.handle_changes(&mut due).await,
                 Wake::Hint => due.hinted_at = Some(Instant::now()),
                 Wake::HintsSince(first) => {
@@ -371,6 +381,7 @@ impl<S: Source> Reconcile<S> {
             biased;
             () = stop.cancelled() => Wake::Stop,
             () = until(self.gaps.front().map(|gap| gap.due)) => Wake::Gap,
+            () = until(self.failed_search.as_ref().map(|search| search.due)) => Wake::Search,
             () = until(due.hinted_at.map(|at| at + self.settings.pace.coalesce)) => Wake::HintsSince(hinted_at),
             () = self.liveness.lapse() => Wake::Lapse,
             () = sleep_until(due.poll) => Wake::Poll,

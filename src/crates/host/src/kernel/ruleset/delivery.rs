@@ -58,6 +58,11 @@ pub fn main_table_alias(family: Family) -> IpAddr {
     onward_network(family).network()
 }
 
+/// Returns the source address of the proxy's connections for the clients that a server must see under an alias. No client has it.
+pub fn shared_alias(family: Family) -> IpAddr {
+    alias_network(family).network()
+}
+
 pub fn probe_aliases(family: Family) -> [IpAddr; 3] {
     [probe_alias(family, false), probe_alias(family, true), main_table_alias(family)]
 }
@@ -70,8 +75,8 @@ impl Ruleset {
         let Some((support, leaves)) = self.delivery.zip(self.leaves_tunnel()) else { return };
         let dispatch = |chain| rules![goto([leaves.clone()], chain)];
 
-        table.base("first_prerouting", ChainKind::Filter, Hook::Prerouting, priority::FIRST, dispatch("announced"));
-        table.chain("announced", self.announced(support));
+        table.base("first_prerouting", ChainKind::Filter, Hook::Prerouting, priority::FIRST, dispatch("announcements"));
+        table.chain("announcements", self.announced(support));
         table.chain("show_client", self.show_client());
         for hook in [Hook::Input, Hook::Postrouting] {
             table.base(

@@ -1,4 +1,7 @@
 //! Lists the sets and chains of both tables. docs/internals/kernel-state.md follows three packets through them.
+//!
+//! A ruleset that was saved beside any release must load on top of these tables. A chain whose hook, priority or type differs from
+//! that of a release therefore needs a new name, and so does a set whose type differs. `saved_ruleset.rs` of the tests checks that.
 
 use super::{
     Ruleset, TABLE_TCP, TABLE_TUNNEL, dispatch,
@@ -50,6 +53,7 @@ impl Ruleset {
         self.write_forward(&mut table);
         self.write_delivery(&mut table);
         self.write_nat(&mut table);
+        self.write_trials(&mut table);
         self.write_mark_repair(&mut table);
         table.finish(&self.lacks)
     }

@@ -35,16 +35,22 @@ const HAS_PROXY_SOCKET: [Match; 2] = [Match::NotOpening, Match::TransparentSocke
 impl Ruleset {
     /// Writes the chains. `routed` has the conditions for the packets that a route might match.
     pub(super) fn write_arriving_tcp(&self, table: &mut Draft, routed: &[Match], shape: Shape) {
-        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, priority::CAPTURE, self.tcp_prerouting(routed));
+        table.base(
+            "tcp_prerouting",
+            ChainKind::Filter,
+            Hook::Prerouting,
+            priority::CAPTURE,
+            self.tcp_prerouting(routed),
+        );
         table.chain("first_seen", self.first_seen());
         table.chain("adopt", self.adopt());
 
         table.chain("capture", self.capture_tcp());
-        table.chain("plain_tcp", plain_tcp());
+        table.chain("plain_tcp", rules![plain_tcp(), goto([], "exclusions")]);
         table.chain("exclusions", rules![self.exclusions(), unless_alive()]);
         let routes = self.arriving_routes(table, shape);
         table.chain("routes", routes);
-        table.chain("captured", self.captured());
+        table.chain("routed_tcp", self.captured());
         table.chain("record_service", self.record_service());
 
         table.chain("carried", self.carried());
@@ -56,10 +62,7 @@ impl Ruleset {
     fn tcp_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
         // A target peer has transparent sockets too, with which it connects from the addresses of clients.
         let carried = match self.is_source() {
-            true => rules![
-                goto([self.is_remembered()], "carried"),
-                rule([self.is_marked()], [self.remember(), Action::goto("carried")], ""),
-            ],
+            true => rules![self.signs_of_carrying().map(|sign| goto([sign], "carried"))],
             false => rules![goto(HAS_PROXY_SOCKET, "adopt")],
         };
 
@@ -110,7 +113,6 @@ impl Ruleset {
             // A connection of an earlier release has no label, so only its socket shows it once its mark is overwritten.
             jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
             jump([], "plain_tcp"),
-            jump([], "exclusions"),
             goto([], "routes"),
         ]
     }
@@ -119,7 +121,7 @@ impl Ruleset {
         // The listener resets a connection that was carried as packets, once no route takes it.
         let last = rules![self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener"))];
         let routes = Routes { ruleset: self, last: last.clone() };
-        let take = |capture: &_, family| self.take_tcp(capture, family, "captured");
+        let take = |capture: &_, family| self.take_tcp(capture, family, "routed_tcp");
 
         rules![table.include(routes.compile("intercept_", &self.captures, &take, shape)), last]
     }
@@ -128,6 +130,7 @@ impl Ruleset {
     fn captured(&self) -> Vec<Rule> {
         let from_clients = match self.tcp_device() {
             Some(_) => rules![
+                self.leave_to_other_proxy(Match::EnteredFromOutside),
                 self.count(Place::Captured, &[IS_TCP, Match::EnteredFromOutside]),
                 rule(
                     [Match::EnteredFromOutside],
@@ -205,7 +208,7 @@ impl Ruleset {
         rules![
             rule(
                 HAS_PROXY_SOCKET,
-                [self.mark(established), to_socket],
+                [self.remember(), self.mark(established), to_socket],
                 "deliver the segment to its transparent socket"
             ),
             self.skip_probes(),
@@ -218,7 +221,12 @@ impl Ruleset {
                 [self.has_mark(self.mask.own()), Match::Reply],
                 "let a reply of the proxy cross a bridge"
             )),
-            rule([Match::Opening], [self.mark(0), Action::goto("capture")], "apply the routes to a repeated SYN"),
+            // The mark may be that of an earlier connection with these ports, or of one whose helper has expected this one.
+            rule(
+                [Match::Opening],
+                [self.mark(0), self.mark_connection(0), Action::goto("capture")],
+                "apply the routes to a repeated SYN",
+            ),
             rule([Match::NotAlive], [self.accept_with_mark(0)], "use plain routing while the agent is not running"),
             discard([Match::Reply, is_marked, by_service], outside_replies),
             discard([Match::DestNotForwarded], outside_replies),

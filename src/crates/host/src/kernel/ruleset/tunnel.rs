@@ -26,19 +26,18 @@ impl Ruleset {
         // These chains follow those for TCP, because they have the last say on a target peer's probes and rejections.
         let after_tcp = priority::CAPTURE + 1;
 
-        table.base("prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
+        table.base("ip_prerouting", ChainKind::Filter, Hook::Prerouting, after_tcp, self.tunnel_prerouting(&routed));
         table.chain("from_tunnel", self.leaving_tunnel());
-        table.chain("errors", self.errors());
         let capture = self.capture_datagrams(table, shape);
         table.chain("capture", capture);
         let counting = self.count(Place::Captured, &[Match::Protocol(UDP), Match::SourceNotLocal]);
-        table.chain("captured", rules![counting, accept([], "")]);
+        table.chain("captured", rules![self.leave_to_other_proxy(Match::Forwarded), counting, accept([], "")]);
         let related = self.related_routes(table, shape);
         table.chain("related_routes", related);
 
         let renewal = rules![self.is_source().then(|| self.renew_liveness(Action::Drop))];
         table.base("first_output", ChainKind::Filter, Hook::Output, priority::EARLIEST + 1, renewal);
-        table.base("output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
+        table.base("ip_output", ChainKind::Route, Hook::Output, after_tcp, self.tunnel_output(&routed));
         table.chain(
             "capture_output",
             rules![accept([self.has_own_socket()], OWN_PACKETS), self.exclude_dhcp_client(), goto([], "capture")],
@@ -49,7 +48,7 @@ impl Ruleset {
         let in_input = priority::SRCNAT - priority::UNNAMED_DISTANCE;
         table.base("source", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT - 1, self.keep_sources());
         table.base("postrouting", ChainKind::Nat, Hook::Postrouting, priority::SRCNAT, self.masquerade());
-        table.base("input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
+        table.base("nat_input", ChainKind::Nat, Hook::Input, in_input, self.masquerade_locally());
     }
 
     fn tunnel_prerouting(&self, routed: &[Match]) -> Vec<Rule> {
@@ -59,7 +58,7 @@ impl Ruleset {
         rules![
             // Only a target peer has rules for the TCP that comes out of the tunnel.
             if self.is_target { [from_tunnel, leave_tcp()] } else { [leave_tcp(), from_tunnel] },
-            jump([Match::Related], "errors"),
+            self.deliver_errors(),
             routed.iter().map(|routed| goto([routed.clone()], "capture")),
         ]
     }
@@ -88,24 +87,22 @@ impl Ruleset {
         let unmark = |restored| rule([restored], [self.mark(0)], "remove an fwmark that a firewall has restored");
         let carry = |family| {
             rule(
-                [Match::SourceOutside(alias_network(family))],
+                [Match::SourceOutside(alias_network(family)), Match::Unrelated],
                 self.carry(),
                 "note that the IP tunnel carries this flow",
             )
         };
-        rules![self.tunnel_marks().map(unmark), in_both_families(carry)]
+        let families = Family::BOTH.into_iter().filter(|family| self.is_target || self.covers(family.everything()));
+        rules![self.tunnel_marks().map(unmark), families.map(carry)]
     }
 
     /// The proxy's sockets need these errors for path MTU discovery.
-    fn errors(&self) -> Vec<Rule> {
-        let deliver = |sign| {
-            rule(
-                [sign, Match::TransparentSocket],
-                [self.accept_with_mark(self.mask.established())],
-                "deliver an ICMP error to the transparent socket that it is about",
-            )
-        };
-        rules![self.signs_of_carrying().map(deliver)]
+    fn deliver_errors(&self) -> Rule {
+        rule(
+            [Match::Related, Match::TransparentSocket, self.has_own_socket()],
+            [self.accept_with_mark(self.mask.established())],
+            "deliver an ICMP error to the transparent socket that it is about",
+        )
     }
 
     fn capture_datagrams(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
@@ -115,6 +112,7 @@ impl Ruleset {
 
         rules![
             accept(self.is_plain_reply(), PLAIN_REPLIES),
+            accept(self.is_plain_error(), "do not capture an ICMP error about a flow that is not carried"),
             self.exclusions(),
             self.exclude_neighbour_discovery(),
             unless_alive(),
@@ -165,6 +163,7 @@ impl Ruleset {
         rules![
             self.count_unjudged_deliveries(),
             self.show_public_sources(),
+            self.masquerade_as_tried(),
             self.routed_families().map(into_tunnel),
             self.proxied_families().map(to_proxy)
         ]
@@ -194,7 +193,15 @@ impl Ruleset {
             rule(from_alias, [Action::Masquerade], "give packets from the IP tunnel a source address of this host")
         };
 
-        rules![self.routed_families().map(onward), in_both_families(delivered)]
+        rules![self.routed_families().map(onward), self.show_aliases(), in_both_families(delivered)]
+    }
+
+    /// Returns the rules for the clients of another server, to which the agent gives aliases from the onward half.
+    fn show_aliases(&self) -> Vec<Rule> {
+        let show = |family| {
+            accept([Match::Source(onward_network(family))], "keep the clients of another server from counting as local")
+        };
+        rules![(!self.server_addresses.is_empty()).then(|| in_both_families(show))]
     }
 
     fn masquerade_locally(&self) -> Vec<Rule> {
@@ -210,6 +217,7 @@ impl Ruleset {
 
         rules![
             self.count_unjudged_deliveries(),
+            self.show_aliases(),
             in_both_families(|family| translate(family, &[Match::Protocol(UDP)])),
             self.has_tcp_packets().then(|| in_both_families(|family| translate(family, &[IS_TCP, AS_PACKETS]))),
         ]

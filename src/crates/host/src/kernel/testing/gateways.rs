@@ -3,6 +3,7 @@
 use crate::kernel::{Capture, Cause, DeliverySupport, Intercept, PeerSocket, Ruleset, Selector, TcpEntry, Tunnel};
 use arctic_core::{
     model::{Ports, Rng, ServiceId, UnixTime},
+    routing::ServerAddress,
     wire::ip::{TCP, UDP},
 };
 
@@ -44,6 +45,16 @@ pub fn source(dests: &[impl AsRef<str>]) -> Ruleset {
     }
 }
 
+/// Returns a server behind 1:1 NAT that has routes to the two addresses of another.
+pub fn server() -> Ruleset {
+    let addresses = [["10.71.1.1", "203.0.113.20"], ["2001:db8:2::20"; 2]];
+    Ruleset {
+        server_addresses: addresses.map(|[own, shown]| ServerAddress { own: parse(own), shown: parse(shown) }).into(),
+        can_replay: true,
+        ..also_target(source(&["198.51.100.2/32", "2001:db8:1::10/128"]))
+    }
+}
+
 pub fn failing_closed(ruleset: Ruleset) -> Ruleset {
     Ruleset { guards: ruleset.captures.clone(), ..ruleset }
 }
@@ -61,6 +72,7 @@ fn member() -> Ruleset {
         tunnel: Some(Tunnel { device: "arctic-tun0".into(), index: 1 }),
         has_labels: true,
         can_count: true,
+        can_log: true,
         ..Ruleset::default()
     }
 }

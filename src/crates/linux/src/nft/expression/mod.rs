@@ -4,6 +4,7 @@ mod connections;
 mod inline;
 mod repeating;
 mod saving;
+mod trials;
 
 pub use inline::RuleBuilder;
 pub use repeating::repeating;
@@ -221,8 +222,7 @@ impl Expressions {
         // chain lacks. Reading the socket's owner first ends the rule for such a packet, even on a kernel that has only a
         // part of the fix that `support` looks for.
         if std::mem::take(&mut self.needs_socket_check) {
-            self.meta(META_SKUID, REG_1);
-            self.compare(CMP_NEQ, &u32::MAX.to_ne_bytes());
+            self.has_socket();
         }
         self.expression(Expression::Socket.text(), |w| {
             w.be32(1, key);
@@ -304,7 +304,7 @@ impl Expressions {
     /// Replaces an address of the packet, updates the checksums, and accepts the packet.
     fn set_address(&mut self, family: Family, at: Offsets, origin: Origin) {
         self.family(family);
-        let (offset, bytes) = at.place(family);
+        let (_, bytes) = at.place(family);
         match origin {
             Origin::Probe => self.payload(REG_1, TRANSPORT_HEADER, PROBED_CLIENT_OFFSET.into(), bytes),
             Origin::Connection => self.opener(family),
@@ -313,6 +313,12 @@ impl Expressions {
                 self.look_up_in_map(sets::clients(family), REG_1);
             }
         }
+        self.write_address(family, at);
+        self.verdict(NF_ACCEPT);
+    }
+
+    fn write_address(&mut self, family: Family, at: Offsets) {
+        let (offset, bytes) = at.place(family);
         self.expression("payload", |w| {
             w.be32(5, REG_1);
             w.be32(2, NETWORK_HEADER);
@@ -323,7 +329,6 @@ impl Expressions {
             w.be32(7, if family == Family::V4 { IPV4_CHECKSUM_OFFSET } else { 0 });
             w.be32(8, 1 /* update the checksum of the transport header too */);
         });
-        self.verdict(NF_ACCEPT);
     }
 
     /// Looks up register 1 in a map, and loads the element's value into `register`.
@@ -406,6 +411,9 @@ impl Expressions {
                 self.key_address(*family, if matches!(m, Match::SourceIn(..)) { SOURCE } else { DEST });
                 self.lookup(set, false);
             }
+            Match::FlowIn(key, set) => self.look_up_flow(*key, set, false),
+            Match::FlowNotIn(key, set) => self.look_up_flow(*key, set, true),
+            Match::Forwarded => self.forwarded(),
             Match::Dest(net) => self.network(*net, DEST, CMP_EQ),
             Match::OpenedFromPort(port) => self.opened_from_port(*port),
             Match::OriginalPackets(range) => self.original_packets(range),
@@ -433,14 +441,13 @@ impl Expressions {
                 self.lookup(sets::NOT_FORWARDED, *m == Match::DestForwarded);
             }
             Match::PeerSocket(family) => self.peer_socket(*family),
-            Match::EnteredBy(name) => self.link(META_IIFNAME, name),
-            Match::EnteredByBridge => self.link(META_IIFKIND, "bridge"),
-            Match::EnteredFromOutside => {
-                self.meta(META_IIFNAME, REG_1);
-                self.compare(CMP_NEQ, &padded_name(LOOPBACK));
-            }
-            Match::LeavesBy(name) => self.link(META_OIFNAME, name),
-            Match::LeavesByBridge => self.link(META_OIFKIND, "bridge"),
+            Match::EnteredBy(name) => self.link(META_IIFNAME, CMP_EQ, name),
+            Match::EnteredByBridge => self.link(META_IIFKIND, CMP_EQ, "bridge"),
+            Match::EnteredFromOutside => self.link(META_IIFNAME, CMP_NEQ, LOOPBACK),
+            Match::NotEnteredBy(name) => self.link(META_IIFNAME, CMP_NEQ, name),
+            Match::LeavesBy(name) => self.link(META_OIFNAME, CMP_EQ, name),
+            Match::NotLeavingBy(name) => self.link(META_OIFNAME, CMP_NEQ, name),
+            Match::LeavesByBridge => self.link(META_OIFKIND, CMP_EQ, "bridge"),
             Match::NeighbourDiscovery => {
                 self.family(Family::V6);
                 self.protocol(ICMP_V6);
@@ -461,11 +468,11 @@ impl Expressions {
             }
             Match::Label(label) => self.label(*label, true),
             Match::NoLabel(label) => self.label(*label, false),
-            Match::Unconfirmed => {
-                self.connection(CT_STATUS, REG_1);
-                self.mask(&CT_CONFIRMED.to_ne_bytes(), &[0; 4]);
-                self.compare(CMP_EQ, &[0; 4]);
-            }
+            Match::Unconfirmed => self.flag(CT_STATUS, CT_CONFIRMED, false),
+            Match::Confirmed => self.flag(CT_STATUS, CT_CONFIRMED, true),
+            Match::Unrelated => self.flag(CT_STATE, CT_RELATED, false),
+            Match::SourceTranslated => self.source_translated(),
+            Match::HasSocket => self.has_socket(),
             Match::Opening => self.tcp_flags(CMP_EQ, TCP_SYN),
             Match::NotOpening => self.tcp_flags(CMP_NEQ, TCP_SYN),
             Match::Answering => self.tcp_flags(CMP_EQ, TCP_SYN_ACK),
@@ -496,9 +503,9 @@ impl Expressions {
         }
     }
 
-    fn link(&mut self, key: u32, name: &str) {
+    fn link(&mut self, key: u32, op: u32, name: &str) {
         self.meta(key, REG_1);
-        self.compare(CMP_EQ, &padded_name(name));
+        self.compare(op, &padded_name(name));
     }
 
     /// Compares the SYN, ACK, FIN and RST flags with `flags`.
@@ -588,6 +595,9 @@ impl Expressions {
             Action::FollowTftp => self.object(OBJECT_CT_HELPER, TFTP_HELPER),
             Action::Count(counter) => self.object(OBJECT_COUNTER, counter),
             Action::NoteJudged(family) => self.note_judged(*family),
+            Action::NoteFlow(key, set) => self.note_flow(*key, set),
+            Action::RestoreAddresses(family) => self.restore_addresses(*family),
+            Action::RestorePorts => self.restore_ports(),
             Action::Label(label) => {
                 self.immediate(REG_1, &label.bitmap());
                 self.write_connection(CT_LABELS);

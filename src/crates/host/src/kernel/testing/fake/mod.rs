@@ -1,6 +1,9 @@
 //! An in-memory kernel with the same methods and semantics as the real one, and with injectable faults.
 
 mod controls;
+mod firewall;
+
+pub use firewall::Blocked;
 
 use super::classify::{Packet, Verdict, classify};
 use crate::kernel::{
@@ -16,7 +19,7 @@ use sha2::{Digest, Sha256};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::{IpAddr, SocketAddr},
-    sync::{Mutex, MutexGuard},
+    sync::{Arc, Mutex, MutexGuard},
 };
 use tokio::sync::watch;
 
@@ -77,6 +80,7 @@ struct State {
     policy: BTreeSet<PolicyItem>,
     routing_lock: RoutingLock,
     flows: Vec<TrackedFlow>,
+    are_flows_unreadable: bool,
     forwards: bool,
     uplinks: Vec<crate::kernel::UplinkFacts>,
     faults: VecDeque<Fault>,
@@ -84,6 +88,8 @@ struct State {
     host: HostFacts,
     default_route: Option<DefaultRoute>,
     routes: Vec<KernelRoute>,
+    host_routing: HostRouting,
+    firewall: firewall::Firewall,
     neighbours: Neighbours,
     holders: BTreeMap<IpAddr, Mac>,
     one_mac: bool,
@@ -96,7 +102,7 @@ struct State {
 /// The kernel of a simulated host. It has no clock, so tests call `expire_liveness` to expire the nftables element that
 /// shows that the agent is running.
 pub struct FakeKernel {
-    state: Mutex<State>,
+    state: Arc<Mutex<State>>,
     hints: watch::Sender<Hints>,
 }
 
@@ -120,7 +126,8 @@ impl Default for FakeKernel {
             text: "from all lookup local".into(),
         };
         let neighbours = Neighbours { rules: vec![local], ..Neighbours::default() };
-        Self { state: Mutex::new(State { host, neighbours, ..State::default() }), hints: watch::Sender::default() }
+        let state = State { host, neighbours, ..State::default() };
+        Self { state: Arc::new(Mutex::new(state)), hints: watch::Sender::default() }
     }
 }
 
@@ -365,12 +372,6 @@ impl FramePort for Silence {
     }
 }
 
-impl FakeKernel {
-    pub fn set_uplinks(&self, uplinks: Vec<crate::kernel::UplinkFacts>) {
-        self.state().uplinks = uplinks;
-    }
-}
-
 impl Kernel for FakeKernel {
     fn read_uplinks(&self) -> BoxFuture<'_, Result<Vec<crate::kernel::UplinkFacts>, KernelError>> {
         Box::pin(async { Ok(self.state().uplinks.clone()) })
@@ -564,8 +565,8 @@ impl Kernel for FakeKernel {
         Box::pin(async { Ok(vec![]) })
     }
 
-    fn read_obstacles<'a>(&'a self, _samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
-        Box::pin(async { Ok(vec![]) })
+    fn read_obstacles<'a>(&'a self, samples: &'a [Sample]) -> BoxFuture<'a, Result<Vec<Obstacle>, KernelError>> {
+        Box::pin(async { Ok(self.state().firewall.obstacles(samples)) })
     }
 
     fn check_firewall_is_readable(&self) -> BoxFuture<'_, Result<(), KernelError>> {
@@ -573,7 +574,7 @@ impl Kernel for FakeKernel {
     }
 
     fn read_host_routing(&self) -> BoxFuture<'_, Result<HostRouting, KernelError>> {
-        Box::pin(async { Ok(HostRouting::default()) })
+        Box::pin(async { Ok(self.state().host_routing.clone()) })
     }
 
     fn has_tftp_helper(&self) -> BoxFuture<'_, bool> {
@@ -589,7 +590,7 @@ impl Kernel for FakeKernel {
     }
 
     fn read_firewall_version(&self) -> BoxFuture<'_, Result<u64, KernelError>> {
-        Box::pin(async { Ok(0) })
+        Box::pin(async { Ok(self.state().firewall.version()) })
     }
 
     fn has_ufw(&self) -> BoxFuture<'_, Result<bool, KernelError>> {
@@ -645,7 +646,7 @@ impl Kernel for FakeKernel {
     }
 
     fn observer(&self) -> Option<&dyn FirewallObserver> {
-        None
+        self.firewall_observer()
     }
 
     fn set_routing_lock<'a>(&'a self, lock: &'a RoutingLock) -> BoxFuture<'a, Result<bool, KernelError>> {
@@ -653,6 +654,11 @@ impl Kernel for FakeKernel {
     }
 
     fn read_flows(&self, is_selected: FlowFilter) -> BoxFuture<'_, Result<Vec<OpenFlow>, KernelError>> {
+        if self.state().are_flows_unreadable {
+            return Box::pin(async {
+                Err(KernelError::new("reading tracked connections", "the dump was interrupted"))
+            });
+        }
         let selected = self.state().flows.clone().into_iter().filter(is_selected);
         let open = selected.map(|flow| OpenFlow { flow, is_reversed: false, is_assured: true }).collect();
         Box::pin(async { Ok(open) })
