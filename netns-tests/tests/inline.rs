@@ -284,6 +284,7 @@ fn addresses_are_followed_and_taken_only_where_their_peer_responds() {
     let stream = connect_through_proxy(&way, "203.0.113.21");
     tokyo.ip("address delete 203.0.113.21/24 dev wan0").unwrap();
     eventually("the address is withdrawn", DEADLINE, || !sites(&way, "london").contains("203.0.113.21"));
+    way.internet().ip("address add 203.0.113.21/32 dev lo").unwrap();
     assert_is_reset(&stream);
 }
 

@@ -127,7 +127,9 @@ impl View<'_> {
         }
 
         let offers = self.inline_offers(own)?;
-        for service in self.services()?.iter().filter(|s| s.body.fail_closed && s.body.source_peer_id == own) {
+        // An automatic service is about to follow the site's option.
+        let is_guard = |s: &&Service| s.body.fail_closed && s.body.source_peer_id == own && !s.body.automatic;
+        for service in self.services()?.iter().filter(is_guard) {
             let offered = offers.peers.values().flat_map(|peer| &peer.addresses).map(|(address, _)| *address);
             // The target may not be inline yet. A route for just its endpoint leads to the server itself.
             let endpoints = self.peer(service.body.target_peer_id)?.map(|row| row.all_endpoints()).unwrap_or_default();

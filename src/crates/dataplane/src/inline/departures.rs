@@ -1,8 +1,8 @@
 //! Resets the proxied connections that nothing can continue. All others outlast an outage, as they would without Arctic.
 
 use crate::proxy::{ShortCuts, Source};
-use arctic_core::{model::PeerId, routing::InlineTable};
-use arctic_linux::{conntrack::Tuple, sockets};
+use arctic_core::model::{Endpoint, PeerId};
+use arctic_linux::sockets;
 use std::{
     io,
     net::{IpAddr, SocketAddr},
@@ -20,18 +20,12 @@ const SUSPECT_AFTER: Duration = Duration::from_secs(3);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The agent's port is also closed for a moment during a reload, so it must refuse again after this time.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
+const OFFER_WITHIN: Duration = Duration::from_secs(5);
 
 #[derive(Clone)]
 pub(super) struct Departures {
     pub source: Arc<Source>,
     pub short_cuts: Arc<ShortCuts>,
-}
-
-/// Returns whether one of a connection's addresses has left its server. It may have floated to another machine, which would
-/// reset the connection on the wire.
-fn is_withdrawn(table: &InlineTable, peer: PeerId, arriving: Tuple) -> bool {
-    table.own.as_ref().is_some_and(|own| own.with_local(arriving.dest.ip()).is_none())
-        || table.peers.get(&peer).is_some_and(|peer| !peer.addresses.contains(&arriving.source.ip()))
 }
 
 impl Departures {
@@ -44,9 +38,15 @@ impl Departures {
                 return;
             }
 
-            self.short_cuts.abandon_withdrawn(|peer, arriving| is_withdrawn(&forwarding.inline, peer, arriving));
-            let in_use = self.short_cuts.addresses_in_use().into_iter().filter(|(peer, _)| self.is_silent(*peer));
-            JoinSet::from_iter(in_use.map(|(peer, address)| self.clone().check(peer, address))).join_all().await;
+            let mut checks = JoinSet::new();
+            for (peer, address) in self.short_cuts.addresses_in_use() {
+                if forwarding.inline.peers.get(&peer).is_some_and(|peer| !peer.addresses.contains(&address)) {
+                    checks.spawn(self.clone().check_address(peer, address));
+                } else if self.is_silent(peer) {
+                    checks.spawn(self.clone().check_agent(peer, address));
+                }
+            }
+            checks.join_all().await;
             sleep(INTERVAL).await;
         }
     }
@@ -60,7 +60,26 @@ impl Departures {
         sessions.report(peer).is_some_and(|report| report.silent_for >= Some(SUSPECT_AFTER))
     }
 
-    async fn check(self, peer: PeerId, address: IpAddr) {
+    /// Looks for a machine to which a withdrawn address has floated. On the wire, that one would reset the connections. While no
+    /// machine has the address, it may still return.
+    async fn check_address(self, peer: PeerId, address: IpAddr) {
+        let Some(port) = self.endpoints(peer).first().map(Endpoint::port) else { return };
+        let failure = self.connect((address, port).into()).await.err();
+        // A peer whose interface has just come up again responds before its offer has arrived.
+        sleep(if failure.is_none() { OFFER_WITHIN } else { CONFIRM_AFTER }).await;
+
+        let inline = self.source.forwarding.borrow().inline.peers.get(&peer).cloned();
+        let is_withdrawn = inline.is_some_and(|peer| !peer.addresses.contains(&address));
+        if is_withdrawn && failure.is_none_or(|e| e.kind() == io::ErrorKind::ConnectionRefused) {
+            self.short_cuts.abandon(peer, address);
+        }
+    }
+
+    fn endpoints(&self, peer: PeerId) -> Vec<Endpoint> {
+        self.source.forwarding.borrow().peers.get(&peer).map(|path| path.endpoints.clone()).unwrap_or_default()
+    }
+
+    async fn check_agent(self, peer: PeerId, address: IpAddr) {
         let was_gone = self.is_gone(peer, address).await;
         sleep(CONFIRM_AFTER).await;
         if was_gone && self.is_gone(peer, address).await && self.is_silent(peer) {
@@ -70,14 +89,14 @@ impl Departures {
 
     /// Returns whether the machine at an address refuses connections to the agent, and the agent accepts none elsewhere.
     async fn is_gone(&self, peer: PeerId, address: IpAddr) -> bool {
-        let endpoints = self.source.forwarding.borrow().peers.get(&peer).map(|path| path.endpoints.clone());
-        let Some(port) = endpoints.iter().flatten().next().map(|endpoint| endpoint.port()) else { return false };
+        let endpoints = self.endpoints(peer);
+        let Some(port) = endpoints.first().map(Endpoint::port) else { return false };
         let refusal = self.connect((address, port).into()).await.err();
         if refusal.is_none_or(|e| e.kind() != io::ErrorKind::ConnectionRefused) {
             return false;
         }
 
-        let others = endpoints.iter().flatten().filter_map(|endpoint| Some((endpoint.ip()?, endpoint.port())));
+        let others = endpoints.iter().filter_map(|endpoint| Some((endpoint.ip()?, endpoint.port())));
         for other in Vec::from_iter(others.filter(|other| *other != (address, port))) {
             if self.connect(other.into()).await.is_ok() {
                 return false;

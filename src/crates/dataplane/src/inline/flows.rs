@@ -7,6 +7,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::env::FlowEnds;
+use arctic_transport::inline::segment::Kind;
 use std::{
     collections::{BTreeMap, btree_map::Entry},
     net::SocketAddr,
@@ -14,6 +15,9 @@ use std::{
 };
 
 const IDLE_SECONDS_MAX: u32 = 60;
+/// How long a closed TCP connection is still listed, so that its last segments do not begin another flow.
+const CLOSED_SECONDS_MAX: u32 = 3;
+const IDLE: &str = "no packets for one minute";
 /// The most flows that are listed. The packets of further ones count only in their service's totals and in the usage.
 const FLOWS_MAX: usize = 16_384;
 
@@ -35,6 +39,8 @@ pub(super) struct Sighting<'a> {
     /// Whether the packet shows that its sender is the server. Otherwise the sender of a flow's first packet counts as its client.
     pub is_response: bool,
     pub bytes: usize,
+    /// The kind of a TCP segment.
+    pub kind: Option<Kind>,
     pub doubt: Option<Doubt>,
     /// Whether the connection may still take the short cut, so that it is not listed yet.
     pub is_undecided: bool,
@@ -56,6 +62,24 @@ struct Flow {
     counters: Arc<ServiceCounters>,
     has_local_client: bool,
     idle_seconds: u32,
+    /// Whether the remote and the local end of a TCP connection have finished.
+    has_finished: [bool; 2],
+}
+
+impl Flow {
+    fn follow_segment(&mut self, kind: Kind, is_leaving: bool) {
+        match kind {
+            Kind::Syn => self.has_finished = [false; 2],
+            Kind::Fin => self.has_finished[usize::from(is_leaving)] = true,
+            Kind::Reset => self.has_finished = [true; 2],
+            Kind::SynAck | Kind::Other => return,
+        }
+        self.listed.ends(if self.is_closed() { "closed" } else { IDLE });
+    }
+
+    fn is_closed(&self) -> bool {
+        self.has_finished == [true; 2]
+    }
 }
 
 impl Sighting<'_> {
@@ -90,12 +114,19 @@ impl Sighting<'_> {
     fn open(&self, counters: &Counters) -> Flow {
         let ends = self.ends();
         let mut listed = counters.flows.open(ends, None, Box::new(|| None)).with_peer(self.peer_id);
-        listed.ends("no packets for one minute");
+        listed.ends(IDLE);
         if ends.protocol == TCP {
             listed.explain(Doubt::Older.describe());
         }
         let (service, has_local_client) = (ends.service, self.has_local_client());
-        Flow { listed, service, counters: counters.service(service), has_local_client, idle_seconds: 0 }
+        Flow {
+            listed,
+            service,
+            counters: counters.service(service),
+            has_local_client,
+            idle_seconds: 0,
+            has_finished: [false; 2],
+        }
     }
 
     fn count_unlisted(&self, counters: &Counters) -> Placed {
@@ -130,6 +161,9 @@ impl Flows {
         if let Some(doubt) = packet.doubt {
             flow.listed.explain(doubt.describe());
         }
+        if let Some(kind) = packet.kind {
+            flow.follow_segment(kind, packet.is_leaving);
+        }
 
         let to_target = packet.is_leaving == flow.has_local_client;
         flow.idle_seconds = 0;
@@ -142,7 +176,8 @@ impl Flows {
     pub fn expire(&mut self, has_service: impl Fn(ServiceId) -> bool) {
         self.0.retain(|_, flow| {
             flow.idle_seconds += 1;
-            flow.idle_seconds <= IDLE_SECONDS_MAX && has_service(flow.service)
+            let limit = if flow.is_closed() { CLOSED_SECONDS_MAX } else { IDLE_SECONDS_MAX };
+            flow.idle_seconds <= limit && has_service(flow.service)
         });
     }
 }

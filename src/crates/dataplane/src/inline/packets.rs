@@ -283,13 +283,15 @@ impl Running {
 
         let mut packets = lock(&self.packets);
         let Packets { forwarding, flows, admit, .. } = &mut *packets;
+        let kind = kind_of(packet.bytes, &packet.header);
         let sighting = Sighting {
             key: packet.key(),
             local_id: self.source.local,
             peer_id: packet.peer,
             peer: forwarding.inline.peers.get(&packet.peer)?,
             is_leaving: packet.is_leaving,
-            is_response: kind_of(packet.bytes, &packet.header) == Some(Kind::SynAck) || doubt == Some(Doubt::Refused),
+            kind,
+            is_response: kind == Some(Kind::SynAck) || doubt == Some(Doubt::Refused),
             bytes: packet.header.len,
             doubt,
             is_undecided: next == Next::Offer,

@@ -38,13 +38,20 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
 const FIRST_SEGMENT_TIMEOUT: Duration = Duration::from_millis(300);
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// How long the connections to a server travel as packets after a test has failed, because each such test delays a connection.
-const BLOCKED_FOR: Duration = Duration::from_secs(600);
+/// The time doubles with each further failure. A single one can be chance, as when the kernel limits the rate of its responses.
+const BLOCKED_MIN: Duration = Duration::from_millis(500);
+const BLOCKED_MAX: Duration = Duration::from_secs(60);
 
 pub(super) struct Splicer {
     wire: Arc<LinuxWire>,
     rate: Mutex<TokenBucket>,
-    /// The servers for which a test has failed, and when. `rate` limits their number.
-    blocked: Mutex<BTreeMap<SocketAddr, Mono>>,
+    /// The servers for which a test has recently failed. `rate` limits their number.
+    blocked: Mutex<BTreeMap<SocketAddr, Block>>,
+}
+
+struct Block {
+    until: Mono,
+    length: Duration,
 }
 
 /// A packet that is a TCP segment.
@@ -101,7 +108,7 @@ impl Splicer {
     }
 
     fn admit(&self, now: Mono, server: SocketAddr) -> Result<(), Doubt> {
-        if lock(&self.blocked).get(&server).is_some_and(|since| now < *since + BLOCKED_FOR) {
+        if lock(&self.blocked).get(&server).is_some_and(|block| now < block.until) {
             return Err(Doubt::Loopback);
         }
         let mut rate = lock(&self.rate);
@@ -112,10 +119,19 @@ impl Splicer {
         Ok(())
     }
 
-    fn block(&self, now: Mono, server: SocketAddr) {
+    /// Notes the result of a stand-in's test, where `doubt` is `None` for a success.
+    fn note_test(&self, now: Mono, server: SocketAddr, doubt: Option<&Doubt>) {
         let mut blocked = lock(&self.blocked);
-        blocked.retain(|_, since| now < *since + BLOCKED_FOR);
-        blocked.insert(server, now);
+        match doubt {
+            None => _ = blocked.remove(&server),
+            // The tests that were under way at the first failure do not count again.
+            Some(Doubt::Loopback) if blocked.get(&server).is_none_or(|block| block.until <= now) => {
+                blocked.retain(|_, block| now < block.until + BLOCKED_MAX);
+                let length = blocked.get(&server).map_or(BLOCKED_MIN, |last| (2 * last.length).min(BLOCKED_MAX));
+                blocked.insert(server, Block { until: now + length, length });
+            }
+            Some(_) => {}
+        }
     }
 
     /// Creates and tests the stand-in for a remote client. The connection stays unlabelled, so that it can still do without.
@@ -228,9 +244,7 @@ impl Running {
             splicer.wire.examine(Side::Server, arriving)?;
             let server = self.admit(splicer, client, &syn_ack.packet())?;
             let prepared = splicer.prepare_client(client, server).await;
-            if prepared.as_ref().is_err_and(|doubt| *doubt == Doubt::Loopback) {
-                splicer.block(self.sessions().now(), server.address);
-            }
+            splicer.note_test(self.sessions().now(), server.address, prepared.as_ref().err());
             self.short_cuts.reserve(client, prepared?, splicer.wire.clone());
             Ok(())
         };
@@ -266,16 +280,15 @@ impl Running {
         self.with_output(|out| self.pass(out, syn_ack.packet(), Next::Offer));
 
         let key = syn_ack.packet().key();
-        match Splicer::test_server(&stand_in).await.and_then(|()| stand_in.into_stream().map_err(doubt_of)) {
+        let tested = Splicer::test_server(&stand_in).await;
+        splicer.note_test(self.sessions().now(), arriving.source, tested.as_ref().err());
+        match tested.and_then(|()| stand_in.into_stream().map_err(doubt_of)) {
             Ok(stream) => {
                 let proxied = self.short_cuts.commit(arriving, client);
                 self.source.spawn_short_cut(stream, key.local, key.remote, service, proxied);
             }
             // The stand-in has left in silence, and the client retransmits what it has sent.
             Err(doubt) => {
-                if doubt == Doubt::Loopback {
-                    splicer.block(self.sessions().now(), arriving.source);
-                }
                 let _ = splicer.set_proxied(arriving, false);
                 self.short_cuts.forget(arriving, client);
                 // To the client, the SYN-ACK is a duplicate. Its ACK for that completes the handshake as a packet.

@@ -24,8 +24,6 @@ use tokio_util::sync::CancellationToken;
 const HANDSHAKE_MAX: Duration = Duration::from_secs(30);
 /// The most connections that are followed besides the proxied ones.
 const HANDSHAKES_MAX: usize = 4096;
-/// How long an address may be missing, as while an interface restarts, before its connections are reset.
-const WITHDRAWN_MAX: Duration = Duration::from_secs(3);
 /// How long a reload waits for the handshakes that are under way, and how often it looks.
 const SETTLE_MAX: Duration = Duration::from_secs(2);
 const SETTLE_POLL: Duration = Duration::from_millis(20);
@@ -46,7 +44,6 @@ struct Connection {
     /// The client, whose initial sequence number tells this connection from others with the same ports.
     client: TcpEnd,
     began_at: Instant,
-    withdrawn_at: Option<Instant>,
     stage: Stage,
 }
 
@@ -114,8 +111,7 @@ impl ShortCuts {
             Err(doubt) => Next::Pass(Some(doubt)),
             Ok(_) if table.connections.len() >= table.proxied + HANDSHAKES_MAX => Next::Pass(Some(Doubt::Busy)),
             Ok(client) => {
-                let connection =
-                    Connection { peer, client, began_at: Instant::now(), withdrawn_at: None, stage: Stage::Opening };
+                let connection = Connection { peer, client, began_at: Instant::now(), stage: Stage::Opening };
                 table.connections.insert(arriving, connection);
                 Next::Offer
             }
@@ -218,17 +214,6 @@ impl ShortCuts {
         let all = table.connections.iter();
         all.filter(|(arriving, known)| known.peer == peer && arriving.source.ip() == address)
             .for_each(|(_, known)| known.abandon());
-    }
-
-    /// Resets the proxied connections of which an address has been withdrawn for some time.
-    pub fn abandon_withdrawn(&self, is_withdrawn: impl Fn(PeerId, Tuple) -> bool) {
-        let now = Instant::now();
-        for (arriving, known) in &mut lock(&self.0).connections {
-            known.withdrawn_at = is_withdrawn(known.peer, *arriving).then(|| known.withdrawn_at.unwrap_or(now));
-            if known.withdrawn_at.is_some_and(|since| now - since >= WITHDRAWN_MAX) {
-                known.abandon();
-            }
-        }
     }
 
     /// Returns whether new connections may take the short cut.

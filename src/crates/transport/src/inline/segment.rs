@@ -23,6 +23,7 @@ pub enum Kind {
     Syn,
     SynAck,
     Reset,
+    Fin,
     Other,
 }
 
@@ -37,6 +38,7 @@ pub fn kind_of(packet: &[u8], header: &Header) -> Option<Kind> {
         SYN => Kind::Syn,
         flags if flags == SYN | ACK => Kind::SynAck,
         flags if flags & RST != 0 => Kind::Reset,
+        flags if flags & FIN != 0 => Kind::Fin,
         _ => Kind::Other,
     })
 }

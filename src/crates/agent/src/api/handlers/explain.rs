@@ -19,7 +19,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::kernel::{Arriving, Cause, HostFacts, Ruleset};
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, net::IpAddr};
 
 /// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
 const CANDIDATES_MAX: usize = 1000;

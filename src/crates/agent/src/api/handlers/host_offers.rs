@@ -22,7 +22,7 @@ const OFFERS_WITHIN: Duration = Duration::from_secs(3);
 
 pub(super) struct HostOffers {
     pub networks: Vec<IpNet>,
-    pub notice: Option<String>,
+    pub notices: Vec<String>,
 }
 
 impl HostOffers {
@@ -34,12 +34,12 @@ impl HostOffers {
         check_vpn(r, &links, &chosen).await?;
 
         let mut own = BTreeSet::from_iter(chosen.iter().copied().flat_map(addresses));
-        let mut notice = None;
+        let mut notices = inline_peer_notices(r)?;
         if let Some(private) = own.first().copied().filter(|ip| names.is_empty() && ip.is_ipv4() && is_private(*ip)) {
             match public_address(r, &links, &given)? {
                 // The other server's network may use the same private address.
                 Some(public) => own = own.into_iter().map(|ip| if ip == private { public } else { ip }).collect(),
-                None => notice = Some(private_address_notice(private)),
+                None => notices.push(private_address_notice(private)),
             }
         }
 
@@ -47,8 +47,21 @@ impl HostOffers {
         if networks.len() > OFFERS_MAX {
             return Err(invalid(format!("a host can offer at most {OFFERS_MAX} networks and addresses")));
         }
-        Ok(Self { networks: Vec::from_iter(networks), notice })
+        Ok(Self { networks: Vec::from_iter(networks), notices })
     }
+}
+
+/// Names the servers to which a tunnel does not lead, because they are inline.
+fn inline_peer_notices(r: &Request) -> Result<Vec<String>, Refused> {
+    let own = r.identity()?.peer_id;
+    let (members, offers) = r.node().store().read::<_, Refused>(|v| Ok((v.trusted_peers()?, v.inline_offers(own)?)))?;
+    let names =
+        members.iter().filter(|member| offers.peers.contains_key(&member.peer_id)).map(|member| member.display_name());
+    Ok(Vec::from_iter(names.map(|name| {
+        format!(
+            "{name} is inline, so traffic with it travels in clear until you run `arctic up --host-to-host` there too"
+        )
+    })))
 }
 
 /// Returns the interfaces that have an address which a server could offer.
@@ -121,11 +134,10 @@ pub(super) fn public_address(r: &Request, links: &[UplinkFacts], given: &[IpNet]
     let store = r.node().store();
     let endpoints = store.read(|v| v.peer(own))?.map(|row| row.all_endpoints()).unwrap_or_default();
     let record = store.read(|v| membership::site_record(v, own))?;
-    let mut earlier = record.site.advertise;
-    earlier.extend(record.inline.and_then(|inline| inline.public_address).map(IpNet::from));
+    let inline = record.inline.and_then(|inline| inline.public_address).map(IpNet::from);
 
     // An earlier private offer is an address that an interface has had.
-    let earlier = earlier.iter().filter(|offer| !is_private(offer.addr()));
+    let earlier = record.site.advertise.iter().filter(|offer| !is_private(offer.addr())).chain(&inline);
     let named = given.iter().chain(earlier).filter(|offer| is_single_address(**offer)).map(IpNet::addr);
     let announced = named.filter(|ip| endpoints.iter().any(|endpoint| endpoint.ip() == Some(*ip)));
     let mut candidates = announced.chain(r.node().config().advertise_endpoints.iter().filter_map(Endpoint::ip));

@@ -112,7 +112,7 @@ pub(super) async fn notices(r: &Request) -> Result<Vec<String>, Refused> {
                 "{name} is not inline, so traffic with it stays on the wire. If it is a server, run `arctic up --inline` there, \
                  which needs version 0.7.0 or later."
             )),
-            Some(settings) if member.peer_id == own && settings.interfaces.is_empty() => {
+            Some(settings) if member.peer_id == own && settings.interfaces.is_empty() && settings.public_address.is_none() => {
                 let private = settings.offered().filter(IpAddr::is_ipv4).map(|ip| is_private(ip).then_some(ip));
                 notices.extend(private.collect::<Option<Vec<_>>>().and_then(|all| all.first().copied()).map(private_address_notice));
             }

@@ -56,7 +56,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     if let Some(names) = &options.advertise_interfaces {
         let offers = HostOffers::read(&r, names, settings.advertise.take().unwrap_or_default()).await?;
         settings.advertise = Some(offers.networks);
-        notices.extend(offers.notice);
+        notices.extend(offers.notices);
     }
     let inline = InlineChange::read(&r, &options).await?;
     let checks_inline = inline.turns_on() && !r.dry_run;

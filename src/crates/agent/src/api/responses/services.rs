@@ -260,7 +260,7 @@ view! {
         advice: Option<String>,
         /// Why the peer at the other end has not contributed to the verdict
         caveat: Option<String>,
-        /// Whether a TCP connection between inline servers takes the proxy or travels as packets, and why
+        /// Whether a flow between inline servers takes the proxy or travels as packets, and why
         way: Option<String>,
     }
 

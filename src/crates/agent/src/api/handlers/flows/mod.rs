@@ -201,10 +201,10 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     ApiAnswer::ok(&FlowListView { flows, open: found.open })
 }
 
-/// Says which way a TCP connection between inline servers has taken. For packets, the data plane lists the cause as the reason.
+/// Says which way a flow between inline servers has taken. For packets, the data plane lists the cause as the reason.
 fn take_way(flow: &mut Flow) -> Option<String> {
     match flow.ends.carrier {
-        _ if flow.ends.protocol != TCP => None,
+        _ if flow.ends.protocol != TCP => flow.ends.carrier.eq(&FlowCarrier::Tunnel).then(|| "packets".to_owned()),
         FlowCarrier::Tunnel => Some(format!("packets, because {}", flow.reason.take()?)),
         FlowCarrier::Tcp | FlowCarrier::Kcp => Some("proxy, because it changes nothing".to_owned()),
     }

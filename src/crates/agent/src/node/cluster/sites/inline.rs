@@ -158,7 +158,7 @@ impl InlineReport {
             },
             OnWire::NotAccepted => cause(
                 Weight::Minor,
-                format!("{name} takes none of this host's addresses in that family"),
+                format!("{name} does not take this host's matching address"),
                 format!("Run `arctic sites list` on {name} for the reason."),
             ),
         }
@@ -260,8 +260,15 @@ impl Sites {
         };
         let problem = |reason: &str, fix| Some(cause(Weight::Problem, reason, fix));
         let unlicensed = format!("the license does not include the feature {IP_TUNNEL}");
+        let grants = self.store.read(|v| membership::grants(v))?;
+        let is_granted = |address| {
+            grants.get(&own).is_some_and(|all| all.iter().any(|network| network.contains::<&IpAddr>(&address)))
+        };
         let obstacle = match &settings {
-            None => problem("this host is not inline", "arctic up --inline"),
+            None => problem(
+                "this host is not inline",
+                "Give both servers the same flag of `arctic up`, either --inline or --host-to-host.",
+            ),
             Some(_) if !license.features().allows(IP_TUNNEL) => {
                 report.faults.push(Finding::new(
                     WIRE_CHECK,
@@ -273,6 +280,10 @@ impl Sites {
             Some(_) if !participant.entitlement.data_plane_runs() => {
                 problem("the license is suspended", "arctic license status")
             }
+            Some(settings) if own.is_restricted() && !settings.offered().any(is_granted) => problem(
+                "this host is a restricted member without a grant for its addresses",
+                "On an administrator, run `arctic sites grant` with this host's name and addresses.",
+            ),
             Some(_) => None,
         };
         let is_full = services >= license.max_services() as usize;
