@@ -159,6 +159,8 @@ impl Client {
         while !unsent.is_empty() {
             match self.socket.send(unsent) {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => break,
+                // The host itself has lost the datagram, which only a socket that reports all errors is told.
+                Err(error) if error.raw_os_error() == Some(libc::ENOBUFS) => *unsent = &[],
                 sent => *unsent = &unsent[sent?..],
             }
         }

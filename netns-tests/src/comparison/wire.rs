@@ -14,6 +14,7 @@ const ETHERNET_HEADER_BYTES: usize = 14;
 /// This is enough for all headers and for a probe's payload, also if an ICMP error quotes it.
 const SNAPSHOT_BYTES: usize = 256;
 const ICMP_HEADER_BYTES: usize = 8;
+const VXLAN_HEADER_BYTES: usize = 8;
 const SYN: u8 = 0x02;
 const ICMP: u8 = libc::IPPROTO_ICMP as u8;
 const ICMPV6: u8 = libc::IPPROTO_ICMPV6 as u8;
@@ -108,6 +109,11 @@ impl Packet {
             _ => false,
         };
         is_error.then(|| Packet::parse_ip(&self.sender, self.payload.get(ICMP_HEADER_BYTES..)?))?
+    }
+
+    /// Returns the IP packet inside a datagram of VXLAN.
+    pub fn inside_vxlan(&self) -> Option<Packet> {
+        Packet::parse(&self.sender, self.payload.get(VXLAN_HEADER_BYTES..)?)
     }
 
     pub fn is_tcp(&self) -> bool {

@@ -93,6 +93,11 @@ impl Server {
         self.uplink == "vmbr0"
     }
 
+    /// Returns true if the uplink's packets pass `prerouting` before they leave the bridge.
+    fn filters_inside_bridge(&self) -> bool {
+        self.uplink_is_bridge() && self.br_netfilter
+    }
+
     pub fn uplink_addresses(&self) -> Vec<Address> {
         [self.own].into_iter().chain(self.second_address).collect()
     }
@@ -172,7 +177,8 @@ fn prerouting(dice: &mut Dice, table: &mut Table, server: &Server) {
     table.chain("prerouting", "filter hook prerouting priority mangle + 5");
     table.rule(NEIGHBOUR_DISCOVERY);
     table.rule_if(dice.one_in(2), format!("fib saddr . iif oif missing {DROP}"));
-    if dice.one_in(2) {
+    // Even by plain routing, a packet loses the socket that `tproxy` has chosen inside a bridge.
+    if dice.one_in(2) && !server.filters_inside_bridge() {
         let place = dice.pick(&[format!("iifname {}", server.uplink), "fib daddr type local".into()]);
         table.rule(format!("{place} tcp dport {} tproxy to :{}", port::TPROXIED, port::TRANSPARENT_PROXY));
     }
@@ -221,7 +227,10 @@ fn input(dice: &mut Dice, table: &mut Table, server: &Server, peer: &Server) {
     let place = dice.pick(&[String::new(), format!("iifname {uplink} ")]);
     table.rule(format!("{place}{PORT} {}-{} accept", port::OF_PROBES.start(), port::OF_PROBES.end()));
     table.rule_if(!dice.one_in(4), format!("{place}meta l4proto {{ icmp, icmpv6 }} accept"));
-    table.rule_if(!dice.one_in(4), format!("{place}meta l4proto {} accept", raw_protocols()));
+    let raw = format!("meta l4proto {{ {} }}", RAW_PROTOCOLS.map(|number| number.to_string()).join(", "));
+    table.rule_if(!dice.one_in(4), format!("{place}{raw} accept"));
+    // `reject` would send nothing, because it finds no valid checksum in these packets.
+    table.rule(format!("{raw} {DROP}"));
     table.rule_if(!dice.one_in(4), dice.refusal());
 }
 
@@ -267,20 +276,15 @@ fn random_match_and_verdict(dice: &mut Dice, family: Family) -> String {
         format!("udp dport {port}"),
         format!("{PORT} {port} ct state new"),
         format!("{} type echo-request", family.select("icmp", "icmpv6")),
-        format!("meta l4proto {}", raw_protocols()),
     ]);
     let verdict = if dice.one_in(4) { "accept" } else { dice.refusal() };
     format!("{what} {verdict}")
 }
 
-fn raw_protocols() -> String {
-    format!("{{ {} }}", RAW_PROTOCOLS.map(|number| number.to_string()).join(", "))
-}
-
 fn nat(dice: &mut Dice, table: &mut Table, server: &Server, peer: &Server) {
     let uplink = server.uplink;
     // br_netfilter would bridge a relayed packet back to the port that it came from, which a bridge refuses.
-    let relays = server.guests.is_some() && !(server.uplink_is_bridge() && server.br_netfilter);
+    let relays = server.guests.is_some() && !server.filters_inside_bridge();
 
     table.chain("port_forwards", "nat hook prerouting priority dstnat");
     let place = dice.pick(&[format!("iifname {uplink}"), "fib daddr type local".into()]);

@@ -14,7 +14,8 @@ use crate::comparison::client::Persistence;
 use crate::comparison::pair::in_parallel;
 use crate::deadline::{DEADLINE, poll};
 
-const TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(2);
+/// This still outlasts the five seconds in which traffic must fall back to the wire.
+const TIMEOUT_AFTER_FAILURE: Duration = Duration::from_secs(10);
 
 #[derive(Default)]
 pub struct Findings {

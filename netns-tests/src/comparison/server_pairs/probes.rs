@@ -63,26 +63,22 @@ pub fn programs(server: &Server) -> Vec<Sender> {
 
 /// Runs every probe as a new flow. Returns the connection attempts that have not opened, which may still be retransmitting.
 pub fn compare_all<'a>(pair: &Pair<'a>) -> Result<Vec<Twins<'a>>> {
-    let mut unopened = vec![];
-    for (what, step) in STEPS {
-        let flows = pair.compare(what, &in_both_directions(pair.settings, |from, to| step(pair.settings, from, to)))?;
-        compare_accepted(pair, what);
-        let is_unopened =
-            |twins: &Twins| twins.iter().all(|flow| flow.probe.kind == Tcp && !flow.client.is_connected());
-        unopened.extend(flows.into_iter().filter(is_unopened));
-    }
-    Ok(unopened)
+    let flows = in_parallel(STEPS, |(what, step)| {
+        pair.compare(what, &in_both_directions(pair.settings, |from, to| step(pair.settings, from, to)))
+    })?;
+    compare_accepted(pair);
+
+    let is_unopened = |twins: &Twins| twins.iter().all(|flow| flow.probe.kind == Tcp && !flow.client.is_connected());
+    Ok(flows.into_iter().flatten().filter(is_unopened).collect())
 }
 
 /// A server must accept the connections of its clients, and no trial of Arctic's.
-pub fn compare_accepted(pair: &Pair, what: &str) {
+pub fn compare_accepted(pair: &Pair) {
     for side in SIDES {
         let [plain, arctic] = pair.networks().map(|network| network.sites[side].services.take_accepted());
         if plain != arctic {
             let name = NAMES[side];
-            pair.report(format!(
-                "{what}: {name} accepts {plain} connections by plain routing, but {arctic} with Arctic"
-            ));
+            pair.report(format!("{name} accepts {plain} connections by plain routing, but {arctic} with Arctic"));
         }
     }
 }

@@ -51,7 +51,8 @@ pub fn run<'a>(
     let unopened = trial.compare_after_up()?;
     trial.change(scenario.change, scenario.changed_side)?;
     trial.fail(scenario.outage, scenario.failed_side)?;
-    if scenario.recovers {
+    // The shorter timeout of a seed that has failed would not outlast the hold-down.
+    if scenario.recovers && !trial.pair.has_failed() {
         trial.recover(scenario.outage, scenario.failed_side)?;
     }
 
@@ -75,7 +76,7 @@ impl<'a> Trial<'a, '_> {
 
         self.packets.extend(pair.compare("a new flow", &never_proxied(pair.settings))?);
         self.proxied = pair.compare("a new flow", &between_servers(pair.settings, &[Tcp], &[port::OPEN]))?;
-        compare_accepted(pair, "a new flow");
+        compare_accepted(pair);
 
         let unopened = compare_all(pair)?;
         self.uplinks.check(pair)?;

@@ -111,11 +111,16 @@ impl Uplinks {
     }
 }
 
-/// Arctic uses only TCP and UDP, and never a port of the probes. An ICMP error belongs to the packet that it is about.
+/// Arctic uses only TCP and UDP, and never a port of the probes. An ICMP error and a datagram of VXLAN count as
+/// the packet that they contain.
 fn is_arctics_own(packet: &Packet) -> bool {
     if let Some(quoted) = packet.quoted() {
         return is_arctics_own(&quoted);
     }
+    if packet.destination.port() == port::VXLAN {
+        return packet.inside_vxlan().is_some_and(|inner| is_arctics_own(&inner));
+    }
+
     let has_port_of_probes =
         [packet.source, packet.destination].iter().any(|end| port::OF_PROBES.contains(&end.port()));
     !matches!(packet.protocol, Protocol::Other(_)) && !has_port_of_probes && !contains(&packet.payload, PADDING)
