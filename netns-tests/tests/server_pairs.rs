@@ -3,6 +3,16 @@
 use netns_tests::comparison::{Mode, ServerPair, Subject};
 use netns_tests::world::PRODUCT;
 
+#[test]
+fn two_inline_servers_see_what_they_see_by_plain_routing() {
+    require!(PRODUCT);
+    // The first seed has a reload, a stop and the recovery. The second has a new address and a kill.
+    for seed in [5, 8] {
+        let pair = ServerPair::run(seed, Subject::default());
+        assert!(pair.passed(), "{pair}");
+    }
+}
+
 /// These tests wait for the probes that are lost.
 mod slow {
     use super::*;
