@@ -25,6 +25,7 @@ mod server_pairs;
 mod sockets;
 mod survival;
 mod tftp;
+mod unrouted;
 mod upgrade;
 mod wire;
 mod witness;
@@ -109,7 +110,17 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
         Scope::Troubles(troubles) => survival::run(&mut pair, configuration, troubles),
         Scope::UpgradeFrom(_) => upgrade::run(seed, &mut pair, agents),
     };
+    let ran = ran.and_then(|()| match scope {
+        Scope::Probes | Scope::ProbesAndTroubles => last_steps(&mut pair),
+        Scope::Troubles(_) | Scope::UpgradeFrom(_) => Ok(()),
+    });
     ran.with_context(|| format!("stopped {}", pair.phase))
+}
+
+/// These steps come last, because they change routes and settings for good.
+fn last_steps(pair: &mut Pair) -> Result<()> {
+    unrouted::open(pair)?;
+    Ok(())
 }
 
 fn probe_and_watch_uplinks(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {

@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::drops::{DROP, DropLog};
 use super::generator::{Configuration, MWAN3_TABLE, Settings};
@@ -61,7 +61,7 @@ impl Network {
         for customer in [&gateway, &far, &stranger] {
             script = script.port("wan", customer, "wan", settings.wan_mtu);
         }
-        let public = [PUBLIC_SERVER, SERVER, PRINTER, REROUTED, FAR_LAN, DEAD_HOST];
+        let public = [PUBLIC_SERVER, SERVER, PRINTER, REROUTED, FAR_LAN, DEAD_HOST, LATER_ROUTED, EXEMPT];
         script.loopback(&public).run(&provider)?;
 
         let mut script = Script::default().up("wan", &[GATEWAY_WAN]).default_route(PROVIDER);
@@ -122,12 +122,8 @@ impl Network {
         let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
         // mwan3 copies this route too. Without it, a strict reverse-path filter drops the far end's ICMP errors.
         let connected = |f| format!("route add {} dev {TUNNEL} table {MWAN3_TABLE}", GATEWAY_TUNNEL.subnet(f));
-        let mut script = script.up(TUNNEL, &[GATEWAY_TUNNEL]).both(connected);
-        for table in ["main", MWAN3_TABLE] {
-            script =
-                script.both(|f| format!("route replace {} via {} table {table}", settings.routed(f), FAR_TUNNEL.ip(f)));
-        }
-        script.run(&self.gateway)?;
+        script.up(TUNNEL, &[GATEWAY_TUNNEL]).both(connected).run(&self.gateway)?;
+        self.change_routes(|f| format!("replace {} via {}", settings.routed(f), FAR_TUNNEL.ip(f)))?;
         let script = Script::default().up(TUNNEL, &[FAR_TUNNEL]).route(LAPTOP, GATEWAY_TUNNEL);
         script
             .both(|family| format!("route add {} via {}", STRANGER.ip(family), GATEWAY_TUNNEL.ip(family)))
@@ -147,6 +143,20 @@ impl Network {
             wait_for_route(&self.gateway, &v6)?;
         }
         Ok(agents)
+    }
+
+    /// Runs a command of the gateway's operator, with the id of the only service as its last argument.
+    pub fn change_service(&self, arguments: &[&str]) -> Result<()> {
+        let operator = self.operator(&self.gateway)?;
+        let services: serde_json::Value = operator.json(&["services", "list"])?;
+        let id = services[0]["id"].as_str().context("the gateway has no service")?;
+        operator.ok(&[arguments, &[id]].concat()).map(drop)
+    }
+
+    /// Runs `ip route` on the gateway for both families, in the main table and in mwan3's copy of it.
+    pub fn change_routes(&self, arguments: impl Fn(Family) -> String) -> Result<()> {
+        let in_table = |script: Script, table| script.both(|f| format!("route {} table {table}", arguments(f)));
+        ["main", MWAN3_TABLE].into_iter().fold(Script::default(), in_table).run(&self.gateway)
     }
 
     /// Makes the gateway and the far end the peers london and tokyo. Returns their agents and the gateway's operator.

@@ -69,6 +69,8 @@ pub const PROVIDER: Address = Address(70, 0, 3);
 /// Another customer in the uplink's network, who uses the gateway as a router.
 pub const STRANGER: Address = Address(70, 0, 4);
 pub const PUBLIC_SERVER: Address = Address(70, 8, 10);
+/// A public server that gets a route while connections to it are open.
+pub const LATER_ROUTED: Address = Address(70, 8, 11);
 
 pub const GATEWAY_LAN: Address = Address(71, 1, 1);
 pub const LAPTOP: Address = Address(71, 1, 10);
@@ -86,6 +88,8 @@ pub const SERVER: Address = Address(72, 1, 10);
 pub const PRINTER: Address = Address(72, 1, 11);
 /// A server for which the gateway may have a static or policy route to the provider.
 pub const REROUTED: Address = Address(72, 1, 12);
+/// An address of the far site that a direct route leaves to the provider.
+pub const EXEMPT: Address = Address(72, 1, 13);
 pub const FAR_EMPTY_LAN: Address = Address(72, 2, 1);
 pub const DEAD_HOST: Address = Address(72, 2, 10);
 

@@ -26,7 +26,7 @@ const REPEATED: &[Step] = &[access, special_rules, large_payloads, unreachable_s
 const ONCE: &[Step] = &[diagnosis, burst, limits, misplaced_source, later_block_rules, later_rule_at_far_end];
 
 const CLIENTS: [Address; 5] = [LAPTOP, CAMERA, GUEST, STRANGER, GATEWAY_WAN];
-const LARGE_STREAM_BYTES: usize = 100_000;
+pub const LARGE_STREAM_BYTES: usize = 100_000;
 /// This exceeds every MTU, so the client fragments it whether or not it has learned the path's MTU.
 const LARGE_DATAGRAM_BYTES: usize = 10_000;
 /// So many requests take a connection past its first segments, which the forward chains always see.
@@ -83,7 +83,7 @@ pub fn probes(kinds: &[Kind], clients: &[Address], to: Address, port: u16) -> Ve
     all
 }
 
-fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
+pub fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
     probes.into_iter().map(|probe| Probe { padding_bytes, ..probe }).collect()
 }
 
