@@ -14,6 +14,7 @@ mod diagnosis;
 mod drops;
 mod flow;
 mod generator;
+mod icmp_errors;
 mod known;
 mod network;
 mod pair;
@@ -119,7 +120,8 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
 
 /// These steps come last, because they change routes and settings for good.
 fn last_steps(pair: &mut Pair) -> Result<()> {
-    unrouted::open(pair)?;
+    let unrouted = unrouted::open(pair)?;
+    icmp_errors::run(pair, unrouted)?;
     Ok(())
 }
 
