@@ -15,6 +15,7 @@ mod drops;
 mod flow;
 mod generator;
 mod icmp_errors;
+mod kept_ports;
 mod known;
 mod network;
 mod pair;
@@ -122,6 +123,7 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
 fn last_steps(pair: &mut Pair) -> Result<()> {
     let unrouted = unrouted::open(pair)?;
     icmp_errors::run(pair, unrouted)?;
+    kept_ports::run(pair)?;
     Ok(())
 }
 

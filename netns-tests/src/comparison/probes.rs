@@ -88,10 +88,15 @@ pub fn padded(padding_bytes: usize, probes: Vec<Probe>) -> Vec<Probe> {
 }
 
 pub fn wait_for_tunnel(pair: &Pair) -> Result<()> {
+    wait_until_answered_by(pair, "servers")
+}
+
+/// Waits until the laptop reaches this host at the server's address.
+pub fn wait_until_answered_by(pair: &Pair, host: &str) -> Result<()> {
     for (network, name) in pair.networks.into_iter().zip(NETWORK_NAMES) {
         for probe in probes(&[Udp], &[LAPTOP], SERVER, port::OPEN) {
             poll(DEADLINE, || match Flow::new(network, probe)?.ask_within(SHORT)? {
-                Outcome::Answered { by, .. } if by == "servers" => Ok(()),
+                Outcome::Answered { by, .. } if by == host => Ok(()),
                 outcome => bail!("{probe}: {outcome:?} {name}"),
             })?;
         }
