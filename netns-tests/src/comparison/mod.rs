@@ -26,6 +26,7 @@ mod server;
 mod server_pairs;
 mod sockets;
 mod survival;
+mod sysctls;
 mod tftp;
 mod unrouted;
 mod upgrade;
@@ -123,6 +124,7 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
 fn last_steps(pair: &mut Pair) -> Result<()> {
     let unrouted = unrouted::open(pair)?;
     icmp_errors::run(pair, unrouted)?;
+    sysctls::run(pair)?;
     kept_ports::run(pair)?;
     Ok(())
 }
