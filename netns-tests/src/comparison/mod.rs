@@ -21,6 +21,7 @@ mod network;
 mod pair;
 mod plan;
 mod probes;
+mod saved_ruleset;
 mod script;
 mod server;
 mod server_pairs;

@@ -12,6 +12,7 @@ use super::generator::{Dice, Purpose};
 use super::pair::{Pair, in_parallel};
 use super::plan::*;
 use super::probes::{access_probes, large_probes, probes, wait_for_tunnel};
+use super::saved_ruleset::SavedRuleset;
 use crate::agent::{Agent, AgentSettings};
 use crate::deadline::{ATTEMPT, DEADLINE, poll};
 
@@ -35,6 +36,7 @@ pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
     wait_for_tunnel(pair)?;
     let mut passed = find_what_passes(pair)?;
 
+    let firewalls = agents.iter().map(|agent| SavedRuleset::save(agent.host())).collect::<Result<Vec<_>>>()?;
     let restarts = Dice::new(seed, Purpose::Upgrade).one_in(4);
     if pair.settings.far_end_reloads_first {
         agents.reverse();
@@ -60,6 +62,11 @@ pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
             check(pair, "an open flow", &mut passed, |flow| flow.ask_with(Persistence::DespiteDrops, DEADLINE))?;
         }
     }
+
+    pair.phase = "after a restart of the firewalls with the rulesets that were saved before the upgrade".into();
+    firewalls.iter().try_for_each(|saved| saved.restart_firewall(pair.networks[1].scratch()))?;
+    wait_for_tunnel(pair)?;
+    check(pair, "a new flow", &mut passed, |flow| flow.probe.run(flow.network))?;
     Ok(())
 }
 
