@@ -16,6 +16,8 @@ use super::saved_ruleset::SavedRuleset;
 use crate::agent::{Agent, AgentSettings};
 use crate::deadline::{ATTEMPT, DEADLINE, poll};
 
+const FIREWALL_STARTED: &str = "reconciler=firewall started";
+
 /// A flow that has passed both by plain routing and with the earlier release.
 struct Passed<'a> {
     flow: Flow<'a>,
@@ -30,54 +32,112 @@ pub fn can_carry_tcp_as_packets(program: &Path) -> Result<bool> {
     Ok(String::from_utf8_lossy(&help.stdout).contains("--tcp-as-packets"))
 }
 
-/// Upgrades one agent after the other, so that the cluster is mixed in between.
+/// The agents of both gateways, which change their program one after the other, so that the cluster is mixed in between.
+struct Cluster {
+    agents: Vec<Agent>,
+    /// The processes that a reload has replaced, which still serve their connections.
+    draining: Vec<Agent>,
+    restarts: bool,
+}
+
+/// Upgrades the cluster, takes it back to the earlier release, and upgrades it again.
 pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
+    let earlier = pair.networks[1].program.as_deref().context("the network has no earlier program")?;
     pair.phase = "before the upgrade".into();
     wait_for_tunnel(pair)?;
     let mut passed = find_what_passes(pair)?;
 
     let firewalls = agents.iter().map(|agent| SavedRuleset::save(agent.host())).collect::<Result<Vec<_>>>()?;
-    let restarts = Dice::new(seed, Purpose::Upgrade).one_in(4);
     if pair.settings.far_end_reloads_first {
         agents.reverse();
     }
-
-    let mut running = vec![];
-    for mut agent in agents {
-        let host = agent.host().clone();
-        let settings = AgentSettings { program: None, ..agent.settings().clone() };
-        if restarts {
-            pair.phase = format!("after the upgrade of {host} by a restart");
-            agent.stop()?;
-            running.push(Agent::start(&host, settings)?);
-        } else {
-            pair.phase = format!("after the upgrade of {host} by a reload");
-            running.extend([agent.reload_with(settings)?, agent]);
-        }
-
-        running.iter().try_for_each(wait_for_new_rules)?;
-        wait_for_tunnel(pair)?;
-        check(pair, "a new flow", &mut passed, |flow| flow.probe.run(flow.network))?;
+    let restarts = Dice::new(seed, Purpose::Upgrade).one_in(4);
+    let mut cluster = Cluster { agents: agents.into(), draining: vec![], restarts };
+    cluster.switch(pair, "the upgrade", None, |pair| {
+        check_new_flows(pair, &mut passed)?;
         if !restarts {
             check(pair, "an open flow", &mut passed, |flow| flow.ask_with(Persistence::DespiteDrops, DEADLINE))?;
         }
+        Ok(())
+    })?;
+
+    // A release without that flag is older than 0.5.0, and would need `agent prepare-downgrade`.
+    if can_carry_tcp_as_packets(earlier)? {
+        cluster.switch(pair, "the step back", Some(earlier), |pair| check_new_flows(pair, &mut passed))?;
+        passed.extend(add_visitors(pair)?);
+        cluster.switch(pair, "the second upgrade", None, |pair| check_new_flows(pair, &mut passed))?;
+        // The saved rulesets have no rules for the visitors.
+        passed.retain(|passed| passed.flow.probe.from != VISITOR);
     }
 
     pair.phase = "after a restart of the firewalls with the rulesets that were saved before the upgrade".into();
     firewalls.iter().try_for_each(|saved| saved.restart_firewall(pair.networks[1].scratch()))?;
     wait_for_tunnel(pair)?;
-    check(pair, "a new flow", &mut passed, |flow| flow.probe.run(flow.network))?;
-    Ok(())
+    check_new_flows(pair, &mut passed)
 }
 
-/// Until then, the rules of the earlier release serve, with the fault that docs/guide/upgrade.md describes.
-fn wait_for_new_rules(agent: &Agent) -> Result<()> {
+impl Cluster {
+    /// Gives each agent this program, or the one under test, and runs the checks after each.
+    fn switch(
+        &mut self,
+        pair: &mut Pair,
+        what: &str,
+        program: Option<&Path>,
+        mut checks: impl FnMut(&mut Pair) -> Result<()>,
+    ) -> Result<()> {
+        for _ in 0..self.agents.len() {
+            let mut agent = self.agents.remove(0);
+            let host = agent.host().clone();
+            let settings = AgentSettings { program: program.map(Path::to_owned), ..agent.settings().clone() };
+            let earlier_starts = agent.log()?.matches(FIREWALL_STARTED).count();
+            if self.restarts {
+                pair.phase = format!("after {what} of {host} by a restart");
+                agent.stop()?;
+                agent = Agent::start(&host, settings)?;
+            } else {
+                pair.phase = format!("after {what} of {host} by a reload");
+                self.draining.push(agent.reload_with(settings)?);
+            }
+
+            wait_for_new_rules(&agent, earlier_starts)?;
+            self.agents.push(agent);
+            wait_for_tunnel(pair)?;
+            checks(pair)?;
+        }
+        Ok(())
+    }
+}
+
+/// Until then, the rules of the earlier process serve, with the fault that docs/guide/upgrade.md describes.
+fn wait_for_new_rules(agent: &Agent, earlier_starts: usize) -> Result<()> {
     poll(DEADLINE, || {
         let log = agent.log()?;
-        let of_new_process = log.split("reconciler=firewall started").nth(2).unwrap_or_default();
+        let of_new_process = log.split(FIREWALL_STARTED).nth(earlier_starts + 1).unwrap_or_default();
         ensure!(of_new_process.contains("reconciler=firewall applied"), "the new process has not written its rules");
         Ok(())
     })
+}
+
+/// Adds a guest network, and returns its flows that reach the provider. A route for everything must leave them alone.
+fn add_visitors<'a>(pair: &Pair<'a>) -> Result<Vec<Passed<'a>>> {
+    let network = pair.networks[1];
+    network.add_visitors()?;
+
+    let found = in_parallel(probes(&[Tcp, Udp], &[VISITOR], PUBLIC_SERVER, port::OPEN), |probe| {
+        // The earlier release may need a moment to notice the network, or may block it for good.
+        let direct = poll(2 * ATTEMPT, || {
+            let mut flow = Flow::new(network, probe)?;
+            let before = flow.ask_within(ATTEMPT)?;
+            ensure!(before.is_answered_by("provider"), "{probe}: {before:?}");
+            Ok(Passed { flow, plain: before.clone(), before })
+        });
+        Ok(direct.ok())
+    })?;
+    Ok(found.into_iter().flatten().collect())
+}
+
+fn check_new_flows(pair: &mut Pair, passed: &mut [Passed]) -> Result<()> {
+    check(pair, "a new flow", passed, |flow| flow.probe.run(flow.network))
 }
 
 /// Returns a probe for each generated rule, except for the limits, which a probe would use up.
