@@ -14,17 +14,22 @@ mod diagnosis;
 mod drops;
 mod flow;
 mod generator;
+mod icmp_errors;
+mod kept_ports;
 mod known;
 mod network;
 mod pair;
 mod plan;
 mod probes;
+mod saved_ruleset;
 mod script;
 mod server;
 mod server_pairs;
 mod sockets;
 mod survival;
+mod sysctls;
 mod tftp;
+mod unrouted;
 mod upgrade;
 mod wire;
 mod witness;
@@ -109,7 +114,20 @@ fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings
         Scope::Troubles(troubles) => survival::run(&mut pair, configuration, troubles),
         Scope::UpgradeFrom(_) => upgrade::run(seed, &mut pair, agents),
     };
+    let ran = ran.and_then(|()| match scope {
+        Scope::Probes | Scope::ProbesAndTroubles => last_steps(&mut pair),
+        Scope::Troubles(_) | Scope::UpgradeFrom(_) => Ok(()),
+    });
     ran.with_context(|| format!("stopped {}", pair.phase))
+}
+
+/// These steps come last, because they change routes and settings for good.
+fn last_steps(pair: &mut Pair) -> Result<()> {
+    let unrouted = unrouted::open(pair)?;
+    icmp_errors::run(pair, unrouted)?;
+    sysctls::run(pair)?;
+    kept_ports::run(pair)?;
+    Ok(())
 }
 
 fn probe_and_watch_uplinks(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {

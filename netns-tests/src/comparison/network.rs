@@ -13,7 +13,7 @@
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU16, Ordering};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
 use super::drops::{DROP, DropLog};
 use super::generator::{Configuration, MWAN3_TABLE, Settings};
@@ -35,6 +35,7 @@ pub struct Network {
     pub provider: Host,
     pub lan: Host,
     guests: Host,
+    visitors: Host,
     pub stranger: Host,
     servers: Host,
     pub server: Server,
@@ -56,12 +57,13 @@ impl Network {
         let mut host = |name| new_host(&mut lab, name);
         let (gateway, far, provider, servers) = (host("gateway")?, host("far")?, host("provider")?, host("servers")?);
         let (lan, guests, stranger) = (host("lan")?, host("guests")?, host("stranger")?);
+        let visitors = host("visitors")?;
 
         let mut script = Script::default().bridge("wan").up("wan", &[PROVIDER]).route(LAPTOP, GATEWAY_WAN);
         for customer in [&gateway, &far, &stranger] {
             script = script.port("wan", customer, "wan", settings.wan_mtu);
         }
-        let public = [PUBLIC_SERVER, SERVER, PRINTER, REROUTED, FAR_LAN, DEAD_HOST];
+        let public = [PUBLIC_SERVER, SERVER, PRINTER, REROUTED, FAR_LAN, DEAD_HOST, LATER_ROUTED, EXEMPT];
         script.loopback(&public).run(&provider)?;
 
         let mut script = Script::default().up("wan", &[GATEWAY_WAN]).default_route(PROVIDER);
@@ -108,6 +110,7 @@ impl Network {
             provider,
             lan,
             guests,
+            visitors,
             stranger,
             servers,
             drops,
@@ -122,12 +125,8 @@ impl Network {
         let script = Script::default().veth(TUNNEL, &self.far, TUNNEL, TUNNEL_MTU);
         // mwan3 copies this route too. Without it, a strict reverse-path filter drops the far end's ICMP errors.
         let connected = |f| format!("route add {} dev {TUNNEL} table {MWAN3_TABLE}", GATEWAY_TUNNEL.subnet(f));
-        let mut script = script.up(TUNNEL, &[GATEWAY_TUNNEL]).both(connected);
-        for table in ["main", MWAN3_TABLE] {
-            script =
-                script.both(|f| format!("route replace {} via {} table {table}", settings.routed(f), FAR_TUNNEL.ip(f)));
-        }
-        script.run(&self.gateway)?;
+        script.up(TUNNEL, &[GATEWAY_TUNNEL]).both(connected).run(&self.gateway)?;
+        self.change_routes(|f| format!("replace {} via {}", settings.routed(f), FAR_TUNNEL.ip(f)))?;
         let script = Script::default().up(TUNNEL, &[FAR_TUNNEL]).route(LAPTOP, GATEWAY_TUNNEL);
         script
             .both(|family| format!("route add {} via {}", STRANGER.ip(family), GATEWAY_TUNNEL.ip(family)))
@@ -147,6 +146,20 @@ impl Network {
             wait_for_route(&self.gateway, &v6)?;
         }
         Ok(agents)
+    }
+
+    /// Runs a command of the gateway's operator, with the id of the only service as its last argument.
+    pub fn change_service(&self, arguments: &[&str]) -> Result<()> {
+        let operator = self.operator(&self.gateway)?;
+        let services: serde_json::Value = operator.json(&["services", "list"])?;
+        let id = services[0]["id"].as_str().context("the gateway has no service")?;
+        operator.ok(&[arguments, &[id]].concat()).map(drop)
+    }
+
+    /// Runs `ip route` on the gateway for both families, in the main table and in mwan3's copy of it.
+    pub fn change_routes(&self, arguments: impl Fn(Family) -> String) -> Result<()> {
+        let in_table = |script: Script, table| script.both(|f| format!("route {} table {table}", arguments(f)));
+        ["main", MWAN3_TABLE].into_iter().fold(Script::default(), in_table).run(&self.gateway)
     }
 
     /// Makes the gateway and the far end the peers london and tokyo. Returns their agents and the gateway's operator.
@@ -176,6 +189,25 @@ impl Network {
         Server::start(&self.stranger, &[SERVER, PRINTER])
     }
 
+    /// Adds a guest network that may reach only the uplink.
+    pub fn add_visitors(&self) -> Result<()> {
+        let rules = [
+            format!("input iifname visitors meta l4proto {{ tcp, udp }} {DROP}"),
+            format!("forward iifname visitors {DROP}"),
+            "forward iifname visitors oifname wan accept".into(),
+        ];
+        for rule in rules {
+            self.gateway.sh(&format!("nft 'insert rule inet host {rule}'"))?;
+        }
+
+        let script =
+            Script::default().veth("visitors", &self.visitors, "eth0", 1500).up("visitors", &[GATEWAY_VISITORS]);
+        script
+            .both(|f| format!("route add {} dev visitors table {MWAN3_TABLE}", VISITOR.subnet(f)))
+            .run(&self.gateway)?;
+        Script::default().up("eth0", &[VISITOR]).default_route(GATEWAY_VISITORS).run(&self.visitors)
+    }
+
     pub fn scratch(&self) -> &Path {
         self.lab.scratch()
     }
@@ -192,6 +224,7 @@ impl Network {
             GATEWAY_WAN => &self.gateway,
             STRANGER => &self.stranger,
             SERVER => &self.servers,
+            VISITOR => &self.visitors,
             GUEST | MISPLACED => &self.guests,
             _ => &self.lan,
         }
