@@ -262,9 +262,9 @@ mod shared_entries {
     /// Makes the server reset a connection, after which conntrack keeps its entry for another SYN.
     fn reset_by_server(server: &Host, stream: TcpStream) {
         let reset = format!("type filter hook input priority 0; tcp dport {ECHO_PORT} reject with tcp reset");
-        nft(server, &format!("table inet reset {{ chain input {{ {reset}; }}; }}"));
+        nft(server, &format!("table inet resets {{ chain input {{ {reset}; }}; }}"));
         assert!(echo(&stream).is_err());
-        nft(server, "delete table inet reset");
+        nft(server, "delete table inet resets");
     }
 
     #[test]
