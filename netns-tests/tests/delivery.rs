@@ -278,17 +278,18 @@ mod between_servers {
 
     fn check_masqueraded_guests(flags: &str) {
         let mut servers = Servers::new(flags);
+        // Random NAT changes the identifier of a ping in its trial, so only the second ping gets a reply (dataplane.md §4).
         let rules = [
-            ("pod", "iifname to-pod oifname != to-pod masquerade"),
-            ("vm", "iifname to-vm oifname wan0 masquerade fully-random"),
+            ("pod", "iifname to-pod oifname != to-pod masquerade", 1),
+            ("vm", "iifname to-vm oifname wan0 masquerade fully-random", 2),
         ];
 
-        for (n, (name, rule)) in (41..).zip(rules) {
+        for (n, (name, rule, pings)) in (41..).zip(rules) {
             let guest = servers.add_guest(name, n);
             servers.add_nat("postrouting", rule);
             for (tokyo, london) in TOKYO.into_iter().zip(LONDON) {
                 assert_eq!(seen(&guest, tokyo, PORT), twice(london), "{rule}");
-                guest.sh(&format!("ping -c 1 -W 20 {tokyo}")).unwrap();
+                guest.sh(&format!("ping -c {pings} -W 20 {tokyo}")).unwrap();
             }
         }
 
