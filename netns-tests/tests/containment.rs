@@ -144,7 +144,7 @@ fn accepted_offers_that_fail_closed_leak_nothing_while_the_agent_is_stopped() {
     require!(PRODUCT);
     let mut company = Company::new("closed").unwrap();
     let [office, branch] = office_and_branch(&mut company, &[]);
-    let is_guarded = || branch.gateway.sh("nft list ruleset").unwrap().contains("chain guard");
+    let is_guarded = || branch.gateway.sh("nft list ruleset").unwrap().contains("chain fail_closed");
     for (command, expected) in
         [("sites update --fail-closed", true), ("sites update --fail-closed=false", false), ("up --fail-closed", true)]
     {
@@ -196,7 +196,7 @@ fn the_network_of_a_deleted_peer_fails_closed_until_it_is_granted_again_or_forgo
         })
     };
     eventually("the offers fail closed", DEADLINE, || {
-        office.gateway.sh("nft list ruleset").unwrap().contains("chain guard")
+        office.gateway.sh("nft list ruleset").unwrap().contains("chain fail_closed")
     });
     run(&office, "peers delete site2 --yes");
     eventually("the offer is declined", DEADLINE, || {

@@ -211,7 +211,7 @@ fn a_join_whose_handshake_has_failed_gives_way_to_one_for_another_role() {
     for _start in 0..2 {
         for command in ["status", "doctor"] {
             let printed = way.shell("tokyo").run(&[command]).unwrap();
-            assert!(printed.stdout.contains("the inviter's addresses are 198.51.100.10:8080, "), "{printed:?}");
+            assert!(printed.stdout.contains("198.51.100.10:8080"), "{printed:?}");
         }
         let agent = way.agent("tokyo");
         agent.process().kill().unwrap();

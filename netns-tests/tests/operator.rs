@@ -104,7 +104,7 @@ fn services_and_routes_from_creation_to_deletion() {
     assert_refused(&add(&["--dest-cidr", "10.0.0.0"]), &["10.0.0.0"]);
     add(&["--source-cidr", "10.71.1.0/24", "--dest-cidr", SERVER_NET, "--priority", "100", "--wait"]).ok().unwrap();
     let table = wait_for_route(&sites.london, SERVER_NET).unwrap();
-    let rule = table.lines().find(|line| line.contains("goto captured")).expect("a rule");
+    let rule = table.lines().find(|line| line.contains("goto routed_tcp")).expect("a rule");
     for part in ["ip saddr 10.71.1.0/24", "ip daddr 10.71.2.0/24", &format!("comment \"{id}/1\"")] {
         assert!(rule.contains(part), "{part}: {rule}");
     }

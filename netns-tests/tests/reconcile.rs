@@ -106,7 +106,11 @@ fn a_thousand_services_are_applied_repaired_and_removed() {
 
         input.send_replace(desired(3, 1));
         wait(&mut status, "999 services are removed", |s| s.applied_revision == 3).await;
-        assert_eq!(sh("nft list ruleset | grep -c 'goto captured'").trim(), "2", "rules of deleted services are gone");
+        assert_eq!(
+            sh("nft list ruleset | grep -c 'goto routed_tcp'").trim(),
+            "2",
+            "rules of deleted services are gone"
+        );
         for edit in [
             "nft flush chain inet arctic tcp_output",
             "nft add rule inet arctic postrouting drop",

@@ -2,7 +2,7 @@
 //!
 //! | Message | Way | Format |
 //! |---|---|---|
-//! | [`Challenge`] | Plain UDP to an offered address | `magic:8 from:16 to:16 nonce:16` |
+//! | [`AddressChallenge`] | Plain UDP to an offered address | `magic:8 from:16 to:16 nonce:16` |
 //! | The capture probe | Like a challenge, but its sender captures it | `magic:8` |
 //! | [`Report`] | A datagram of the session | `magic:8 stance:u8 has_echo:u8 nonce:16`, then `length:u8 address` for each address |
 //! | An IP packet | A datagram of the session | The packet, followed by one byte for its [`Tag`] |
@@ -25,13 +25,13 @@ pub fn is_plain_message(datagram: &[u8]) -> bool {
 
 /// Asks a peer to prove that it receives what plain routing delivers to one of its addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Challenge {
+pub struct AddressChallenge {
     pub from: PeerId,
     pub to: PeerId,
     pub nonce: Nonce,
 }
 
-impl Challenge {
+impl AddressChallenge {
     pub fn encode(&self) -> Vec<u8> {
         [CHALLENGE, &self.from.to_bytes(), &self.to.to_bytes(), &self.nonce].concat()
     }
@@ -127,10 +127,10 @@ mod tests {
     #[test]
     fn messages_survive_their_encoding_and_truncated_ones_are_rejected() {
         let challenge =
-            Challenge { from: PeerId::from_bytes([1; 16]), to: PeerId::from_bytes([2; 16]), nonce: [3; 16] };
+            AddressChallenge { from: PeerId::from_bytes([1; 16]), to: PeerId::from_bytes([2; 16]), nonce: [3; 16] };
         let bytes = challenge.encode();
-        assert_eq!(Challenge::decode(&bytes), Some(challenge));
-        assert!((0..bytes.len()).all(|length| Challenge::decode(&bytes[..length]).is_none()));
+        assert_eq!(AddressChallenge::decode(&bytes), Some(challenge));
+        assert!((0..bytes.len()).all(|length| AddressChallenge::decode(&bytes[..length]).is_none()));
 
         let accepts = vec!["192.0.2.1".parse().unwrap(), "2001:db8::1".parse().unwrap()];
         let report = Report { stance: Stance::Paused, echo: Some([4; 16]), accepts };

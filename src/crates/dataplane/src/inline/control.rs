@@ -6,7 +6,7 @@ use arctic_core::{
     model::{Mono, OnWire, PeerId, Rng, Way, lock},
     routing::{Forwarding, InlineHost, PeerPath},
     wire::{
-        inline::{CAPTURE_PROBE, Challenge, Report, Stance},
+        inline::{AddressChallenge, CAPTURE_PROBE, Report, Stance},
         ip::{TCP, UDP},
     },
 };
@@ -53,7 +53,7 @@ struct Peer {
 #[derive(Default)]
 struct Step {
     plan: WirePlan,
-    challenges: Vec<(SocketAddr, Challenge)>,
+    challenges: Vec<(SocketAddr, AddressChallenge)>,
     reports: Vec<(PeerId, Report)>,
     states: BTreeMap<(PeerId, IpAddr), Option<OnWire>>,
     /// The remote addresses from which packets are accepted.
@@ -102,7 +102,7 @@ impl Control {
             let Some(path) = forwarding.peers.get(&id) else { continue };
             while let Some((address, nonce)) = peer.neighbour.poll_challenge(now, &mut self.rng) {
                 step.challenges
-                    .push(((address, path.data_ports.iptun).into(), Challenge { from: local, to: id, nonce }));
+                    .push(((address, path.data_ports.iptun).into(), AddressChallenge { from: local, to: id, nonce }));
             }
 
             let report = peer.report(now, self.is_stopping);
@@ -202,7 +202,8 @@ impl Running {
     }
 
     pub(super) fn answer_challenge(&self, way: Way, datagram: &[u8]) {
-        let Some(challenge) = Challenge::decode(datagram).filter(|challenge| challenge.to == self.source.local) else {
+        let Some(challenge) = AddressChallenge::decode(datagram).filter(|challenge| challenge.to == self.source.local)
+        else {
             return;
         };
         // An address that has left the inline interfaces may still be on another one.

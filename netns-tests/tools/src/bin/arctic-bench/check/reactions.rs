@@ -134,14 +134,14 @@ pub fn drift(verdicts: &mut Verdicts) -> Result<()> {
 
     // This lists all the kernel state that the edits below change.
     let state = || {
-        sites.london.sh("nft list tables | sort && nft -s list chain inet arctic output && \
+        sites.london.sh("nft list tables | sort && nft -s list chain inet arctic tcp_output && \
             nft -s list chain inet arctic postrouting && \
             for family in -4 -6; do ip $family rule | sort; ip $family route show table 610; done")
     };
     let before = state()?;
     for edit in [
         "nft flush ruleset",
-        "nft flush chain inet arctic output",
+        "nft flush chain inet arctic tcp_output",
         "nft add rule inet arctic postrouting drop",
         "nft delete table inet arctic_iptun",
         "ip rule del pref 10000",
