@@ -1,6 +1,6 @@
 //! Follows docs/guide/gateway-pair.md with the real keepalived, and lets the pair suffer.
 
-/// A test that is slow because it waits for keepalived after each failure.
+/// Tests that are slow because they wait for the other gateway after each failure.
 mod slow {
     use anyhow::ensure;
     use netns_tests::datagram::{DatagramService, ask_udp};
@@ -15,6 +15,13 @@ mod slow {
 
     fn ends() -> [(&'static str, SocketAddr); 2] {
         [("client", ([10, 71, 1, 10], 7000).into()), ("server", ([10, 71, 2, 10], 7000).into())]
+    }
+
+    fn start_mirrors(way: &Way) -> [(TcpService, DatagramService); 2] {
+        ends().map(|(name, address)| {
+            let host = way.shell(name).host();
+            (TcpService::mirror(host, address).unwrap(), DatagramService::udp_mirror(host, address).unwrap())
+        })
     }
 
     fn masters(way: &Way) -> Vec<&'static str> {
@@ -41,13 +48,40 @@ mod slow {
     }
 
     #[test]
+    fn without_health_checks_a_single_address_makes_a_master_only_once_the_lan_uses_it() {
+        require!(PRODUCT);
+        let mut way = Way::gateway_pair().unwrap();
+        let _mirrors = start_mirrors(&way);
+        way.type_in("london1", "ip address add 10.71.1.1/24 dev lan0").unwrap();
+        way.type_in("london2", "ip address add 10.71.1.53/32 dev lan0").unwrap();
+        way.set_up_section(PAGE, "1.").unwrap();
+        way.shell("london2").ok(&["cluster", "sync"]).unwrap();
+        wait_for_master(&way, "london1", "the standby has got the address of a name server");
+
+        way.type_in("london1", "ip address del 10.71.1.1/24 dev lan0").unwrap();
+        way.type_in("london2", "ip address add 10.71.1.1/32 dev lan0").unwrap();
+        way.shell("client").host().ip("neighbour flush all").unwrap();
+
+        // Failed TCP connections would move the service too, so the other site sends only datagrams.
+        let [(_, client), (name, server)] = ends();
+        let host = way.shell(name).host();
+        wait("the other site delivers through london2", DEADLINE, || {
+            ensure!(ask_udp(host, client, b"who asks", SHORT)? == server.ip());
+            ensure!(
+                way.shell("tokyo")
+                    .ok(&["routes", "explain", "--src", "10.71.2.10", "--dst", "10.71.1.10", "--proto", "udp"])?
+                    .contains("london2")
+            );
+            Ok(())
+        });
+        wait_for_master(&way, "london2", "the router's address has moved");
+    }
+
+    #[test]
     fn the_guide_shows_the_real_output_and_the_pair_survives_each_failure() {
         require!(PRODUCT);
         let mut way = Way::gateway_pair().unwrap();
-        let _mirrors = ends().map(|(name, address)| {
-            let host = way.shell(name).host();
-            (TcpService::mirror(host, address).unwrap(), DatagramService::udp_mirror(host, address).unwrap())
-        });
+        let _mirrors = start_mirrors(&way);
         way.set_up(PAGE).unwrap();
         wait_for_master(&way, "london1", "the end of a pause");
 

@@ -55,6 +55,7 @@ async fn gateway(r: &Request) -> Result<String, String> {
     if r.source.to_canonical().is_loopback() {
         // Without traffic, an outage would show only at the next heartbeat.
         r.node().diagnostics().liveness.start_probes();
+        r.node().cluster().sites.router_claims.note_health_check();
         r.node().check_gateway_host().await.map_err(|unfit| unfit.to_string())?;
     }
     r.node().check_gateway().map(|()| "another site responds".to_owned()).map_err(|unfit| unfit.to_string())

@@ -8,6 +8,7 @@ pub mod join;
 pub mod licensing;
 pub mod lock;
 pub mod membership;
+mod router_claims;
 pub mod sites;
 pub mod upkeep;
 pub mod view;

@@ -17,6 +17,7 @@ pub use report::{OfferStatus, SeenOffer};
 
 use crate::{
     node::{
+        cluster::router_claims::RouterClaims,
         events::Events,
         reachability::Reachability,
         state::{Ids, LocalPeer, Shared, SharedMember},
@@ -58,6 +59,7 @@ pub struct Sites {
     events: Arc<Events>,
     usage: Arc<UsageMeter>,
     routing: RoutingWatch,
+    pub router_claims: RouterClaims,
 }
 
 impl Sites {
@@ -74,6 +76,7 @@ impl Sites {
             events: shared.events.clone(),
             usage: shared.usage.clone(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
+            router_claims: RouterClaims::new(shared),
         })
     }
 
@@ -111,6 +114,7 @@ impl Sites {
                 Ok(()) = host.changed() => {}
                 Ok(()) = routes.changed() => {}
                 Ok(()) = proven.changed() => {}
+                () = self.router_claims.changed() => {}
                 () = sleep_until(rested_at), if is_resting => {}
                 () = sleep(ORPHAN_CHECK_INTERVAL), if matches!(kept, Ok(true)) => {}
                 () = sleep(RETRY), if kept.is_err() || followed.is_err() => {}
@@ -161,11 +165,12 @@ impl Sites {
         let (sites, grants) =
             self.store.read::<_, StoreError>(|v| Ok((membership::sites(v)?, membership::grants(v)?)))?;
         let accepts = sites.get(&own).is_some_and(|site| site.accept_routes);
-        let judged = sites.into_keys().filter(|peer| accepts && needs_routing(*peer, own, &grants));
+        let judged = sites.keys().copied().filter(|peer| accepts && needs_routing(*peer, own, &grants));
         let judged: BTreeSet<PeerId> = judged.collect();
         let facts = self.env.kernel.read_host().await.map_err(Refused::internal)?;
         let up = facts.links.iter().filter(|(_, link)| link.up);
-        let addresses = up.flat_map(|(index, link)| link.addresses.iter().map(|address| (*index, *address))).collect();
+        let addresses: Vec<_> =
+            up.flat_map(|(index, link)| link.addresses.iter().map(|address| (*index, *address))).collect();
         let (attached, proven) = (facts.networks(), self.routing.proven.borrow().clone());
         let routing = self.routing.read(&judged, &attached).await.map_err(Refused::internal)?;
         let tunnels = facts.links.iter().filter(|(_, link)| link.mac.is_none()).map(|(index, _)| *index).collect();
@@ -173,7 +178,12 @@ impl Sites {
         if self.store.read(|v| v.inline_settings(own))?.is_some() {
             links = Some(self.env.kernel.read_uplinks().await.map_err(Refused::internal)?);
         }
-        Ok(Host { attached, addresses, tunnels, routing, judged, proven, links })
+
+        let published = self.store.read(|v| membership::site_record(v, own))?.addresses;
+        let mut shared = plan::addresses_in_shared_offers(own, &sites, &addresses);
+        let unconfirmed = self.router_claims.review(shared.clone(), &published);
+        shared.retain(|address| !unconfirmed.contains(address));
+        Ok(Host { attached, addresses, shared, tunnels, routing, judged, proven, links })
     }
 }
 

@@ -38,6 +38,8 @@ pub(crate) use inline::addresses_for as inline_addresses_for;
 pub(super) struct Host {
     pub attached: BTreeSet<IpNet>,
     pub addresses: Vec<(u32, IpNet)>,
+    /// The addresses that the host's record lists for the other gateway of a pair, and for the sites that follow its master.
+    pub shared: Vec<IpNet>,
     /// The interfaces without a MAC address, such as those of VPNs.
     pub tunnels: BTreeSet<u32>,
     pub routing: HostRouting,
@@ -141,6 +143,21 @@ pub(super) fn plan(
     Ok(planned)
 }
 
+/// Returns the IPv4 `addresses` of the host `own` in the networks that both it and another member offer.
+pub(super) fn addresses_in_shared_offers(
+    own: PeerId,
+    sites: &BTreeMap<PeerId, SiteBody>,
+    addresses: &[(u32, IpNet)],
+) -> Vec<IpNet> {
+    let Some(site) = sites.get(&own) else { return vec![] };
+    let is_shared = |offer: &&IpNet| sites.iter().any(|(peer, other)| *peer != own && other.advertise.contains(offer));
+    let networks = site.advertise.iter().filter(|offer| offer.addr().is_ipv4() && !is_default_route(**offer));
+    let shared = Vec::from_iter(networks.filter(is_shared));
+
+    let addresses = addresses.iter().map(|(_, address)| *address);
+    addresses.filter(|own| shared.iter().any(|offer| offer.contains(&own.addr()))).take(OFFERS_MAX).collect()
+}
+
 impl Stored<'_> {
     fn plan(&self, own: PeerId, host: &Host, now: UnixTime) -> Planned {
         let (Self { grants, services, state: old, .. }, routing) = (self, &host.routing);
@@ -151,7 +168,7 @@ impl Stored<'_> {
         let HostRouting { routes, default_hops, .. } = routing;
         let networks = HostNetworks { offers: &offers, addresses: &host.addresses, routes, default_hops };
         record.inside = self.members_inside(host, &networks);
-        record.addresses = self.addresses_in_shared_offers(own, &networks);
+        record.addresses.clone_from(&host.shared);
         if let Some((settings, links)) = record.inline.as_mut().zip(host.links.as_ref()) {
             settings.addresses = inline::addresses_for(settings, links);
         }
@@ -229,14 +246,6 @@ impl Stored<'_> {
             }
         }
         found
-    }
-
-    fn addresses_in_shared_offers(&self, own: PeerId, networks: &HostNetworks<'_>) -> Vec<IpNet> {
-        let others =
-            self.records.iter().filter(|(peer, _)| **peer != own).flat_map(|(_, record)| &record.site.advertise);
-        let shared = Vec::from_iter(others.filter(|offer| offer.addr().is_ipv4() && networks.offers.contains(offer)));
-        let addresses = networks.addresses.iter().map(|(_, address)| *address);
-        addresses.filter(|own| shared.iter().any(|offer| offer.contains(&own.addr()))).take(OFFERS_MAX).collect()
     }
 
     /// Returns the members at the site of this gateway, with their addresses. A member stays listed until it connects from
