@@ -1,7 +1,8 @@
 //! Decides whether a gateway's /32 is the address of its site's router (sites.md §1).
 //!
 //! Other sites deliver through the gateway that publishes such an address. A /32 may as well belong to a name server on the
-//! standby, so it is only a *claim* until the LAN's traffic or keepalived's checks confirm it.
+//! standby. One that the agent has not seen arrive is therefore only a *claim*, until the LAN's traffic or keepalived's checks
+//! confirm it.
 
 use crate::node::state::{EngineHandle, Shared};
 use arctic_core::{
@@ -38,6 +39,8 @@ struct Claims {
     /// The host's addresses in the networks that it shares with another gateway.
     addresses: Vec<IpNet>,
     claims: BTreeMap<IpNet, Claim>,
+    /// The addresses that the host has had ever since this process became a member.
+    standing: Option<BTreeSet<IpNet>>,
     /// The times of the latest calls of `health --gateway`.
     checks: VecDeque<Mono>,
     first_review: Option<Mono>,
@@ -59,6 +62,15 @@ impl RouterClaims {
 
     pub fn note_health_check(&self) {
         lock(&self.state).note_check(self.clock.mono());
+    }
+
+    pub fn has_seen_host(&self) -> bool {
+        lock(&self.state).standing.is_some()
+    }
+
+    /// Takes all of the host's present addresses.
+    pub fn note_addresses(&self, present: BTreeSet<IpNet>) {
+        lock(&self.state).note_addresses(present);
     }
 
     /// Takes the host's `addresses` in shared networks and those that its record lists. Returns those that it must not list.
@@ -94,6 +106,11 @@ impl RouterClaims {
 }
 
 impl Claims {
+    fn note_addresses(&mut self, mut present: BTreeSet<IpNet>) {
+        present.retain(|address| self.standing.as_ref().is_none_or(|standing| standing.contains(address)));
+        self.standing = Some(present);
+    }
+
     fn follow(&mut self, addresses: Vec<IpNet>, published: &[IpNet], now: Mono, since: UnixTime) {
         // If the address that has left was the router's, the clients say nothing about those that remain.
         if self.claims.keys().any(|claimed| !addresses.contains(claimed)) {
@@ -102,7 +119,8 @@ impl Claims {
 
         let is_first = self.first_review.is_none();
         self.first_review.get_or_insert(now);
-        for &address in addresses.iter().filter(|address| is_single_address(**address)) {
+        let is_standing = |address: &&IpNet| self.standing.as_ref().is_none_or(|standing| standing.contains(address));
+        for &address in addresses.iter().filter(|address| is_single_address(**address)).filter(is_standing) {
             let is_inherited = is_first && published.contains(&address);
             self.claims.entry(address).or_insert(Claim { since, is_inherited, has_clients: false });
         }
@@ -178,6 +196,16 @@ mod tests {
 
         claims.set(1000, &[NAME_SERVER], true);
         assert!(!claims.is_confirmed(1000));
+    }
+
+    #[test]
+    fn an_address_that_is_seen_to_arrive_needs_no_confirmation() {
+        let mut claims = Claims::default();
+        let [router, name_server] = [ROUTER, NAME_SERVER].map(|text| text.parse::<IpNet>().unwrap());
+        claims.note_addresses([name_server].into());
+        claims.note_addresses([router, name_server].into());
+        claims.set(10, &[ROUTER, NAME_SERVER], false);
+        assert_eq!(claims.unconfirmed(at(10)), [name_server].into());
     }
 
     #[test]

@@ -30,6 +30,7 @@ use arctic_core::{
     wire::record::{Record, kind},
 };
 use arctic_host::env::{Env, UsageMeter};
+use arctic_host::kernel::HostFacts;
 use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
@@ -134,6 +135,9 @@ impl Sites {
         let Ok(participant) = self.local.participant() else { return Ok(()) };
         let own = participant.identity.peer_id;
         self.report_carriers(own).await?;
+        if !self.router_claims.has_seen_host() {
+            self.note_addresses(&self.env.kernel.read_host().await.map_err(Refused::internal)?);
+        }
         let (has_site, may_write) = self.store.read::<_, StoreError>(|v| {
             let has_site = !v.records_about(kind::SITE, &own.to_string())?.is_empty();
             Ok((has_site, !v.is_contested()? && v.restored_from()?.is_none()))
@@ -161,6 +165,11 @@ impl Sites {
         write.await
     }
 
+    fn note_addresses(&self, facts: &HostFacts) {
+        self.router_claims
+            .note_addresses(facts.links.values().flat_map(|link| link.addresses.iter().copied()).collect());
+    }
+
     async fn read_host(&self, own: PeerId) -> Result<Host, Refused> {
         let (sites, grants) =
             self.store.read::<_, StoreError>(|v| Ok((membership::sites(v)?, membership::grants(v)?)))?;
@@ -168,6 +177,7 @@ impl Sites {
         let judged = sites.keys().copied().filter(|peer| accepts && needs_routing(*peer, own, &grants));
         let judged: BTreeSet<PeerId> = judged.collect();
         let facts = self.env.kernel.read_host().await.map_err(Refused::internal)?;
+        self.note_addresses(&facts);
         let up = facts.links.iter().filter(|(_, link)| link.up);
         let addresses: Vec<_> =
             up.flat_map(|(index, link)| link.addresses.iter().map(|address| (*index, *address))).collect();
