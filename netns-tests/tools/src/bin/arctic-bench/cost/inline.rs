@@ -127,6 +127,8 @@ struct Servers {
 impl Servers {
     fn start(flag: &str, profile: Profile, seed: u64) -> Result<Servers> {
         let sites = TwoSites::build(Lab::new("bench")?, profile, seed)?;
+        // A socket that has begun with BBR keeps pacing after it has switched to CUBIC, which no stock host does.
+        sites.server.sysctl("net/ipv4/tcp_congestion_control", "reno")?;
         let scratch = sites.lab.scratch();
         let start = |host, name| Agent::start(host, AgentSettings::new(scratch, name));
         let agents = [start(&sites.client, "london")?, start(&sites.server, "tokyo")?];
