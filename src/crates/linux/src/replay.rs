@@ -55,7 +55,7 @@ impl Replayer {
     }
 }
 
-/// Computes the checksum of TCP or UDP anew, because a virtual interface leaves it unfinished. Returns `None` if the packet is
+/// Recomputes the TCP or UDP checksum, because a virtual interface leaves it unfinished. Returns `None` if the packet is
 /// truncated.
 fn with_checksum(mut packet: Vec<u8>) -> Option<Vec<u8>> {
     let length_at = |at: usize| Some(usize::from(u16::from_be_bytes(packet.get(at..at + 2)?.try_into().ok()?)));
