@@ -53,6 +53,8 @@ struct Claim {
     is_inherited: bool,
     /// Whether a host of the LAN has sent a flow through this gateway since then.
     has_clients: bool,
+    /// Whether the other gateway has listed a /32 meanwhile. keepalived checks both, so its checks then confirm nothing.
+    is_contested: bool,
 }
 
 impl RouterClaims {
@@ -73,11 +75,13 @@ impl RouterClaims {
         lock(&self.state).note_addresses(present);
     }
 
-    /// Takes the host's `addresses` in shared networks and those that its record lists. Returns those that it must not list.
-    pub fn review(&self, addresses: Vec<IpNet>, published: &[IpNet]) -> BTreeSet<IpNet> {
+    /// Takes the host's `addresses` in shared networks, those that its record lists, and those that the other members' records
+    /// list. Returns those that it must not list.
+    pub fn review(&self, addresses: Vec<IpNet>, published: &[IpNet], of_others: &[IpNet]) -> BTreeSet<IpNet> {
         let now = self.clock.mono();
         let mut state = lock(&self.state);
         state.follow(addresses, published, now, self.clock.unix());
+        state.note_others(of_others);
         state.withheld = state.unconfirmed(now);
         state.withheld.clone()
     }
@@ -113,7 +117,7 @@ impl Claims {
 
     fn follow(&mut self, addresses: Vec<IpNet>, published: &[IpNet], now: Mono, since: UnixTime) {
         // If the address that has left was the router's, the clients say nothing about those that remain.
-        if self.claims.keys().any(|claimed| !addresses.contains(claimed)) {
+        if self.addresses.iter().any(|before| is_single_address(*before) && !addresses.contains(before)) {
             self.claims.clear();
         }
 
@@ -122,9 +126,22 @@ impl Claims {
         let is_standing = |address: &&IpNet| self.standing.as_ref().is_none_or(|standing| standing.contains(address));
         for &address in addresses.iter().filter(|address| is_single_address(**address)).filter(is_standing) {
             let is_inherited = is_first && published.contains(&address);
-            self.claims.entry(address).or_insert(Claim { since, is_inherited, has_clients: false });
+            self.claims.entry(address).or_insert(Claim {
+                since,
+                is_inherited,
+                has_clients: false,
+                is_contested: false,
+            });
         }
         self.addresses = addresses;
+    }
+
+    fn note_others(&mut self, listed: &[IpNet]) {
+        let is_rival =
+            |other: &IpNet| is_single_address(*other) && self.addresses.iter().any(|lan| lan.contains(other));
+        if listed.iter().any(is_rival) {
+            self.claims.values_mut().for_each(|claim| claim.is_contested = true);
+        }
     }
 
     fn note_check(&mut self, now: Mono) {
@@ -150,7 +167,8 @@ impl Claims {
         let is_checked =
             self.checks.iter().filter(|at| now.saturating_since(**at) < CHECKS_WITHIN).count() == CHECKS_MIN;
         let is_new = self.first_review.is_some_and(|at| now.saturating_since(at) < INHERITED_FOR);
-        let holds = |claim: &Claim| is_checked || claim.has_clients || claim.is_inherited && is_new;
+        let holds =
+            |claim: &Claim| is_checked && !claim.is_contested || claim.has_clients || claim.is_inherited && is_new;
         self.claims.iter().filter(|(_, claim)| !holds(claim)).map(|(address, _)| *address).collect()
     }
 }
@@ -217,6 +235,23 @@ mod tests {
             assert_eq!(claims.is_confirmed(second), is_confirmed, "{second}");
         }
         assert!(!claims.is_confirmed(100));
+    }
+
+    #[test]
+    fn a_standby_with_another_single_address_is_no_master_before_or_after_a_failover() {
+        let mut claims = Claims::default();
+        let router = ROUTER.parse().unwrap();
+        claims.note_addresses([NAME_SERVER.parse().unwrap()].into());
+        claims.set(0, &[NAME_SERVER], false);
+        claims.note_others(&[router]);
+        [1, 3, 5].into_iter().for_each(|second| claims.note_check(at(second)));
+        assert!(!claims.is_confirmed(5));
+
+        claims.set(6, &[NAME_SERVER, ROUTER], false);
+        claims.carry(7, "10.71.1.10");
+        claims.set(8, &[NAME_SERVER], true);
+        claims.note_others(&[router]);
+        assert!(!claims.is_confirmed(8));
     }
 
     #[test]

@@ -191,7 +191,11 @@ impl Sites {
 
         let published = self.store.read(|v| membership::site_record(v, own))?.addresses;
         let mut shared = plan::addresses_in_shared_offers(own, &sites, &addresses);
-        let unconfirmed = self.router_claims.review(shared.clone(), &published);
+        let mut of_others = vec![];
+        for peer in sites.keys().filter(|peer| **peer != own && !shared.is_empty()) {
+            of_others.extend(self.store.read(|v| membership::site_record(v, *peer))?.addresses);
+        }
+        let unconfirmed = self.router_claims.review(shared.clone(), &published, &of_others);
         shared.retain(|address| !unconfirmed.contains(address));
         Ok(Host { attached, addresses, shared, tunnels, routing, judged, proven, links })
     }
