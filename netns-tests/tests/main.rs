@@ -85,6 +85,7 @@ mod rtnetlink;
 mod saved_ruleset;
 mod server_pairs;
 mod settings;
+mod shared_entries;
 mod sites;
 mod small_hosts;
 mod support;

@@ -152,6 +152,16 @@ fn a_connection_follows_the_mark_of_its_probe_and_is_refused_where_it_cannot() {
     };
     set_filter(1);
     assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN, "the VPN would drop the replies");
+    let doctor = || world.cluster.operator.run(&["doctor", "--url", &format!("http://{}", at(TOKYO_WAN, API_PORT))]);
+    assert!(doctor().unwrap().stdout.contains("net.ipv4.conf.vpn0.rp_filter=2"));
+
+    // The filter now looks up the way back with the fwmark, which this firewall gives to the replies.
+    let restore = "type filter hook prerouting priority mangle; iifname vpn0 meta mark set 5";
+    nft(tokyo, &format!("table inet fw {{ chain restore {{ {restore}; }}; }}"));
+    tokyo.sh("echo 1 >/proc/sys/net/ipv4/conf/vpn0/src_valid_mark").unwrap();
+    assert_eq!(seen_from(client, at(SERVER, MIRROR_PORT)).unwrap().to_string(), "10.73.0.2");
+    assert!(!doctor().unwrap().stdout.contains("rp_filter=2"));
+    nft(tokyo, "flush chain inet fw restore");
     set_filter(0);
 
     tokyo.ip("rule delete priority 20000").unwrap();
@@ -211,104 +221,4 @@ fn doctor_names_a_connection_that_opened_during_a_pause() {
     assert!(is_named());
     drop(plain);
     eventually("the warning ends with the connection", DEADLINE, || !is_named());
-}
-
-/// Tests the packets that share a conntrack entry or a socket with traffic that Arctic treats differently.
-mod shared_entries {
-    use crate::target_firewall::{echo, nft, open};
-    use netns_tests::lab::Host;
-    use netns_tests::service::seen_from;
-    use netns_tests::topology::{CLIENT, Profile, SERVER, TOKYO_LAN, at};
-    use netns_tests::world::{DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, World};
-    use socket2::{Domain, Socket, Type};
-    use std::io::{Read, Write};
-    use std::net::{SocketAddr, TcpListener, TcpStream};
-
-    fn carried_world(name: &str) -> World {
-        let world = World::new(name, Profile::CLEAN);
-        world.wait_until_carried(DEADLINE);
-        world
-    }
-
-    fn service_command(world: &World, verb: &str) {
-        world.cluster.operator.ok(&["services", verb, &world.tcp, "--wait"]).unwrap();
-    }
-
-    #[test]
-    fn an_icmp_error_about_a_plain_connection_takes_plain_routing_and_leaves_it_alone() {
-        require!(PRODUCT);
-        let world = carried_world("plain-error");
-        service_command(&world, "pause");
-        let older = open(&world.sites.client, at(SERVER, ECHO_PORT)).unwrap();
-        service_command(&world, "resume");
-
-        // The echo now arrives only if the gateway's ICMP error makes the server send smaller segments.
-        world.sites.london.ip(&format!("route add {CLIENT} dev to-client mtu lock 1000")).unwrap();
-        assert_eq!(echo(&older), Ok(()));
-        assert_eq!(echo(&older), Ok(()));
-    }
-
-    fn connect_from_port(client: &Host, port: u16) -> TcpStream {
-        client.run(|| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-            socket.set_reuse_address(true).unwrap();
-            socket.bind(&at(CLIENT, port).into()).unwrap();
-            socket.connect_timeout(&at(SERVER, ECHO_PORT).into(), DEADLINE).unwrap();
-            socket.set_read_timeout(Some(DEADLINE)).unwrap();
-            socket.into()
-        })
-    }
-
-    /// Makes the server reset a connection, after which conntrack keeps its entry for another SYN.
-    fn reset_by_server(server: &Host, stream: TcpStream) {
-        let reset = format!("type filter hook input priority 0; tcp dport {ECHO_PORT} reject with tcp reset");
-        nft(server, &format!("table inet resets {{ chain input {{ {reset}; }}; }}"));
-        assert!(echo(&stream).is_err());
-        nft(server, "delete table inet resets");
-    }
-
-    #[test]
-    fn a_client_that_keeps_its_port_connects_again_whichever_way_the_routes_have_changed() {
-        require!(PRODUCT);
-        let world = carried_world("same-port");
-        let masquerade = format!("type nat hook postrouting priority srcnat; ip saddr {CLIENT} masquerade");
-        nft(&world.sites.london, &format!("table ip nat {{ chain out {{ {masquerade}; }}; }}"));
-
-        for verb in ["pause", "resume"] {
-            let stream = connect_from_port(&world.sites.client, 700);
-            assert_eq!(echo(&stream), Ok(()), "before the {verb}");
-            service_command(&world, verb);
-            reset_by_server(&world.sites.server, stream);
-        }
-        assert_eq!(echo(&connect_from_port(&world.sites.client, 700)), Ok(()));
-    }
-
-    #[test]
-    fn a_transparent_proxy_on_the_source_peer_gets_its_clients_and_reaches_their_server() {
-        require!(PRODUCT);
-        let world = carried_world("other-proxy");
-        let london = &world.sites.london;
-        let listener: TcpListener = london.run(|| {
-            let socket = Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
-            socket.set_ip_transparent_v4(true).unwrap();
-            socket.bind(&SocketAddr::from(([0; 4], 3129)).into()).unwrap();
-            socket.listen(8).unwrap();
-            socket.set_read_timeout(Some(DEADLINE)).unwrap();
-            socket.into()
-        });
-        london.sh("ip rule add fwmark 1/1 lookup 100 && ip route add local default dev lo table 100").unwrap();
-        let divert = format!("iifname to-client tcp dport {ECHO_PORT} tproxy to :3129 meta mark set 1");
-        nft(
-            london,
-            &format!("table ip cache {{ chain divert {{ type filter hook prerouting priority mangle; {divert}; }}; }}"),
-        );
-
-        let server = at(SERVER, ECHO_PORT);
-        let mut stream = world.sites.client.run(|| TcpStream::connect_timeout(&server, DEADLINE)).unwrap();
-        stream.write_all(b"request").unwrap();
-        let (mut accepted, _) = listener.accept().unwrap();
-        accepted.read_exact(&mut [0; 7]).unwrap();
-        assert_eq!(accepted.local_addr().unwrap(), server);
-        assert_eq!(seen_from(london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
-    }
 }

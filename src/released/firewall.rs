@@ -71,7 +71,7 @@ pub struct Status {
 
 conversions! {
     Status [network firewall tproxy iptun conditions interfaces fwmarks targets applied_revision ip_forwarding]
-    ruleset: Arc::new(Ruleset::from_own(ruleset)), Arc::new(ruleset.own())
+    ruleset: Arc::new(Ruleset::from_own(ruleset)), Arc::new(arctic_agent::reconcile::Effect::described_by(ruleset.own()))
 }
 
 impl Status {

@@ -45,10 +45,15 @@ pub fn read(rtnl: &Rtnl, table: &MainTable) -> Result<Vec<UplinkFacts>, KernelEr
 
 /// The kernel applies the higher of an interface's `rp_filter` value and that of `all`.
 pub fn has_strict_filter(interface: &str) -> bool {
-    filter_of(interface).max(filter_of("all")) == STRICT_FILTER
+    highest_setting(interface, "rp_filter") == STRICT_FILTER
 }
 
-fn filter_of(interface: &str) -> u8 {
-    let text = std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{interface}/rp_filter"));
-    text.ok().and_then(|text| text.trim().parse().ok()).unwrap_or(0)
+pub(crate) fn filters_with_mark(interface: &str) -> bool {
+    highest_setting(interface, "src_valid_mark") != 0
+}
+
+fn highest_setting(interface: &str, key: &str) -> u8 {
+    let read =
+        |scope| std::fs::read_to_string(format!("/proc/sys/net/ipv4/conf/{scope}/{key}")).ok()?.trim().parse().ok();
+    read(interface).max(read("all")).unwrap_or(0)
 }

@@ -45,6 +45,12 @@ pub fn bound_to_tunnel(mask: MarkMask) -> FlowFilter {
     stale(mask, Arc::default(), |_, _| false)
 }
 
+/// Returns a filter for the entries of proxied connections, which end with the agent. A client that connected from the same port
+/// again would reuse such an entry, which no masquerading applies to.
+pub(super) fn of_proxy(mask: MarkMask) -> FlowFilter {
+    Box::new(move |flow: &TrackedFlow| flow.protocol == TCP && mask.services().contains(&mask.number(flow.mark)))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -490,7 +490,7 @@ mod tests {
                 let flow = flow(&mut rng);
                 let entry = [TcpEntry::Input, TcpEntry::Forward][rng.below(2) as usize];
                 let ruleset = Ruleset { entry, ..ruleset.clone() };
-                let effect = crate::reconcile::tcp_entry::effect_of(&ruleset);
+                let effect = crate::reconcile::Effect::of(&ruleset);
                 let explained = judge(routes.clone(), &effect, &host, &flow, |_| String::new());
                 let done = by_the_rules(&ruleset, shape, &host, &flow);
                 match (&explained.outcome, &done) {

@@ -1,7 +1,8 @@
 //! The status of the reconcilers, for `/readyz`, service conditions and metrics.
 
+use super::Effect;
 use arctic_core::model::{OrderBy, PeerId, ServiceId, UnixTime, json_words};
-use arctic_host::kernel::{IpForwarding, Mac, Ruleset};
+use arctic_host::kernel::{IpForwarding, Mac};
 use ipnet::IpNet;
 use serde::Serialize;
 use std::{collections::BTreeMap, sync::Arc};
@@ -104,8 +105,8 @@ pub struct Status {
     /// The newest store revision that the `network` and `firewall` reconcilers have both applied successfully. A peer
     /// update with `?wait=applied` waits for this number to reach the revision of its change.
     pub applied_revision: u64,
-    /// The ruleset that is currently installed in the nftables tables.
-    pub ruleset: Arc<Ruleset>,
+    /// What the rules that are currently installed capture.
+    pub ruleset: Arc<Effect>,
     /// The host's IP forwarding settings after the last reconciler pass.
     pub ip_forwarding: IpForwarding,
 }

@@ -10,7 +10,7 @@ use super::{
 use arctic_core::model::{Finding, TcpCapture};
 use arctic_host::{
     env::TunnelState,
-    kernel::{Expression, HostFacts, Ruleset, TcpEntry, Tunnel},
+    kernel::{Expression, HostFacts, TcpEntry, Tunnel},
 };
 
 /// Returns the tunnel's device. It also exists while the tunnel has failed only because its UDP port is taken.
@@ -88,16 +88,6 @@ pub(super) fn choose(compiled: &mut Compiled, observed: &Observed) -> Entry {
         }
     }
     Entry { tcp: TcpEntry::Forward, device: compiled.tunnel.clone() }
-}
-
-/// Returns what the installed rules capture, for readers such as `routes explain` that do not know how TCP enters.
-pub(super) fn effect_of(installed: &Ruleset) -> Ruleset {
-    let mut effect = installed.clone();
-    if installed.tcp_device().is_some() {
-        effect.bridged.clear();
-    }
-    effect.tunnel.take_if(|_| installed.entry == TcpEntry::ForwardOnlyTcp);
-    effect
 }
 
 pub(super) fn not_permitted() -> Finding {

@@ -5,6 +5,7 @@ use super::{
     probe::{Acceptance, Probe, Verdict, Way},
 };
 use arctic_core::model::{Finding, lock};
+use arctic_host::kernel::KernelError;
 use arctic_linux::egress;
 use std::{
     future::poll_fn,
@@ -129,7 +130,7 @@ impl Firewall {
         let Some(way) = self.other_way(syn, accepted)? else { return Ok(Some(permission)) };
         // Without a link, a transparent proxy on this host has taken the probe.
         let Some(link) = way.link else { return Ok(None) };
-        if lock(&self.routes).can_bind_to(link, accepted.dest, self.own_mark | way.mark).map_err(io::Error::other)? {
+        if self.can_follow(link, accepted.dest, self.own_mark | way.mark).map_err(io::Error::other)? {
             return Ok(Some(Permission { followed: Some(way), ..permission }));
         }
 
@@ -141,6 +142,25 @@ impl Firewall {
             }
             _ => Ok(None),
         }
+    }
+
+    /// Returns whether a socket with this fwmark can reach `dest` by `link`, and reports a filter that prevents it.
+    fn can_follow(&self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
+        let mut routes = lock(&self.routes);
+        if !routes.can_bind_to(link, dest, mark)? {
+            return Ok(false);
+        }
+
+        let filtering = routes.filtering_link(link, dest, mark)?;
+        let finding = filtering.as_ref().map(|name| {
+            let cause = format!(
+                "the TCP connections of remote clients cannot leave by {name}, which the firewall chooses for them, \
+                 because its strict rp_filter would drop the replies"
+            );
+            Finding::new("fw.steering", cause, format!("Run `sysctl -w net.ipv4.conf.{name}.rp_filter=2`."))
+        });
+        self.findings.set("filtered way", Vec::from_iter(finding));
+        Ok(filtering.is_none())
     }
 
     /// Returns the way of an accepted probe, unless the agent's socket takes it by itself.

@@ -425,7 +425,7 @@ pub enum Match {
     Established,
     /// The packet is new, related, invalid or untracked.
     NotEstablished,
-    /// The packet is an ICMP error about a tracked connection, or opens one that a conntrack helper expects.
+    /// The packet is an ICMP error about a tracked connection, or belongs to an unanswered one that a conntrack helper expects.
     Related,
     Unrelated,
     /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply

@@ -1,6 +1,6 @@
 //! Deletes the entry that conntrack has reused for a SYN whose way has changed (`kernel/ruleset/marks.rs` of `arctic-host`).
 
-use super::{DELETE, TUPLE_REPLY, select_tcp};
+use super::{DELETE, TUPLE_ORIGINAL, TUPLE_REPLY, select_tcp};
 use crate::{
     netlink::Netlink,
     nflog::{COPY_BYTES, Listener, Logged},
@@ -24,12 +24,22 @@ impl Reopened {
     /// Waits for the next SYNs, and deletes their entries.
     pub async fn delete_next(&self) -> io::Result<()> {
         for [client, server] in self.syns.receive(ends).await? {
-            // The SYN has passed all NAT, so its reverse is the tuple of the replies.
-            let attempted = "deleting the entry of a reopened connection".to_owned();
-            let deleted = self.conntrack.change(DELETE, 0, attempted, |w| select_tcp(w, TUPLE_REPLY, server, client));
-            deleted.or_else(|e| if e.is_missing() { Ok(()) } else { Err(io::Error::other(e)) })?;
+            // A SYN that has passed all NAT is the reverse of the replies. In the capture mode `input`, it has not got so far.
+            if !self.delete(TUPLE_REPLY, server, client)? {
+                self.delete(TUPLE_ORIGINAL, client, server)?;
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether the entry existed.
+    fn delete(&self, tuple: u16, source: SocketAddr, dest: SocketAddr) -> io::Result<bool> {
+        let attempted = "deleting the entry of a reopened connection".to_owned();
+        match self.conntrack.change(DELETE, 0, attempted, |w| select_tcp(w, tuple, source, dest)) {
+            Ok(()) => Ok(true),
+            Err(e) if e.is_missing() => Ok(false),
+            Err(e) => Err(io::Error::other(e)),
+        }
     }
 }
 

@@ -5,7 +5,7 @@ use crate::{
     egress::source_towards,
     failed,
     netlink::{Message, NLM_F_ACK, Netlink, attribute},
-    uplinks::has_strict_filter,
+    uplinks::{filters_with_mark, has_strict_filter},
 };
 use arctic_core::wire::ip::{TCP, octets};
 use arctic_host::kernel::KernelError;
@@ -40,20 +40,22 @@ impl SocketRoutes {
         Ok(self.look_up(Some(source), dest, mark, None)?.contains(&link))
     }
 
-    /// Returns whether a connection with this fwmark has a route to `dest` once it is bound to `link`, and gets its replies.
+    /// Returns whether a connection with this fwmark has a route to `dest` once it is bound to `link`.
     pub fn can_bind_to(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
-        let has_route = self.look_up(None, dest, mark, Some(link))?.contains(&Some(link))
-            || self.leads_by(Some(link), dest, mark)?;
-        Ok(has_route && self.passes_reverse_path_filter(link, dest, mark)?)
+        Ok(self.look_up(None, dest, mark, Some(link))?.contains(&Some(link))
+            || self.leads_by(Some(link), dest, mark)?)
     }
 
-    /// A strict filter checks a reply without the connection's fwmark.
-    fn passes_reverse_path_filter(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<bool, KernelError> {
-        let name = || index_to_name(UnixDatagram::unbound().ok()?, link).ok();
-        if dest.is_ipv6() || !name().is_some_and(|name| has_strict_filter(&name)) {
-            return Ok(true);
-        }
-        Ok(self.look_up(source_towards(dest, mark, Some(link)), dest, 0, None)?.contains(&Some(link)))
+    /// Returns the name of `link` if its reverse-path filter would drop the replies of such a connection. A strict filter checks
+    /// them without their fwmark, unless `src_valid_mark` is on.
+    pub fn filtering_link(&mut self, link: u32, dest: SocketAddr, mark: u32) -> Result<Option<String>, KernelError> {
+        let name = dest.is_ipv4().then(|| index_to_name(UnixDatagram::unbound().ok()?, link).ok()).flatten();
+        let Some(name) = name.filter(|name| has_strict_filter(name) && !filters_with_mark(name)) else {
+            return Ok(None);
+        };
+
+        let way_back = self.look_up(source_towards(dest, mark, Some(link)), dest, 0, None)?;
+        Ok((!way_back.contains(&Some(link))).then_some(name))
     }
 
     fn look_up(

@@ -18,7 +18,7 @@ use arctic_core::{
     routing::CompiledRoute,
     wire::ip::TCP,
 };
-use arctic_host::kernel::{Arriving, Cause, HostFacts, Ruleset};
+use arctic_host::kernel::{Arriving, Cause, HostFacts};
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// The maximum number of candidate routes in a `routes explain` response. Matching routes are listed first.
@@ -186,8 +186,7 @@ fn explain_as_packets(
     if flow.protocol != TCP || !services.iter().any(|service| r.node().carries_tcp_as_packets(service.id)) {
         return None;
     }
-    // Only the proxy is hindered by br_netfilter and by missing expressions.
-    let ruleset = Ruleset { bridged: Default::default(), lacks: Default::default(), ..Ruleset::clone(&status.ruleset) };
+    let ruleset = status.ruleset.without_proxy();
     let mut explanation = explain(services, &Status { ruleset: ruleset.into(), ..status.clone() }, host, flow);
     explanation.winner().filter(|route| r.node().carries_tcp_as_packets(route.service))?;
     if let CaptureVerdict::Captured { plane, mark } = &mut explanation.outcome {

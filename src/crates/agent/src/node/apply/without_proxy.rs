@@ -4,7 +4,7 @@
 
 use crate::{
     node::state::LocalPeer,
-    reconcile::Status,
+    reconcile::{Effect, Status},
     store::{Store, StoreError, View},
 };
 use arctic_cluster::{
@@ -29,7 +29,7 @@ pub(super) async fn announce_packets(store: &Store, local: &LocalPeer, mut statu
     std::future::pending().await
 }
 
-async fn update(store: &Store, local: &LocalPeer, ruleset: Arc<Ruleset>) -> Result<(), StoreError> {
+async fn update(store: &Store, local: &LocalPeer, ruleset: Arc<Effect>) -> Result<(), StoreError> {
     let Some((author, entitlement)) = local.identity().zip(local.entitlement()) else { return Ok(()) };
     if store.read(|view| changes(view, author.peer_id, &ruleset, &entitlement.document))?.is_empty() {
         return Ok(());

@@ -154,9 +154,10 @@ impl Guests {
     /// Tells the watcher which networks the installed routes for everything cover.
     pub fn follow(&self, observed: &Observed, ruleset: &Ruleset) {
         let subject = |client: &ClientNetwork| {
-            let service = client.default_route(&observed.desired, &ruleset.captures)?.mark;
+            let route = client.default_route(&observed.desired, &ruleset.captures)?;
+            let is_as_packets = ruleset.tcp_as_packets.contains(&route.service);
             let device = match ruleset.entry {
-                TcpEntry::Input => None,
+                TcpEntry::Input if !is_as_packets => None,
                 _ => Some(ruleset.tunnel.as_ref()?.device.clone()),
             };
             let is_client = |ip: &_| observed.host.addresses().all(|own| own != *ip);
@@ -167,8 +168,9 @@ impl Guests {
                 is_guest: observed.guests.contains(client),
                 sender,
                 mask: ruleset.mask,
-                service,
+                service: route.mark,
                 device,
+                is_as_packets,
             })
         };
         let subjects = observed.surroundings.client_networks.iter().filter_map(subject).collect();
@@ -200,8 +202,11 @@ async fn closed_networks(
     if networks.is_empty() {
         return networks;
     }
-    let mode = observed.tcp_capture.unwrap_or(TcpCapture::Forward);
-    let access = predict(kernel, observed.mask, mode, &networks, true).await.unwrap_or_else(|e| {
+    let desired = &observed.desired;
+    let has_proxy = desired.default_routes.iter().any(|(service, _)| !desired.tcp_as_packets.contains(service));
+    let proxy = has_proxy.then(|| observed.tcp_capture.unwrap_or(TcpCapture::Forward));
+    let questions = Vec::from_iter(networks.iter().map(|client| Question { client: client.clone(), proxy }));
+    let access = predict(kernel, observed.mask, &questions, true).await.unwrap_or_else(|e| {
         report.warn(&format!("cannot read the firewall, so no guest network is exempt from the new route: {e}"));
         vec![]
     });
@@ -210,23 +215,33 @@ async fn closed_networks(
     closed.map(|(client, _)| client).collect()
 }
 
+/// A network whose access is in question.
+struct Question {
+    client: ClientNetwork,
+    /// How its TCP reaches the proxy, unless that travels as packets.
+    proxy: Option<TcpCapture>,
+}
+
 /// Works out from the firewall's rules where each network may go. Unlike a probe, this needs neither the tunnel nor its rules.
 async fn predict(
     kernel: &dyn Kernel,
     mask: MarkMask,
-    mode: TcpCapture,
-    networks: &[ClientNetwork],
+    questions: &[Question],
     reads_sets: bool,
 ) -> Result<Vec<Access>, KernelError> {
     let gateway = Gateway::read(kernel, mask).await?;
     let mut flows = vec![];
-    for ClientNetwork { interface, network } in networks {
+    for Question { client: ClientNetwork { interface, network }, proxy } in questions {
         let traffic = Traffic {
             interface: Some(interface.clone()),
             ..Traffic::between(*network, stranger(Family::of(network.addr())))
         };
         let from = gateway.clients_of(&traffic).unwrap_or_default();
-        flows.extend([gateway.connection(&traffic, &from, mode), gateway.plain_connection(&traffic, &from)]);
+        let carried = match proxy {
+            Some(mode) => gateway.connection(&traffic, &from, *mode),
+            None => gateway.connection_as_packets(&traffic, &from),
+        };
+        flows.extend([carried, gateway.plain_connection(&traffic, &from)]);
     }
     for need in flows.iter_mut().flatten() {
         need.sample.any_port = true;

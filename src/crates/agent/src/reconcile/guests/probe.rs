@@ -53,6 +53,8 @@ pub(super) struct Subject {
     pub service: u32,
     /// The device to which a captured SYN is forwarded. The capture mode `input` has none.
     pub device: Option<String>,
+    /// Whether that service carries TCP as packets, so that no segment must reach the proxy.
+    pub is_as_packets: bool,
 }
 
 impl Subject {
@@ -68,8 +70,8 @@ impl Subject {
     pub async fn probe(&self, observer: &dyn FirewallObserver) -> Result<Access, KernelError> {
         let tracer = observer.start_trace(self.table(), self.mask).await?;
         let access = async {
-            let tunnel =
-                self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_TUNNEL).await? && self.reaches_proxy(&*tracer).await?;
+            let tunnel = self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_TUNNEL).await?
+                && (self.is_as_packets || self.reaches_proxy(&*tracer).await?);
             Ok(Access::of(tunnel, !tunnel && self.passes(&*tracer, ProbePacket::Syn, PORT_FOR_UPLINK).await?))
         };
         let access = access.await;

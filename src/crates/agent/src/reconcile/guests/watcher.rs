@@ -3,7 +3,7 @@
 //! A probe commits nftables transactions, so none is sent while the firewall and the networks stay the same.
 
 use super::{
-    ClientNetwork, predict,
+    ClientNetwork, Question, predict,
     probe::{Access, Subject},
 };
 use crate::reconcile::{Reconciler, report::log, source::change_of};
@@ -136,13 +136,15 @@ impl Watcher<'_> {
 
     /// Evaluates the rules without the sets, which may be huge. Those are read only to confirm that a guest may join.
     async fn read_firewall(&self, subjects: &[Subject]) -> Result<Vec<Access>, KernelError> {
-        let Subject { mask, device, .. } = &subjects[0];
-        let mode = if device.is_some() { TcpCapture::Forward } else { TcpCapture::Input };
-        let networks = Vec::from_iter(subjects.iter().map(|subject| subject.client.clone()));
+        let question = |subject: &Subject| {
+            let mode = if subject.device.is_some() { TcpCapture::Forward } else { TcpCapture::Input };
+            Question { client: subject.client.clone(), proxy: (!subject.is_as_packets).then_some(mode) }
+        };
+        let (mask, questions) = (subjects[0].mask, Vec::from_iter(subjects.iter().map(question)));
 
-        let found = predict(self.kernel, *mask, mode, &networks, false).await?;
+        let found = predict(self.kernel, mask, &questions, false).await?;
         let may_join =
             subjects.iter().zip(&found).any(|(subject, access)| subject.is_guest && *access == Access::Tunnel);
-        if may_join { predict(self.kernel, *mask, mode, &networks, true).await } else { Ok(found) }
+        if may_join { predict(self.kernel, mask, &questions, true).await } else { Ok(found) }
     }
 }

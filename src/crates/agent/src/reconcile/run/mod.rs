@@ -532,6 +532,9 @@ impl<S: Source> Reconcile<S> {
         } else {
             self.reports.firewall.info("stopped; the kernel state was removed");
         }
+        if self.settings.clear_on_stop {
+            self.delete_flows(bindings::of_proxy(self.settings.mask)).await;
+        }
         if self.settings.clear_on_stop
             && let Err(reason) = self.tunnel.apply(&*self.kernel, None, &TunnelState::Off, TcpEntry::Input).await
         {

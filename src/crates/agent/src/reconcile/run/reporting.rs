@@ -2,14 +2,13 @@
 
 use super::Reconcile;
 use crate::reconcile::{
-    Source,
+    Effect, Source,
     conditions::set_conditions,
     desired::{Compiled, Skipped},
     firewall::Applied,
     iptun::TunnelChange,
     planning::Plan,
     status::{PEER_UNREACHABLE, Reconciler},
-    tcp_entry,
     tproxy::Published,
 };
 use arctic_core::model::{CollectMap, Mono};
@@ -91,7 +90,7 @@ impl<S: Source> Reconcile<S> {
         }
         let [network, firewall, ..] = outcomes;
         let (mask, marks) = (self.settings.mask, &self.marks);
-        let applied = self.firewall.applied().map(tcp_entry::effect_of);
+        let applied = self.firewall.applied().map(Effect::of);
         self.publish(|status| {
             if let Some(applied) = applied.filter(|applied| *applied != *status.ruleset) {
                 status.ruleset = Arc::new(applied);

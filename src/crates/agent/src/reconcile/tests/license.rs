@@ -114,7 +114,7 @@ fn a_fail_closed_service_drops_its_traffic_while_it_is_inactive_and_explain_says
     let without_target = Desired { peers: BTreeMap::new(), ..desired(services.clone()) };
     for inactive in [suspended, without_target] {
         let ruleset = compiled(&inactive).routes.on_bare_host();
-        let status = Status { ruleset: Arc::new(ruleset.clone()), ..Status::default() };
+        let status = Status { ruleset: Arc::new(crate::reconcile::Effect::of(&ruleset)), ..Status::default() };
         for (protocol, (dest, is_dropped)) in
             [6, 17].into_iter().flat_map(|p| [(p, ("10.1.0.1", true)), (p, ("10.2.0.1", false))])
         {

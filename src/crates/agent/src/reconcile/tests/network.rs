@@ -380,7 +380,7 @@ proptest! {
 }
 
 fn explained_status(compiled: &Compiled) -> Status {
-    Status { ruleset: Arc::new(compiled.routes.on_bare_host()), ..Status::default() }
+    Status { ruleset: Arc::new(crate::reconcile::Effect::of(&compiled.routes.on_bare_host())), ..Status::default() }
 }
 
 fn transparent(seed: u8, source: u8, target: u8) -> Service {

@@ -4,7 +4,7 @@
 //! a conntrack label. Either sign suffices, because a flow of an earlier release has only the mark. A kernel without labels
 //! remembers it in each packet's priority instead, for as long as that packet passes the chains of other programs.
 //!
-//! Conntrack gives an ICMP error the entry of the flow that it is about, so no rule may let a related packet make a flow a carried
+//! Conntrack gives an ICMP error the entry of the flow that it is about, so no rule may let such an error make a flow a carried
 //! one. Conntrack also reuses the entry of a connection that was reset, whose labels no rule can remove. The agent deletes it.
 
 use super::{
@@ -13,18 +13,31 @@ use super::{
     gauges::{self, Place},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Elements, Hook, Label, Match, Rule, alias_network};
-use arctic_core::wire::ip::TCP;
+use crate::kernel::{
+    Action, Capture, ChainKind, Elements, Family, Hook, Label, Match, Rule, Shape, alias_network,
+    captures::{Take, compile},
+};
+use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP};
 
 const REMEMBERED_PRIORITY: u32 = 0xa7c9_0000;
 
 pub(super) const IS_TCP: Match = Match::Protocol(TCP);
 pub(super) const IS_NOT_TCP: Match = Match::ProtocolIsNot(TCP);
 pub(super) const AS_PACKETS: Match = Match::Label(Label::Packets);
-/// The conditions for an ICMP error about an existing flow. The first packet of a flow that a helper expects does not meet them.
-pub(super) const IS_ERROR: [Match; 2] = [Match::Related, Match::Confirmed];
 /// The nflog group that receives the SYNs whose conntrack entry must be deleted.
 pub const REOPENED_GROUP: u16 = 61_003;
+
+pub(super) fn icmp_of(family: Family) -> u8 {
+    match family {
+        Family::V4 => ICMP,
+        Family::V6 => ICMP_V6,
+    }
+}
+
+/// Returns the conditions for an ICMP error about a tracked flow. A flow that a helper expects is related too, until its first reply.
+pub(super) fn is_error(family: Family) -> [Match; 2] {
+    [Match::Related, Match::Protocol(icmp_of(family))]
+}
 
 pub(super) fn from_loopback() -> Match {
     Match::EnteredBy(LOOPBACK.to_owned())
@@ -135,22 +148,35 @@ impl Ruleset {
     }
 
     /// Returns the conditions for an ICMP error that must take plain routing, like the flow that it is about.
-    pub(super) fn is_plain_error(&self) -> Vec<Match> {
-        [IS_ERROR, [self.is_unmarked(), self.is_not_remembered()]].concat()
+    pub(super) fn is_plain_error(&self, family: Family) -> Vec<Match> {
+        [is_error(family), [self.is_unmarked(), self.is_not_remembered()]].concat()
     }
 
     fn is_not_remembered(&self) -> Match {
         if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) }
     }
 
-    /// Returns the rule for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it. The
-    /// connection mark keeps the agent from taking its flow for a leak.
+    /// Returns the rule for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it.
     pub(super) fn leave_to_other_proxy(&self, has_arrived: Match) -> Rule {
-        rule(
-            [has_arrived, Match::HasSocket],
-            [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(self.mask.established())],
-            "deliver the packet to the transparent proxy that has already taken it",
-        )
+        goto([has_arrived, Match::HasSocket], "other_proxy")
+    }
+
+    /// Writes the chain for such packets. The connection mark keeps the agent from taking their flow for a leak.
+    pub(super) fn write_other_proxy(&self, table: &mut Draft, shape: Shape) {
+        // The other proxy connects from this host, so a route for certain clients would miss its connection.
+        let of_clients =
+            |guard: &&Capture| guard.interface.is_some() || guard.source.is_some_and(|source| source.prefix_len() > 0);
+        let drop_all = |_: &_, _| Some(Take { matches: vec![], action: Action::Drop });
+
+        let rules = rules![
+            table.include(compile("unproxied_", self.guards.iter().filter(of_clients), &drop_all, shape)),
+            rule(
+                [],
+                [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(self.mask.established())],
+                "deliver the packet to the transparent proxy that has already taken it",
+            ),
+        ];
+        table.chain("other_proxy", rules);
     }
 
     /// Writes the chains that restore an overwritten connection mark, which the agent and an earlier release read.
@@ -201,29 +227,35 @@ impl Ruleset {
         ]
     }
 
-    /// Returns the rules for a SYN whose conntrack entry dates from when the routes were different. The agent deletes the entry,
-    /// so the retransmitted SYN gets a clean one, with the NAT of its present way.
-    fn clean_reopened(&self) -> Vec<Rule> {
-        let hand_over = |conditions: Vec<Match>, comment| {
-            let matches = [vec![Match::Opening, Match::Confirmed], conditions, vec![Match::Alive]].concat();
-            rule(matches, [Action::Report { group: REOPENED_GROUP }, Action::Drop], comment)
-        };
-        let device = self.tunnel.as_ref().map(|tunnel| &tunnel.device);
+    /// Returns the rule that passes a SYN to the agent, because its conntrack entry dates from when the routes were different. The
+    /// agent deletes the entry, so the retransmitted SYN gets a clean one, with the NAT of its present way.
+    pub(super) fn forget_reopened(conditions: Vec<Match>, comment: &str) -> Rule {
+        let matches = [vec![Match::Opening, Match::Confirmed], conditions, vec![Match::Alive]].concat();
+        rule(matches, [Action::Report { group: REOPENED_GROUP }, Action::Drop], comment)
+    }
 
+    fn clean_reopened(&self) -> Vec<Rule> {
+        let device = self.tunnel.as_ref().map(|tunnel| &tunnel.device);
         let not_of_agent = Match::MarkIsNot { value: self.mask.own(), mask: self.mask.bits() };
         let mut is_plain = vec![Match::NotLeavingBy(LOOPBACK.to_owned()), not_of_agent];
         is_plain.extend(
             device.into_iter().flat_map(|name| [Match::NotLeavingBy, Match::NotEnteredBy].map(|by| by(name.clone()))),
         );
+        // With br_netfilter, a fresh SYN is confirmed too once it reaches a second bridge, but it has had no reply yet.
+        is_plain.extend((!self.bridged.is_empty()).then_some(Match::Established));
+
         let is_masqueraded = |enters| {
             let for_proxy = self.has_tcp_packets().then_some(Match::NoLabel(Label::Packets));
             [enters, Match::SourceTranslated].into_iter().chain(for_proxy).collect()
         };
 
         rules![
-            hand_over(is_plain, "let the agent forget a carried connection whose ports now take plain routing"),
+            Self::forget_reopened(
+                is_plain,
+                "let the agent forget a carried connection whose ports now take plain routing"
+            ),
             self.enters_tunnel().map(|enters| {
-                hand_over(
+                Self::forget_reopened(
                     is_masqueraded(enters),
                     "let the agent forget a plain connection whose ports are now captured",
                 )

@@ -38,6 +38,7 @@ impl Ruleset {
         self.write_arriving_tcp(&mut table, &routed, shape);
         self.write_tcp_output(&mut table, &routed, shape);
         self.write_tcp_packets(&mut table);
+        self.write_other_proxy(&mut table, shape);
         self.write_postrouting(&mut table, &guarded, shape);
         self.write_guard(&mut table, shape);
         self.write_uplinks(&mut table);
@@ -49,6 +50,7 @@ impl Ruleset {
 
         self.write_outer_packets(&mut table, shape);
         self.write_tunnel(&mut table, shape);
+        self.write_other_proxy(&mut table, shape);
         self.write_lock(&mut table, shape);
         self.write_forward(&mut table);
         self.write_delivery(&mut table);

@@ -149,6 +149,12 @@ impl Ruleset {
                 self.must_forward_tcp().then(|| {
                     discard([Match::EnteredFromOutside], "discard new connections while the tunnel's device is missing")
                 }),
+                self.can_log.then(|| {
+                    Self::forget_reopened(
+                        vec![Match::EnteredFromOutside, Match::SourceTranslated],
+                        "let the agent forget a plain connection whose ports are now captured",
+                    )
+                }),
                 self.count(Place::Captured, &[IS_TCP, Match::EnteredFromOutside]),
             ],
         };
