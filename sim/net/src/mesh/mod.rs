@@ -1,4 +1,4 @@
-//! Two sites, which are hosts 0 and 1, and two public relays (docs/internals/session.md).
+//! Two sites, which are hosts 0 and 1, and two public relays (docs/internals/simulation.md).
 
 mod chaos;
 #[cfg(test)]
