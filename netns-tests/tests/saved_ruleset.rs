@@ -168,7 +168,8 @@ fn a_ruleset_that_was_saved_beside_any_release_loads_and_is_replaced() {
         let has_tftp_helper = kernel.has_tftp_helper().await;
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/saved_ruleset");
         let files = Vec::from_iter(fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()));
-        assert!(files.len() >= 7, "{files:?}");
+        let present = format!("{}.nft", env!("CARGO_PKG_VERSION"));
+        assert!(files.iter().any(|file| file.ends_with(&present)), "{present} is missing from {files:?}");
 
         // Between them, these have every chain: for TCP as packets, the proxy, a server and a kernel without labels.
         let samples = samples();

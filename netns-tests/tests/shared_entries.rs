@@ -1,11 +1,11 @@
 //! Tests the packets that share a conntrack entry or a socket with traffic that Arctic treats differently.
 
 use crate::target_firewall::{echo, nft, open};
-use netns_tests::cluster::serve_with;
+use netns_tests::cluster::{serve_with, wait_for_route};
 use netns_tests::lab::Host;
 use netns_tests::service::{TcpService, seen_from};
 use netns_tests::topology::{CLIENT, Profile, SERVER, TOKYO_LAN, TOKYO_WAN, at};
-use netns_tests::world::{DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, World};
+use netns_tests::world::{DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, World, wait_until_seen_from};
 use socket2::{Domain, Socket, Type};
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -129,15 +129,17 @@ fn a_connection_with_its_clients_address_crosses_two_bridges_of_a_host_that_is_a
         sites.london.sh(bridges).unwrap();
     });
     let _mirror = TcpService::mirror(&world.sites.client, at(CLIENT, MIRROR_PORT)).unwrap();
-    let tokyo = format!("http://{}", at(TOKYO_WAN, 8080));
-    world.cluster.operator.ok(&["sites", "update", "--keep-addresses"]).unwrap();
-    world
-        .cluster
-        .operator
-        .ok(&["--url", &tokyo, "routes", "add", "10.71.1.0/24", "--via", "london", "--wait"])
-        .unwrap();
+    let (operator, tokyo) = (&world.cluster.operator, format!("http://{}", at(TOKYO_WAN, 8080)));
+    operator.ok(&["services", "delete", &world.tcp, "--yes"]).unwrap();
+    for (host, network) in [(vec![], "10.71.1.0/24"), (vec!["--url", &tokyo], "10.71.2.0/24")] {
+        operator.ok(&[&host[..], &["sites", "advertise", network]].concat()).unwrap();
+        operator.ok(&[&host[..], &["sites", "accept-routes"]].concat()).unwrap();
+    }
+    operator.ok(&["sites", "update", "--keep-addresses"]).unwrap();
+    wait_for_route(&world.sites.london, "10.71.2.0/24").unwrap();
+    wait_for_route(&world.sites.tokyo, "10.71.1.0/24").unwrap();
 
-    assert_eq!(seen_from(&world.sites.server, at(CLIENT, MIRROR_PORT)).unwrap(), SERVER);
+    wait_until_seen_from(&world.sites.server, CLIENT, SERVER);
     assert!(world.cluster.operator.ok(&["flows"]).unwrap().contains(&at(CLIENT, MIRROR_PORT).to_string()));
 }
 

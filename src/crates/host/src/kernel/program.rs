@@ -67,6 +67,8 @@ pub enum Elements {
     Liveness,
     /// The nftables set of the destination address types that are never forwarded: local, broadcast and multicast.
     NotForwarded,
+    /// The pairs of a protocol and a conntrack state that make a packet an ICMP error about a tracked connection.
+    IcmpErrors,
     PeersV4(Vec<PeerSocket>),
     PeersV6(Vec<PeerSocket>),
     Interfaces(Vec<String>),
@@ -236,6 +238,7 @@ impl Rule {
             Match::SourceIn(_, set) | Match::DestIn(_, set) | Match::EnteredByAnyOf(set) => Some(set.as_str()),
             Match::FlowIn(_, set) | Match::FlowNotIn(_, set) => Some(set.as_str()),
             Match::DestNotForwarded | Match::DestForwarded => Some(sets::NOT_FORWARDED),
+            Match::IcmpError | Match::NoIcmpError => Some(sets::ICMP_ERRORS),
             Match::Captured { .. } | Match::NotCaptured { .. } => Some(sets::MARKS),
             Match::Alive | Match::NotAlive => Some(sets::LIVENESS),
             Match::PeerSocket(family) => Some(sets::peers(*family)),
@@ -427,7 +430,9 @@ pub enum Match {
     NotEstablished,
     /// The packet is an ICMP error about a tracked connection, or belongs to an unanswered one that a conntrack helper expects.
     Related,
-    Unrelated,
+    /// The packet is an ICMP error about a tracked connection.
+    IcmpError,
+    NoIcmpError,
     /// Matches a packet that may be the first that conntrack sees of its connection. Either conntrack has seen no reply
     /// on the connection, or it considers the packet invalid.
     FirstSeen,

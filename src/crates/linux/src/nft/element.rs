@@ -3,10 +3,10 @@
 use super::{
     NFPROTO_IPV4, NFPROTO_IPV6,
     comment::comment,
-    expression::{NFT_JUMP, chain_verdict, padded_name},
+    expression::{CT_RELATED, NFT_JUMP, chain_verdict, padded_name},
 };
 use crate::netlink::Writer;
-use arctic_core::wire::ip::octets;
+use arctic_core::wire::ip::{ICMP, ICMP_V6, octets};
 use arctic_host::kernel::{
     ANNOUNCED_FOR, Covers, Elements, Family, FlowKey, JUDGED_FOR, Jump, Key, LIVENESS_TIMEOUT, PeerSocket, VOUCHED_FOR,
 };
@@ -27,6 +27,7 @@ const TYPE_IPV6: u32 = 8;
 const TYPE_INET_PROTOCOL: u32 = 12;
 const TYPE_INET_SERVICE: u32 = 13;
 const TYPE_MARK: u32 = 19;
+const TYPE_CT_STATE: u32 = 26;
 const TYPE_FIB_ADDRESS: u32 = 38;
 const TYPE_INTERFACE_NAME: u32 = 41;
 const INTERFACE_NAME_BYTES: u32 = 16;
@@ -98,6 +99,7 @@ impl SetShape {
                 Self { flags: SET_TIMEOUT, timeout_ms: LIVENESS_TIMEOUT.as_secs() * 1000, ..plain(TYPE_NFPROTO, 1) }
             }
             Elements::NotForwarded => Self { host_order: true, ..plain(TYPE_FIB_ADDRESS, 4) },
+            Elements::IcmpErrors => plain((TYPE_INET_PROTOCOL << 6) | TYPE_CT_STATE, 8),
             Elements::Marks(_) => Self { host_order: true, ..plain(TYPE_MARK, 4) },
             Elements::PeersV4(_) => plain(socket(TYPE_IPV4), 12),
             Elements::PeersV6(_) => plain(socket(TYPE_IPV6), 24),
@@ -197,6 +199,9 @@ impl Element {
             Elements::Liveness => keys(vec![vec![NFPROTO_IPV4], vec![NFPROTO_IPV6]]),
             Elements::NotForwarded => {
                 keys([RTN_LOCAL, RTN_BROADCAST, RTN_MULTICAST].map(|k| k.to_ne_bytes().to_vec()).into())
+            }
+            Elements::IcmpErrors => {
+                keys([ICMP, ICMP_V6].map(|icmp| [[icmp, 0, 0, 0], CT_RELATED.to_ne_bytes()].concat()).into())
             }
             Elements::PeersV4(peers) | Elements::PeersV6(peers) => keys(peers.iter().map(socket_key).collect()),
             Elements::Marks(marks) => keys(marks.iter().map(|mark| mark.to_ne_bytes().to_vec()).collect()),

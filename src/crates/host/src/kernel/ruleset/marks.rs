@@ -9,15 +9,15 @@
 
 use super::{
     LOOPBACK, Ruleset, VOUCHING_PRIORITY,
-    draft::{Draft, accept, goto, in_both_families, rule, rules},
+    draft::{Draft, accept, goto, in_both_families, jump, rule, rules},
     gauges::{self, Place},
     priority,
 };
 use crate::kernel::{
-    Action, Capture, ChainKind, Elements, Family, Hook, Label, Match, Rule, Shape, alias_network,
+    Action, Capture, ChainKind, Elements, Hook, Label, Match, Rule, Shape, alias_network,
     captures::{Take, compile},
 };
-use arctic_core::wire::ip::{ICMP, ICMP_V6, TCP};
+use arctic_core::wire::ip::TCP;
 
 const REMEMBERED_PRIORITY: u32 = 0xa7c9_0000;
 
@@ -26,18 +26,6 @@ pub(super) const IS_NOT_TCP: Match = Match::ProtocolIsNot(TCP);
 pub(super) const AS_PACKETS: Match = Match::Label(Label::Packets);
 /// The nflog group that receives the SYNs whose conntrack entry must be deleted.
 pub const REOPENED_GROUP: u16 = 61_003;
-
-pub(super) fn icmp_of(family: Family) -> u8 {
-    match family {
-        Family::V4 => ICMP,
-        Family::V6 => ICMP_V6,
-    }
-}
-
-/// Returns the conditions for an ICMP error about a tracked flow. A flow that a helper expects is related too, until its first reply.
-pub(super) fn is_error(family: Family) -> [Match; 2] {
-    [Match::Related, Match::Protocol(icmp_of(family))]
-}
 
 pub(super) fn from_loopback() -> Match {
     Match::EnteredBy(LOOPBACK.to_owned())
@@ -148,34 +136,38 @@ impl Ruleset {
     }
 
     /// Returns the conditions for an ICMP error that must take plain routing, like the flow that it is about.
-    pub(super) fn is_plain_error(&self, family: Family) -> Vec<Match> {
-        [is_error(family), [self.is_unmarked(), self.is_not_remembered()]].concat()
+    pub(super) fn is_plain_error(&self) -> Vec<Match> {
+        vec![Match::IcmpError, self.is_unmarked(), self.is_not_remembered()]
     }
 
     fn is_not_remembered(&self) -> Match {
         if self.has_labels { Match::NoLabel(Label::Carried) } else { Match::PriorityIsNot(REMEMBERED_PRIORITY) }
     }
 
-    /// Returns the rule for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it.
-    pub(super) fn leave_to_other_proxy(&self, has_arrived: Match) -> Rule {
-        goto([has_arrived, Match::HasSocket], "other_proxy")
-    }
-
-    /// Writes the chain for such packets. The connection mark keeps the agent from taking their flow for a leak.
-    pub(super) fn write_other_proxy(&self, table: &mut Draft, shape: Shape) {
-        // The other proxy connects from this host, so a route for certain clients would miss its connection.
-        let of_clients =
-            |guard: &&Capture| guard.interface.is_some() || guard.source.is_some_and(|source| source.prefix_len() > 0);
-        let drop_all = |_: &_, _| Some(Take { matches: vec![], action: Action::Drop });
-
-        let rules = rules![
-            table.include(compile("unproxied_", self.guards.iter().filter(of_clients), &drop_all, shape)),
+    /// Returns the rules for a packet that another program's `tproxy` rule has taken. Linux would refuse to forward it. The
+    /// connection mark keeps the agent from taking its flow for a leak.
+    pub(super) fn leave_to_other_proxy(&self, has_arrived: Match) -> Vec<Rule> {
+        let is_taken = [has_arrived, Match::HasSocket];
+        rules![
+            self.guards_of_clients().next().map(|_| jump(is_taken.clone(), "other_proxy")),
             rule(
-                [],
+                is_taken,
                 [self.mark_connection(self.mask.tunnel_bit()), self.accept_with_mark(self.mask.established())],
                 "deliver the packet to the transparent proxy that has already taken it",
             ),
-        ];
+        ]
+    }
+
+    /// Returns the fail-closed routes for certain clients. They would miss the connection that a proxy on this host opens.
+    fn guards_of_clients(&self) -> impl Iterator<Item = &Capture> {
+        let names_source = |guard: &Capture| guard.source.is_some_and(|source| source.prefix_len() > 0);
+        self.guards.iter().filter(move |guard| guard.interface.is_some() || names_source(guard))
+    }
+
+    /// Writes the chain that keeps the clients of those routes from such a proxy.
+    pub(super) fn write_other_proxy(&self, table: &mut Draft, shape: Shape) {
+        let drop_all = |_: &_, _| Some(Take { matches: vec![], action: Action::Drop });
+        let rules = rules![table.include(compile("unproxied_", self.guards_of_clients(), &drop_all, shape))];
         table.chain("other_proxy", rules);
     }
 

@@ -68,6 +68,7 @@ pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
 pub mod sets {
     pub const LIVENESS: &str = "liveness";
     pub const NOT_FORWARDED: &str = "not_forwarded";
+    pub const ICMP_ERRORS: &str = "icmp_errors";
     pub const PEERS_V4: &str = "peers4";
     pub const PEERS_V6: &str = "peers6";
     pub const DHCP: &str = "dhcp";

@@ -6,7 +6,7 @@
 use super::{
     Capture, Ruleset,
     draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
-    marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, is_error, to_loopback},
+    marks::{AS_PACKETS, IS_NOT_TCP, IS_TCP, to_loopback},
     priority,
 };
 use crate::kernel::{
@@ -84,13 +84,10 @@ impl Ruleset {
         let bridged = [Match::EnteredByBridge, Match::LeavesByBridge];
         let only_family = self.bridged.first().filter(|_| self.bridged.len() == 1).map(|family| Match::Family(*family));
         let bridged = Vec::from_iter(only_family.into_iter().chain(bridged));
-        let cross = |matches: Vec<Match>, actions: &[Action]| rule(matches, actions, "let a frame cross its bridge");
-        let cross_bridge = rules![
-            self.bridged_families()
-                .map(|family| cross([&bridged[..], &is_error(family)].concat(), &[self.accept_with_mark(0)])),
-            cross(bridged.clone(), &[self.mark_connection(self.mask.tunnel_bit())]),
-            cross(bridged.clone(), &[self.accept_with_mark(0)]),
-        ];
+        let of_flow = [&bridged[..], &[Match::NoIcmpError]].concat();
+        let cross_bridge =
+            [(of_flow, self.mark_connection(self.mask.tunnel_bit())), (bridged, self.accept_with_mark(0))]
+                .map(|(matches, action)| rule(matches, [action], "let a frame cross its bridge"));
         let elsewhere = self.tunnel.as_ref().map(|tunnel| Match::NotLeavingBy(tunnel.device.clone()));
         // The routing lock's device may itself be a bridge.
         let may_be_locked = !self.bridged.is_empty() && !self.guards.is_empty();
@@ -120,15 +117,17 @@ impl Ruleset {
         };
         let carry = |kind: Match| {
             [
-                rule([kind.clone(), self.is_unmarked()], [mark_connection.clone()], ""),
-                rule([kind], [remember.clone(), Action::Accept], "note that the IP tunnel carries this flow"),
+                rule([kind.clone(), Match::NoIcmpError, self.is_unmarked()], [mark_connection.clone()], ""),
+                rule(
+                    [kind, Match::NoIcmpError],
+                    [remember.clone(), Action::Accept],
+                    "note that the IP tunnel carries this flow",
+                ),
             ]
         };
 
         rules![
             self.is_target.then(|| in_both_families(to_alias)),
-            self.routed_families()
-                .map(|family| accept(is_error(family), "skip an ICMP error, which has no flow of its own")),
             carry(IS_NOT_TCP),
             self.has_tcp_packets().then(|| carry(AS_PACKETS)),
             self.rejudges().then(|| self.proxied_families().map(note_verdict)),
@@ -175,7 +174,7 @@ impl Ruleset {
 
         rules![
             stop_leak([Match::NotOpening]),
-            self.routed_families().map(|family| stop_leak(is_error(family))),
+            stop_leak([Match::IcmpError]),
             stop_leak([self.is_remembered()]),
             stop_leak([self.has_connection_mark(self.mask.carried())]),
             // The agent has reinjected this SYN.

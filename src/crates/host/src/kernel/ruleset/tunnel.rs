@@ -5,7 +5,7 @@ use super::{
     draft::{Draft, accept, goto, in_both_families, jump, rule, rules},
     exclusions::{OWN_PACKETS, PLAIN_REPLIES, unless_alive},
     gauges::Place,
-    marks::{AS_PACKETS, IS_TCP, icmp_of, to_loopback},
+    marks::{AS_PACKETS, IS_TCP, to_loopback},
     priority,
 };
 use crate::kernel::{
@@ -86,10 +86,11 @@ impl Ruleset {
     pub(super) fn receive_from_tunnel(&self) -> Vec<Rule> {
         let unmark = |restored| rule([restored], [self.mark(0)], "remove an fwmark that a firewall has restored");
         let carry = |family| {
-            let is_no_error = [Match::Unrelated, Match::ProtocolIsNot(icmp_of(family))];
-            let [unrelated, other] = is_no_error.map(|kind| vec![Match::SourceOutside(alias_network(family)), kind]);
-            [unrelated, [vec![Match::Related], other].concat()]
-                .map(|matches| rule(matches, self.carry(), "note that the IP tunnel carries this flow"))
+            rule(
+                [Match::SourceOutside(alias_network(family)), Match::NoIcmpError],
+                self.carry(),
+                "note that the IP tunnel carries this flow",
+            )
         };
         let families = Family::BOTH.into_iter().filter(|family| self.is_target || self.covers(family.everything()));
         rules![self.tunnel_marks().map(unmark), families.map(carry)]
@@ -111,9 +112,7 @@ impl Ruleset {
 
         rules![
             accept(self.is_plain_reply(), PLAIN_REPLIES),
-            self.routed_families().map(|family| {
-                accept(self.is_plain_error(family), "do not capture an ICMP error about a flow that is not carried")
-            }),
+            accept(self.is_plain_error(), "do not capture an ICMP error about a flow that is not carried"),
             self.exclusions(),
             self.exclude_neighbour_discovery(),
             unless_alive(),

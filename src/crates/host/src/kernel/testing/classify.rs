@@ -381,7 +381,7 @@ impl<'a> Walk<'a> {
             Match::Untracked => !is_tracked,
             Match::FirstSeen | Match::Unconfirmed => self.is_new(),
             Match::Confirmed => is_tracked && !self.is_new(),
-            Match::Unrelated => true,
+            Match::NoIcmpError => true,
             Match::HasSocket => packet.arrival == Arrival::Local,
             Match::Established => is_tracked && !packet.opening,
             Match::NotEstablished => !is_tracked || packet.opening,
@@ -402,6 +402,7 @@ impl<'a> Walk<'a> {
             | Match::OpenedFromPort(_)
             | Match::SocketUser(_)
             | Match::Related
+            | Match::IcmpError
             | Match::Answering
             | Match::NotVouched(_) => false,
         }

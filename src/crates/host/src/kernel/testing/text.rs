@@ -38,6 +38,9 @@ fn set(Set { name, elements }: &Set) -> String {
 
     let (declaration, elements) = match elements {
         Elements::Liveness => (expiring("nf_proto".into(), LIVENESS_TIMEOUT).0, vec!["ipv4, ipv6".to_owned()]),
+        Elements::IcmpErrors => {
+            ("inet_proto . ct_state".into(), vec!["icmp . related, ipv6-icmp . related".to_owned()])
+        }
         Elements::NotForwarded => ("fib_addrtype".into(), vec!["local, broadcast, multicast".to_owned()]),
         Elements::Marks(marks) => ("mark".into(), marks.iter().map(|mark| format!("{mark:#010x}")).collect()),
         Elements::Interfaces(names) => ("ifname".into(), names.iter().map(|name| format!("{name:?}")).collect()),
@@ -184,7 +187,8 @@ fn condition(condition: &Match, rule: &Rule) -> String {
         Match::Established => "ct state established,related".into(),
         Match::NotEstablished => "ct state invalid,related,new,untracked".into(),
         Match::Related => "ct state related".into(),
-        Match::Unrelated => "ct state ! related".into(),
+        Match::IcmpError => "meta l4proto . ct state @icmp_errors".into(),
+        Match::NoIcmpError => "meta l4proto . ct state != @icmp_errors".into(),
         Match::FirstSeen => "ct state invalid,new".into(),
         Match::Alive => "meta nfproto @liveness".into(),
         Match::NotAlive => "meta nfproto != @liveness".into(),

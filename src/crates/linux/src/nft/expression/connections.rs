@@ -1,8 +1,8 @@
 //! The expressions that look at how far a connection has got.
 
 use super::{
-    CMP_EQ, CMP_GTE, CMP_LTE, CMP_NEQ, CT_LABELS, CT_STATUS, DEST, Expressions, META_SKUID, REG_1, SOURCE,
-    TRANSPORT_HEADER,
+    CMP_EQ, CMP_GTE, CMP_LTE, CMP_NEQ, CT_LABELS, CT_STATE, CT_STATUS, DEST, Expressions, META_L4PROTO, META_SKUID,
+    REG_1, REG32_01, SOURCE, TRANSPORT_HEADER,
 };
 use arctic_host::kernel::{Family, Label, sets};
 use std::ops::RangeInclusive;
@@ -20,6 +20,13 @@ impl Expressions {
     pub(super) fn opened_from_port(&mut self, port: u16) {
         self.original(CT_SOURCE_PORT);
         self.compare(CMP_EQ, &port.to_be_bytes());
+    }
+
+    /// A flow that a helper expects is related too, until its first reply, so the state alone does not tell an error.
+    pub(super) fn icmp_error(&mut self, inverted: bool) {
+        self.meta(META_L4PROTO, REG_1);
+        self.connection(CT_STATE, REG32_01);
+        self.lookup(sets::ICMP_ERRORS, inverted);
     }
 
     pub(super) fn dest_translated(&mut self) {

@@ -48,7 +48,7 @@ const CT_INVALID: u32 = 0x01;
 const CT_INVALID_OR_NEW: u32 = 0x09;
 const CT_ESTABLISHED_OR_RELATED: u32 = 0x06;
 const CT_ALL_BUT_ESTABLISHED: u32 = 0x4d;
-const CT_RELATED: u32 = 0x04;
+pub(super) const CT_RELATED: u32 = 0x04;
 const CT_UNTRACKED: u32 = 0x40;
 const SOCKET_TRANSPARENT: u32 = 0;
 const NAT_RANDOM_PORT: u32 = 16;
@@ -470,7 +470,7 @@ impl Expressions {
             Match::NoLabel(label) => self.label(*label, false),
             Match::Unconfirmed => self.flag(CT_STATUS, CT_CONFIRMED, false),
             Match::Confirmed => self.flag(CT_STATUS, CT_CONFIRMED, true),
-            Match::Unrelated => self.flag(CT_STATE, CT_RELATED, false),
+            Match::IcmpError | Match::NoIcmpError => self.icmp_error(*m == Match::NoIcmpError),
             Match::SourceTranslated => self.source_translated(),
             Match::HasSocket => self.has_socket(),
             Match::Opening => self.tcp_flags(CMP_EQ, TCP_SYN),
