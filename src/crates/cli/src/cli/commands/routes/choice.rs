@@ -21,6 +21,11 @@ pub enum RouteChoice<'a> {
 impl<'a> RouteChoice<'a> {
     /// Validates the arguments of `routes delete` without contacting an agent.
     pub fn of(args: &'a RoutesDeleteArgs) -> Result<Self, CliError> {
+        if let Some(id) = args.network.as_ref().filter(|given| given.parse::<u32>().is_ok()) {
+            let remedy = format!("To select a route by its id, pass --service SERVICE --route {id}");
+            return Err(CliError::new(Exit::Usage, "INVALID_CIDR", format!("`{id}` is not a network. {remedy}")));
+        }
+
         let cidr = |given: Option<&String>| given.map(|text| network(text, parse_route_cidr)).transpose();
         let (source, dest) =
             (cidr(args.source_cidr.as_ref())?, cidr(args.network.as_ref().or(args.dest_cidr.as_ref()))?);
