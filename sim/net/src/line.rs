@@ -2,6 +2,7 @@
 
 use crate::{
     path::{Path, Verdict},
+    provider::Provider,
     world::{mono, ns},
 };
 use arctic_core::model::{Mono, Rng, UplinkRole};
@@ -53,6 +54,8 @@ pub struct Line {
     pub condition: Condition,
     /// The delay of outbound packets with a DSCP, if the router lets them pass its queue.
     pub expedited_delay: Option<Duration>,
+    /// The network that inbound packets cross before they reach the line.
+    pub(crate) provider: Option<Provider>,
     /// The size of all IP packets that have left and arrived.
     pub bytes: u64,
     /// The payload of other people's connections that has left and arrived.
@@ -78,6 +81,7 @@ impl Line {
             loss_percent: 0,
             condition: Condition::Good,
             expedited_delay: None,
+            provider: None,
             bytes: 0,
             other_bytes: [0; 2],
             flows: BTreeMap::new(),

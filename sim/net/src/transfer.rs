@@ -82,7 +82,12 @@ impl Transfer {
         Transfer::after_idling(world, site, SITE, Duration::from_secs(5))
     }
 
-    fn after_idling(mut world: Star, site: &[(Link, UplinkRole)], opener: usize, idle: Duration) -> Transfer {
+    pub(crate) fn after_idling(
+        mut world: Star,
+        site: &[(Link, UplinkRole)],
+        opener: usize,
+        idle: Duration,
+    ) -> Transfer {
         world.connect();
         world.open(HUB, Stream::new(opener, Kind::Echo));
         world.open(HUB, Stream::endless(opener, HUB));

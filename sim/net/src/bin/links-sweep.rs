@@ -2,8 +2,8 @@
 //! `scripts/sweep --sessions` runs it under random faults.
 
 use arctic_links::{
-    CallQuality, Crowd, CrowdOutcome, FlowCase, FlowComparison, Link, Office, Outcome, Sender, SharedLine, Timeline,
-    Transfer, mesh,
+    CallQuality, Crowd, CrowdOutcome, Divided, FlowCase, FlowComparison, Link, Office, Outcome, Sender, SharedLine,
+    Timeline, Transfer, mesh,
 };
 use clap::Parser;
 use std::{
@@ -45,6 +45,9 @@ struct Options {
     /// Run a transfer beside other people's pages and transfers on an office's line instead
     #[arg(long, group = "cases", conflicts_with_all = ["trace", "shared", "office", "timeline", "sessions", "seconds"])]
     neighbours: bool,
+    /// Run a download whose provider has one narrow link or throttles old flows instead, and measure what port trials cost
+    #[arg(long, conflicts_with_all = ["named", "trace", "shared", "office", "cases", "timeline", "sessions", "runs", "seconds"])]
+    divided: bool,
     /// Run only the cases of --flows or --neighbours whose name contains this text
     #[arg(long, value_name = "TEXT", default_value = "", requires = "cases")]
     only: String,
@@ -115,6 +118,9 @@ fn main() -> ExitCode {
     }
     if options.neighbours {
         return report_neighbours(&options);
+    }
+    if options.divided {
+        return report_divided(&options);
     }
     if options.office {
         return report_offices(&options);
@@ -258,6 +264,40 @@ fn report_neighbours(options: &Options) -> ExitCode {
 
     let met = results.iter().filter(|(office, outcome)| office.missed_goals(outcome).is_empty()).count();
     println!("\nIn {met} of {} runs, all goals are met.", results.len());
+    ExitCode::SUCCESS
+}
+
+fn report_divided(options: &Options) -> ExitCode {
+    // The rule takes effect at once, or else after about 30 s, so the last third shows whether the session has escaped.
+    const SECONDS: u64 = 90;
+    const JUDGED_FROM: usize = 60;
+    let generated = (0..options.generated).map(|n| Divided::generated(options.from.wrapping_add(n)));
+    let is_selected = |case: &Divided| case.link.capacity_bytes(Duration::from_secs(80)) <= options.up_to * 1e7;
+    let cases = Vec::from_iter(generated.filter(is_selected));
+    if cases.is_empty() {
+        eprintln!("Error: no link is selected. Raise --generated or --up-to.");
+        return ExitCode::from(2);
+    }
+
+    let mut results = run_all(&cases, |case| {
+        let (divided, alike) = (case.run(1, SECONDS), case.control().run(1, SECONDS));
+        let untried = case.control().run_without_trials(1, SECONDS);
+        let escape = divided.mbps_from(JUDGED_FROM) / untried.mbps_from(JUDGED_FROM);
+        ([escape, alike.mbps_from(0) / untried.mbps_from(0)], case)
+    });
+    println!(
+        "The columns are the rate in the divided network, and the rate with trials where all flows are alike. Both"
+    );
+    println!("are shares of the rate without trials where all flows are alike.\n");
+    results.sort_by(|a, b| a.0[0].total_cmp(&b.0[0]));
+    results.iter().take(options.worst).for_each(|([escape, alike], case)| println!("{escape:5.2} {alike:6.3}  {case}"));
+
+    println!("\nThe 1st, 10th, 50th, 90th and 99th percentiles of {} links:", results.len());
+    for (column, name) in ["divided network", "all flows alike"].into_iter().enumerate() {
+        let mut shares = Vec::from_iter(results.iter().map(|(shares, _)| shares[column]));
+        shares.sort_by(f64::total_cmp);
+        println!("{name:<16} {:7.3?}", [1, 10, 50, 90, 99].map(|percentile| shares[shares.len() * percentile / 100]));
+    }
     ExitCode::SUCCESS
 }
 

@@ -222,6 +222,12 @@ impl Star {
         self.peer(hub, SITE).set_wanted(now, true);
     }
 
+    /// Tells a hub the site's address, so that a hub behind NAT can open the session.
+    pub fn dial_site(&mut self, hub: usize) {
+        let (now, address) = (self.now, (self.hosts[SITE].lines[0].public, PORT).into());
+        self.peer(hub, SITE).set_addresses(now, vec![address]);
+    }
+
     /// Dials all hubs, and runs until the sessions are established.
     pub fn connect(&mut self) {
         (1..self.hosts.len()).for_each(|hub| self.dial(hub));

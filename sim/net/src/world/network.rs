@@ -7,7 +7,7 @@ use super::{
 use crate::{
     bbr::Bbr,
     cubic::Cubic,
-    line::{Condition, Line},
+    line::{Condition, HEADERS_BYTES, Line},
     neighbour::Neighbour,
 };
 use arctic_core::model::{LocalPort, Mono, Path};
@@ -171,7 +171,11 @@ impl<A: Application> World<A> {
         let Host { lines, spares, .. } = &mut self.hosts[host];
         let (uplink, line) =
             (1..).zip(lines).find(|(_, line)| line.public == to.ip() || line.alias == Some(to.ip()))?;
-        let crossed = line.cross(self.now, true, datagram.len(), &mut self.rng)?;
+        let delay = match &mut line.provider {
+            Some(provider) => provider.cross(ns(self.now), [from, to], datagram.len() + HEADERS_BYTES)?,
+            None => Duration::ZERO,
+        };
+        let crossed = line.cross(self.now, true, datagram.len(), &mut self.rng)? + delay;
         let port = match line.translate_in(self.now, to.port(), from)? {
             PORT => LocalPort::Main,
             port => LocalPort::Spare(*spares.get(usize::from(port).checked_sub(1)?).filter(|number| **number != 0)?),
