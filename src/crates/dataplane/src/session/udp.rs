@@ -16,6 +16,7 @@ use std::{
     cell::RefCell,
     collections::BTreeMap,
     io,
+    pin::Pin,
     sync::{Arc, Mutex, PoisonError, RwLock},
     time::Duration,
 };
@@ -37,6 +38,9 @@ thread_local! {
     static SPARE_BUFFERS: RefCell<Buffers> = RefCell::default();
 }
 
+/// The task that reads a socket.
+type Reading = Pin<Box<dyn Future<Output = ()> + Send>>;
+
 pub(crate) struct Sockets {
     pub port: u16,
     pub mark: u32,
@@ -54,7 +58,7 @@ pub(crate) enum Socket {
         /// Whether fragments are allowed. Options apply to the whole socket, so a sender that changes one excludes all others.
         may_fragment: RwLock<bool>,
     },
-    Simulated(Box<dyn SimulatedSocket>),
+    Simulated(Arc<dyn SimulatedSocket>),
 }
 
 impl Sockets {
@@ -148,22 +152,7 @@ impl Socket {
 impl Sessions {
     /// Begins to send and receive on the main port's socket. Until then, the sessions use only their other paths.
     pub fn listen(self: &Arc<Self>, bound: Bound) -> io::Result<()> {
-        match bound {
-            Bound::Linux(socket) => {
-                let (mut sender, reader) =
-                    (Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone()), Datagrams::new(socket)?);
-                sender.watch(false)?;
-                self.use_main(Socket::new(sender), self.clone().read_main(reader));
-            }
-            Bound::Simulated(socket) => {
-                let (sessions, socket) = (self.clone(), Arc::new(Socket::Simulated(socket)));
-                self.use_main(socket.clone(), async move { sessions.read_on_arrival(LocalPort::Main, &socket).await });
-            }
-        }
-        Ok(())
-    }
-
-    fn use_main(&self, socket: Arc<Socket>, reading: impl Future<Output = ()> + Send + 'static) {
+        let (socket, reading) = self.open(LocalPort::Main, bound)?;
         self.sockets.main.send_replace(Some(socket));
         let mut is_closed = self.sockets.is_closed.subscribe();
         self.spawn(async move {
@@ -173,12 +162,32 @@ impl Sessions {
                 () = reading => {}
             }
         });
+        Ok(())
     }
 
-    async fn read_main(self: Arc<Self>, mut socket: Datagrams) {
-        let (mut buffers, mut coalescing) = (Buffers::default(), Coalescing::default());
+    /// Returns a socket for sending, and the task that reads it.
+    fn open(self: &Arc<Self>, port: LocalPort, bound: Bound) -> io::Result<(Arc<Socket>, Reading)> {
+        match bound {
+            Bound::Linux(socket) => {
+                let mut sender = Datagrams::new(socket.try_clone()?)?.with_egress(self.egress.clone());
+                sender.watch(false)?;
+                Ok((Socket::new(sender), Box::pin(self.clone().read_linux(port, Datagrams::new(socket)?))))
+            }
+            Bound::Simulated(socket) => {
+                let socket: Arc<dyn SimulatedSocket> = socket.into();
+                Ok((Arc::new(Socket::Simulated(socket.clone())), Box::pin(self.clone().read_simulated(port, socket))))
+            }
+        }
+    }
+
+    async fn read_linux(self: Arc<Self>, port: LocalPort, mut socket: Datagrams) {
+        let mut own_buffers = (port == LocalPort::Main).then(Buffers::default);
+        let mut coalescing = Coalescing::default();
         loop {
-            let (received, has_more) = self.read(&socket, LocalPort::Main, &mut buffers);
+            let (received, has_more) = match &mut own_buffers {
+                Some(buffers) => self.read(&socket, port, buffers),
+                None => SPARE_BUFFERS.with_borrow_mut(|buffers| self.read(&socket, port, buffers)),
+            };
             let delay = coalescing.fetched(self.now(), received, || self.affordable_ticks());
             let is_watched = socket.watch(delay.is_none()).is_ok() && delay.is_none();
             if has_more {
@@ -222,42 +231,29 @@ impl Sessions {
     pub(super) fn open_spare(self: &Arc<Self>, port: LocalPort) -> Option<Arc<Socket>> {
         let mut open = lock(&self.sockets.open);
         if port != LocalPort::Main && !open.contains_key(&port) {
-            let opened = self.platform.bind(0, self.sockets.mark).and_then(|bound| match bound {
-                Bound::Linux(socket) => Ok(Socket::new(Datagrams::new(socket)?.with_egress(self.egress.clone()))),
-                Bound::Simulated(socket) => Ok(Arc::new(Socket::Simulated(socket))),
-            });
-            let socket = opened.inspect_err(|e| tracing::warn!("cannot open a spare UDP port: {e}")).ok()?;
-            open.insert(port, (socket.clone(), Instant::now()));
-            self.spawn(self.clone().read_spare(port, socket));
+            let opened = self.platform.bind(0, self.sockets.mark).and_then(|bound| self.open(port, bound));
+            let (socket, reading) = opened.inspect_err(|e| tracing::warn!("cannot open a spare UDP port: {e}")).ok()?;
+            open.insert(port, (socket, Instant::now()));
+            self.spawn(self.clone().read_spare(port, reading));
         }
         open.get(&port).map(|(socket, _)| socket.clone())
     }
 
-    /// Reads a socket without receive coalescing, until it fails.
-    async fn read_on_arrival(self: &Arc<Self>, port: LocalPort, socket: &Socket) {
-        match socket {
-            Socket::Linux { datagrams, .. } => {
-                while datagrams.readable().await.is_ok() {
-                    if SPARE_BUFFERS.with_borrow_mut(|buffers| self.read(datagrams, port, buffers)).1 {
-                        yield_now().await;
-                    }
-                }
+    async fn read_simulated(self: Arc<Self>, port: LocalPort, socket: Arc<dyn SimulatedSocket>) {
+        loop {
+            let (Way { remote, local }, datagram) = socket.receive().await;
+            if is_plain_message(&datagram) {
+                self.receive_plain(Way { remote, local }, &datagram);
+            } else {
+                self.receive(Path::Udp { uplink: None, local, port, remote }, 0, None, &datagram);
             }
-            Socket::Simulated(socket) => loop {
-                let (Way { remote, local }, datagram) = socket.receive().await;
-                if is_plain_message(&datagram) {
-                    self.receive_plain(Way { remote, local }, &datagram);
-                } else {
-                    self.receive(Path::Udp { uplink: None, local, port, remote }, 0, None, &datagram);
-                }
-            },
         }
     }
 
-    async fn read_spare(self: Arc<Self>, port: LocalPort, socket: Arc<Socket>) {
+    async fn read_spare(self: Arc<Self>, port: LocalPort, mut reading: Reading) {
         let expiry = || lock(&self.sockets.open).get(&port).map(|(_, used_at)| *used_at + SPARE_LIFETIME);
         while let Some(expiry) = expiry().filter(|expiry| Instant::now() < *expiry) {
-            if timeout_at(expiry, self.read_on_arrival(port, &socket)).await.is_ok() {
+            if timeout_at(expiry, &mut reading).await.is_ok() {
                 break;
             }
         }
