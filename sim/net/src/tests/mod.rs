@@ -3,6 +3,7 @@
 mod datagrams;
 mod flows;
 mod offices;
+mod ports;
 mod programs;
 mod shared_lines;
 mod transfers;

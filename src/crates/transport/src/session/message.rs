@@ -26,13 +26,22 @@ pub(super) struct Announcement {
     pub is_needed: bool,
     /// Whether a reload has replaced this end's process.
     pub is_leaving: bool,
-    /// How often this end has moved a working path to a better address, which the other end should follow.
+    /// How often this end has moved a working path to a better address or port, which the other end should follow.
     pub moves: u8,
     pub uplinks: Vec<Uplink>,
     pub relays: Vec<PeerId>,
     /// The addresses at which a relay sees this end's spare ports.
     pub observed: Vec<SocketAddr>,
     pub degraded: Vec<(PathId, Degradation)>,
+    /// Version 0.6.0 neither sends nor reads these, so they come last.
+    pub port_requests: Vec<PortRequest>,
+}
+
+/// Asks the peer to challenge this end from a fresh port. Each new number for a path is another request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PortRequest {
+    pub path: PathId,
+    pub number: u8,
 }
 
 /// The body of a challenge and of its response.
@@ -171,6 +180,9 @@ impl Announcement {
         put_list(out, &self.relays, |relay, out| out.extend(relay.to_bytes()));
         put_list(out, &self.observed, put_address);
         put_list(out, &self.degraded, |(id, why), out| out.extend([id.0, *why as u8]));
+        if !self.port_requests.is_empty() {
+            put_list(out, &self.port_requests, |request, out| out.extend([request.path.0, request.number]));
+        }
     }
 
     fn decode(input: &mut &[u8]) -> Option<Self> {
@@ -187,7 +199,9 @@ impl Announcement {
             let [id, why] = take(input)?;
             Some((PathId(id), *Degradation::ALL.get(usize::from(why))?))
         })?;
-        Some(Self { version, port, is_needed, is_leaving, moves, uplinks, relays, observed, degraded })
+        let request = |input: &mut &[u8]| take(input).map(|[id, number]| PortRequest { path: PathId(id), number });
+        let port_requests = if input.is_empty() { vec![] } else { take_list(input, 32, request)? };
+        Some(Self { version, port, is_needed, is_leaving, moves, uplinks, relays, observed, degraded, port_requests })
     }
 }
 

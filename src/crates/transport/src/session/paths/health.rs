@@ -1,6 +1,6 @@
 //! Decides from its acknowledgements whether a path works, and sends pings where traffic causes none.
 
-use super::{Alarm, Context, KEEPALIVE, Paths, RELAYED, TCP, quality::Quality};
+use super::{Alarm, Context, KEEPALIVE, Paths, RELAYED, TCP, ports::Ports, quality::Quality};
 use crate::{
     multiplexer::{Duty, Figures, PathId},
     session::message::{Message, UNNAMED},
@@ -46,6 +46,7 @@ pub(super) struct Validated {
     pub alternative_since: Option<Mono>,
     pub figures: Figures,
     pub quality: Quality,
+    pub ports: Ports,
     /// Why the path is degraded according to this end or, failing that, according to the peer.
     pub degradation: Option<Degradation>,
     pub duty: Duty,
@@ -150,7 +151,7 @@ impl Paths {
         let Figures { first_unanswered_at, round_trip, last_acked, .. } = known.figures;
         // The two ends may prefer different addresses for good. The peer has moved only if the acknowledgements ended with that.
         let has_moved = known.alternative_since.is_some_and(|since| last_acked < since + 2 * round_trip);
-        if let Some((path, round_trip)) = known.alternative.filter(|_| has_moved) {
+        if let Some((path, round_trip)) = known.alternative.filter(|_| has_moved && !known.differs_by_trial()) {
             return known.reopen(cx, path, round_trip);
         }
         // Backdate the silence by at most `LATE_MAX`, because this process may have been paused while the path worked.

@@ -8,6 +8,7 @@
 //! | `quality` | Finds out whether a path flaps, loses packets or is throttled. |
 //! | `choice` | Decides which paths carry streams and datagrams. |
 //! | `nearest_relay` | Moves a busy relayed path to a relay with a shorter round trip. |
+//! | `ports` | Moves a busy direct path to a port whose flow is faster or shorter. |
 //! | `report` | Tells the rest of the agent. |
 //!
 //! A session has at most one path for each pair of uplinks, one through a relay, and one inside TCP.
@@ -15,6 +16,7 @@
 mod choice;
 mod health;
 mod nearest_relay;
+mod ports;
 mod quality;
 mod report;
 mod search;
@@ -100,7 +102,7 @@ pub(super) struct Paths {
     /// The version of this end's announcement that the peer has, and when to send it next.
     delivered_version: u32,
     announce_at: Mono,
-    /// How often this end has moved a path to a better address, and when the peer last did.
+    /// How often this end has moved a path to a better address or port, and when the peer last did.
     moves: u8,
     peer_moved_at: Option<Mono>,
 
@@ -136,6 +138,7 @@ impl Paths {
         if self.review_at <= cx.now {
             let mut review = Alarm::new(cx.now);
             self.judge_quality(cx, &mut review);
+            self.try_ports(cx, &mut review);
             self.announce(cx, &mut review);
             self.close_unusable(cx);
             self.traverse(cx, &mut review);
@@ -253,6 +256,7 @@ impl Paths {
             relays: facts.relays.iter().copied().take(RELAYS_MAX).collect(),
             observed: self.traversal.observed().collect(),
             degraded: self.all.iter().filter_map(|known| Some((known.id, known.quality.verdict?))).collect(),
+            port_requests: self.all.iter().filter_map(Validated::port_request).collect(),
         };
         if latest != self.own || latest.version == 0 {
             if !latest.has_addresses_of(&self.own) {
@@ -263,7 +267,7 @@ impl Paths {
         }
     }
 
-    fn on_announcement(&mut self, now: Mono, latest: Announcement) {
+    fn on_announcement(&mut self, cx: &mut Context<'_>, latest: Announcement) {
         if latest.version <= self.peer.version {
             return;
         }
@@ -271,12 +275,16 @@ impl Paths {
             self.on_new_candidates();
         }
         if latest.moves != self.peer.moves {
-            self.peer_moved_at = Some(now);
+            self.peer_moved_at = Some(cx.now);
             self.on_new_candidates();
         }
         if latest.observed != self.peer.observed {
             self.traversal.start();
         }
+
+        let requests = latest.port_requests.iter().filter(|request| !self.peer.port_requests.contains(request));
+        let wanted = Vec::from_iter(requests.map(|request| request.path));
         self.peer = latest;
+        wanted.into_iter().for_each(|id| self.offer_port(cx, id));
     }
 }

@@ -96,6 +96,7 @@ impl Paths {
             let quality = &mut known.quality;
             quality.is_full = multiplexer.figures(known.id).is_some_and(|figures| figures.is_full);
             quality.full_since = quality.full_since.filter(|_| quality.is_full);
+            known.ports.meter.on_all_sent(quality.is_full);
         }
     }
 

@@ -1,7 +1,7 @@
 //! Challenges and their responses (RFC 9000 §8.2). Anybody can replay a packet from another address, so a packet from a new
 //! address triggers a challenge but opens no path. The response names the peer's uplink, which determines the path's ID.
 
-use super::{Context, Paths, RELAYED, RETRY, SLOTS, TCP, health::Validated, quality::Quality};
+use super::{Context, Paths, RELAYED, RETRY, SLOTS, TCP, health::Validated, ports::Ports, quality::Quality};
 use crate::{
     multiplexer::{Duty, PathId},
     session::{
@@ -28,6 +28,8 @@ pub(super) enum Purpose {
     Echo,
     /// The round trip through a relay is being measured.
     Compare,
+    /// A fresh flow between the hosts of a working path is being offered or measured.
+    Port,
     /// The session with another peer wants to know the public address of a spare port.
     Observe {
         asker: PeerId,
@@ -54,7 +56,7 @@ pub(super) fn is_same(first: Path, second: Path) -> bool {
 }
 
 /// Returns whether two paths lead to the same IP address, and so share a bottleneck. A new port alone usually comes from a NAT.
-fn has_same_hosts(first: Path, second: Path) -> bool {
+pub(super) fn has_same_hosts(first: Path, second: Path) -> bool {
     match first.remote().zip(second.remote()) {
         Some((first, second)) => first.ip() == second.ip(),
         None => first == second,
@@ -104,7 +106,7 @@ impl Paths {
         let (token, path) = (cx.facts.rng.u64(), transmit.path);
         let mut probe = self.probe(token, cx.facts.slot_of(path)?);
         // The source of a packet may be forged, so the challenge that it causes is as small as possible.
-        probe.announcement.take_if(|_| purpose == Purpose::Reply);
+        probe.announcement.take_if(|_| matches!(purpose, Purpose::Reply | Purpose::Port));
         while self.challenges.pop_back_if(|oldest| cx.now - oldest.at >= RESPONSE_WITHIN).is_some() {}
         self.challenges.push_front(Challenge { token, path, at: cx.now, purpose });
         self.challenges.truncate(CHALLENGES_MAX);
@@ -122,9 +124,9 @@ impl Paths {
         Probe { token, slot, seen: self.peer.version, announcement }
     }
 
-    fn on_probe(&mut self, now: Mono, Probe { seen, announcement, .. }: Probe) {
+    fn on_probe(&mut self, cx: &mut Context<'_>, Probe { seen, announcement, .. }: Probe) {
         self.delivered_version = self.delivered_version.max(seen.min(self.own.version));
-        announcement.into_iter().for_each(|latest| self.on_announcement(now, latest));
+        announcement.into_iter().for_each(|latest| self.on_announcement(cx, latest));
         self.review_soon();
     }
 
@@ -152,7 +154,7 @@ impl Paths {
     pub fn on_challenge(&mut self, cx: &mut Context<'_>, arrival: Path, probe: Probe, is_search: bool, bytes: usize) {
         let Some(slot) = cx.facts.slot_of(arrival) else { return };
         let (id, token) = (id_of(cx, arrival, (slot, probe.slot)), probe.token);
-        self.on_probe(cx.now, probe);
+        self.on_probe(cx, probe);
         let (probe, observed) = (self.probe(token, slot), arrival.remote());
         let bare = Message::Response { probe: Probe { announcement: None, ..probe }, observed };
         let full = Message::Response { probe, observed };
@@ -160,6 +162,9 @@ impl Paths {
         let is_proven = observed.is_none() || self.open_paths().any(|path| is_same(path, arrival));
         let response = if is_proven || !full.amplifies(bytes) { full } else { bare };
         self.messages.push_back((arrival.into(), response));
+        if let Some(known) = self.all.iter_mut().find(|known| known.id == id && !is_search) {
+            known.on_offered_port(arrival);
+        }
         match self
             .all
             .iter_mut()
@@ -190,7 +195,10 @@ impl Paths {
                 let peer_moved_at = self.peer_moved_at.filter(|at| *at > known.opened_at);
                 let since = peer_moved_at.max((!cx.facts.leads()).then_some(known.working_since));
                 let is_no_worse = cx.facts.place(path) <= cx.facts.place(known.path);
-                if since.is_some_and(|since| cx.now - since < AGREE_WITHIN) && is_no_worse {
+                let is_recent = |since: Mono| cx.now - since < AGREE_WITHIN;
+                if peer_moved_at.is_some_and(is_recent) && path.remote().is_some() && has_same_hosts(known.path, path) {
+                    known.follow(cx, path);
+                } else if since.is_some_and(is_recent) && is_no_worse {
                     known.reopen(cx, path, round_trip);
                 }
             }
@@ -212,13 +220,14 @@ impl Paths {
 
     pub fn on_response(&mut self, cx: &mut Context<'_>, probe: Probe, observed: Option<SocketAddr>) {
         let (at, peer_slot) = (self.challenges.iter().position(|sent| sent.token == probe.token), probe.slot);
-        self.on_probe(cx.now, probe);
+        self.on_probe(cx, probe);
         let Some(Challenge { token, path, at, purpose }) = at.and_then(|at| self.challenges.remove(at)) else { return };
         let round_trip = cx.now - at;
         match purpose {
             Purpose::Search | Purpose::Reply => self.on_validated(cx, path, peer_slot, round_trip),
             Purpose::Announce => {}
             Purpose::Compare => self.on_relay_measured(cx, path, round_trip),
+            Purpose::Port => self.on_port_measured(path, round_trip),
             Purpose::Echo => cx.facts.events.push_back(Event::Echo { token, round_trip }),
             Purpose::Observe { asker, spare } => {
                 let event = |address| Event::Note { to: asker, note: Note::Observed { spare, address } };
@@ -273,6 +282,7 @@ impl Paths {
             alternative_since: None,
             figures,
             quality: Quality::default(),
+            ports: Ports::default(),
             degradation: None,
             duty: Duty::default(),
             reported: None,
