@@ -55,6 +55,11 @@ impl Fields {
         Self::of(value, String::new())
     }
 
+    /// Takes the parameters of a form, whose values are all strings.
+    pub(super) fn from_texts(pairs: Vec<(String, String)>) -> Self {
+        Self { map: pairs.into_iter().map(|(key, text)| (key, Value::String(text))).collect(), path: String::new() }
+    }
+
     fn of(value: Value, path: String) -> Result<Self, Refused> {
         match value {
             Value::Object(map) => Ok(Self { map, path }),

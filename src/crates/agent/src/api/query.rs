@@ -31,6 +31,10 @@ impl Query {
         self.0.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
     }
 
+    pub(super) fn into_pairs(self) -> Vec<(String, String)> {
+        self.0
+    }
+
     /// Rejects any query or form parameter that is not in `known`.
     pub(super) fn only(&self, known: &[&str]) -> Result<(), Refused> {
         match self.0.iter().find(|(k, _)| !known.contains(&k.as_str())) {

@@ -2,8 +2,8 @@
 
 use crate::api::{
     answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
-    query::Query,
     request::Request,
+    requests::token::{GRANT, TokenRequest},
     responses::{ErrorBody, TokenView, key, sorted},
     token::{self, TOKEN_LIFETIME},
 };
@@ -23,7 +23,6 @@ use serde_json::json;
 use std::net::Ipv6Addr;
 use subtle::ConstantTimeEq;
 
-const GRANT: &str = "client_credentials";
 /// The header in which a reverse proxy reports the URL scheme (http or https) that the client used.
 const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 
@@ -66,19 +65,14 @@ fn described(text: &str) -> String {
 }
 
 fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
-    let text = std::str::from_utf8(&r.body).map_err(|_| invalid("the form body is not valid UTF-8"))?;
-    let form = Query::parse(text)?;
-    match form.get("grant_type") {
-        None => return Err(missing("grant_type").into()),
-        Some(GRANT) => {}
-        Some(other) => {
-            let text = format!("unsupported grant_type `{}`: expected {GRANT}", clip(other));
-            return Err(Denied("unsupported_grant_type", invalid(text)));
-        }
+    let form = TokenRequest::parse_form(&r.body)?;
+    if form.grant_type != GRANT {
+        let text = format!("unsupported grant_type `{}`: expected {GRANT}", clip(&form.grant_type));
+        return Err(Denied("unsupported_grant_type", invalid(text)));
     }
     let (client_id, secret) = offered(&r.headers, &form)?;
     let credential = authenticate(r, &client_id, &secret)?;
-    let scopes = granted(&credential.scopes, form.get("scope")).map_err(|e| Denied("invalid_scope", e))?;
+    let scopes = granted(&credential.scopes, form.scope.as_deref()).map_err(|e| Denied("invalid_scope", e))?;
     lock(&r.api.used).note(credential.client_id, r.now());
     let (identity, cluster) = (r.identity()?, r.cluster()?);
     let mut rng = r.api.fork_rng();
@@ -97,20 +91,19 @@ fn missing(field: &str) -> Refused {
 }
 
 /// Reads the OAuth client id and secret from either HTTP Basic authentication or the form body. Using both is an error.
-fn offered(headers: &HeaderMap, form: &Query) -> Result<(String, Secret), Refused> {
+fn offered(headers: &HeaderMap, form: &TokenRequest) -> Result<(String, Secret), Refused> {
     let Some(header) = headers.get(AUTHORIZATION) else {
-        let id = form.get("client_id").ok_or_else(|| missing("client_id"))?;
-        let secret = form.get("client_secret").ok_or_else(|| missing("client_secret"))?;
+        let id = form.client_id.as_deref().ok_or_else(|| missing("client_id"))?;
+        let secret = form.client_secret.as_deref().ok_or_else(|| missing("client_secret"))?;
         return Ok((id.to_owned(), Secret::from_input(secret)));
     };
     // A parameter with an empty value counts as omitted (RFC 6749 §3.2).
-    let in_form = |name| form.get(name).filter(|value| !value.is_empty());
-    if in_form("client_secret").is_some() {
+    if form.client_secret.as_ref().is_some_and(|secret| !secret.is_empty()) {
         return Err(invalid("send the client secret either in the form or in the Authorization header, not in both"));
     }
     let (id, secret) =
         header.to_str().ok().and_then(basic).ok_or_else(|| unauthorized("malformed Basic credentials"))?;
-    if in_form("client_id").is_some_and(|in_form| in_form != id) {
+    if form.client_id.as_ref().is_some_and(|in_form| !in_form.is_empty() && *in_form != id) {
         return Err(invalid("the client_id in the form differs from the one in the Authorization header"));
     }
     Ok((id, secret))
@@ -245,7 +238,7 @@ mod tests {
 
     #[test]
     fn accepts_form_or_basic_authentication_but_not_both() {
-        let form = |s: &str| Query::parse(s).unwrap();
+        let form = |s: &str| TokenRequest::parse_form(format!("grant_type={GRANT}&unknown=1&{s}").as_bytes()).unwrap();
         let basic_header: HeaderMap =
             [(AUTHORIZATION, format!("Basic {}", STANDARD.encode("cli_a:sec_b")).parse().unwrap())]
                 .into_iter()

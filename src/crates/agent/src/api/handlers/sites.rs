@@ -133,7 +133,7 @@ fn respond(r: &Request, mut site: SiteView) -> ApiResult {
 
 fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
     let fields = Fields::parse(body)?.only(GrantRequest::KEYS)?;
-    GrantRequest::read(&fields)?.networks.ok_or_else(|| fields.missing("networks"))
+    Ok(GrantRequest::read(&fields)?.networks)
 }
 
 pub(in crate::api) async fn set_grant(r: Request) -> ApiResult {

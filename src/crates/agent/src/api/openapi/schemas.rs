@@ -5,6 +5,7 @@ use crate::{
         requests::{
             AddPeerRequest, CredentialRequest, GrantRequest, InvitationRequest, OwnPeerRequest, ServiceEnds, Settable,
             SiteRequest, closed_object as request, cluster::*, host::*, lists::*, probes::*, schema_of,
+            token::TokenRequest,
         },
         responses::*,
         schema::{Schema, answer, at, constant, count, fields, flag, id, list, nullable, one_of, text, text_of, whole},
@@ -186,7 +187,7 @@ fn sites() -> Schemas {
         Site: SiteView::schema(),
         SiteList: SiteListView::schema(),
         UpdateSite: request(&[], arctic_core::model::SiteSettings::properties().into_iter().chain(SiteRequest::properties())),
-        SetGrant: request(&["networks"], GrantRequest::properties()),
+        SetGrant: schema_of::<GrantRequest>(),
         Policy: extended::<NoticesView>(extended::<AppliedView>(PolicyView::schema())),
         SetPolicy: json!({"oneOf": Vec::from_iter(edits)}),
     })
@@ -213,9 +214,7 @@ fn credentials() -> Schemas {
         use: constant("sig"), alg: constant("EdDSA"),
     });
     Vec::from(fields! {
-        TokenRequest: request(&["grant_type"], fields! {
-            grant_type: constant("client_credentials"), client_id: text(), client_secret: text(), scope: text(),
-        }),
+        TokenRequest: schema_of::<TokenRequest>(),
         Token: TokenView::schema(),
         OpenidConfiguration: answer(fields! {
             issuer: id(), token_endpoint: text(), jwks_uri: text(),

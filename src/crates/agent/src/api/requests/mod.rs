@@ -205,6 +205,7 @@ pub(super) mod cluster;
 pub(super) mod host;
 pub(super) mod lists;
 pub(super) mod probes;
+pub(super) mod token;
 
 settable!(ServiceSettings {
     name = SERVICE_NAME,
@@ -274,7 +275,7 @@ request! {
 }
 request! {
     struct GrantRequest {
-        networks: Vec<IpNet> = OFFERS,
+        #[required] networks: Vec<IpNet> = OFFERS,
     }
 }
 request! {
