@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use netns_tests::agent::{Agent, Cli};
-use netns_tests::deadline::take_priority;
+use netns_tests::deadline::{eventually, take_priority};
 use netns_tests::house::*;
 use netns_tests::lab::Host;
 use netns_tests::recipe::{Recipe, Way};
@@ -205,6 +205,35 @@ fn without_the_server_direct_traffic_leaves_a_dead_line() {
     wait_for_source(&house.laptop, WEB, LINES[0]);
     cut(&house.carriers[0]);
     wait_for_source(&house.laptop, WEB, LINES[1]);
+}
+
+#[track_caller]
+fn wait_for_direct_line(router: &Host, is_expected: bool) {
+    eventually(&format!("the route for direct traffic exists: {is_expected}"), DEADLINE, || {
+        router.sh("ip -4 route show table all").unwrap().contains("table 612") == is_expected
+    });
+}
+
+// accepts: 119-3
+#[test]
+fn the_route_for_direct_traffic_goes_when_the_server_returns_even_if_a_dead_agent_left_it() {
+    require!(PRODUCT);
+    let house = House::bonded("stale-line", LAN, GUIDE).unwrap();
+    let router = house.router.host();
+    let server_settings = house.server_agent.settings().clone();
+    let router_settings = house.router_agent.settings().clone();
+
+    house.server_agent.kill().unwrap();
+    wait_for_direct_line(router, true);
+    let server_agent = Agent::start(house.server.host(), server_settings.clone()).unwrap();
+    wait_for_direct_line(router, false);
+
+    server_agent.kill().unwrap();
+    wait_for_direct_line(router, true);
+    house.router_agent.kill().unwrap();
+    let _server = Agent::start(house.server.host(), server_settings).unwrap();
+    let _router = Agent::start(router, router_settings).unwrap();
+    wait_for_direct_line(router, false);
 }
 
 /// A test that is slow because it measures the emulated lines, in each of two attempts.

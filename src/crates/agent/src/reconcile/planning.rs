@@ -87,8 +87,6 @@ pub(super) enum Step {
     Tables,
     Lock,
     OpenTunnel,
-    /// Lets the host choose the line for plain routing again.
-    ReleaseDirectLine,
     AliasRoute,
 }
 
@@ -221,9 +219,6 @@ fn steps(new: &Ruleset, observed: &Observed, previous: &Previous<'_>, rewrite: R
 
     if previous.awaits_tunnel_rules && observed.tunnel != TunnelState::Off {
         steps.push(Step::OpenTunnel);
-    }
-    if new.exceptions.failed.is_empty() || observed.desired.uplinks.is_empty() {
-        steps.push(Step::ReleaseDirectLine);
     }
     steps.push(Step::AliasRoute);
     steps

@@ -1,5 +1,5 @@
 //! Watches the uplinks that the operator has named, and tells the sockets and the engines which ones to use
-//! (docs/internals/uplinks.md). Nothing here runs on a host without named uplinks.
+//! (docs/internals/uplinks.md). A host without named uplinks only removes a direct line that an earlier process has left.
 
 mod direct_line;
 mod interfaces;
@@ -21,7 +21,10 @@ use super::{
     state::{EngineHandle, Shared, SharedMember},
     usage::UsageRecord,
 };
-use crate::store::{Store, StoreError, allowed_to_block};
+use crate::{
+    reconcile::Status,
+    store::{Store, StoreError, allowed_to_block},
+};
 use arctic_core::{
     model::{
         CollectMap, Degradation, Findings, HostUplinks, InterfaceId, Mono, OrderBy, PeerId, Tally, lock, period_start,
@@ -58,6 +61,10 @@ pub struct Uplinks {
     member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
     exceptions: watch::Receiver<Exceptions>,
+    reconciled: watch::Receiver<Status>,
+    /// Is cancelled when a new process takes over the kernel state.
+    retiring: CancellationToken,
+    has_uplinks: watch::Sender<bool>,
     record: Arc<UsageRecord>,
     state: Mutex<State>,
     /// Lets one reading of the store and the kernel run at a time, so that an older one never replaces a newer one.
@@ -99,6 +106,9 @@ impl Uplinks {
             member: shared.member.clone(),
             reachability: reachability.clone(),
             exceptions: shared.exceptions.subscribe(),
+            reconciled: shared.status.subscribe(),
+            retiring: shared.lifecycle.retiring_token(),
+            has_uplinks: watch::Sender::new(false),
             record: shared.record.clone(),
             state: Mutex::default(),
             reading: tokio::sync::Mutex::default(),
@@ -136,11 +146,10 @@ impl Uplinks {
                     biased;
                     () = self.follow_changes() => {}
                     () = self.run_trials() => {}
-                    () = self.choose_direct_line() => {}
                 }
             }
         };
-        stop.run_until_cancelled(watch).await;
+        tokio::join!(stop.run_until_cancelled(watch), self.drive_direct_line(&stop));
         if !self.tallies().is_empty() {
             self.refresh().await;
             self.save(self.tallies()).await;
@@ -218,6 +227,8 @@ impl Uplinks {
             status.chosen_sources = self.env.net.source_addresses(status.index());
             state.uplinks.push(status);
         }
+        let has_uplinks = !state.uplinks.is_empty();
+        self.has_uplinks.send_if_modified(|known| std::mem::replace(known, has_uplinks) != has_uplinks);
         self.apply(&mut state, None);
         true
     }

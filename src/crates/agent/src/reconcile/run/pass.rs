@@ -179,7 +179,6 @@ impl<S: Source> Reconcile<S> {
                     self.awaits_tunnel_rules = false;
                     self.configure_engines(compiled.forwarding.clone());
                 }
-                Step::ReleaseDirectLine => outcome.routes = outcome.routes.and(kernel.set_direct_line(None).await),
                 Step::AliasRoute => {
                     outcome.routes = outcome.routes.and(kernel.route_aliases(ruleset.tunnel.is_some()).await)
                 }
