@@ -19,7 +19,7 @@
 //! | `arctic-linux` | re-exported as `os` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | re-exported as `dataplane` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
-//! | `arctic-agent` | `store`, `reconcile`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits` and `arctic-host`. |
+//! | `arctic-agent` | `store`, `reconcile`, `explain`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits` and `arctic-host`. |
 //! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
 //!
 //! `arctic-testing`, `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests. Small differences in the formats of
@@ -51,6 +51,7 @@
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
 //! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
 //! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
+//! | Where does `routes explain` predict what the rules do? | In `explain` of `arctic-agent`, from the status that the reconcilers publish. |
 //! | How does the host's firewall judge captured TCP? | `kernel/ruleset/tcp_arriving.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does a target peer's firewall judge TCP? | `firewall` of `arctic-dataplane` writes a probe to the TUN device, and `kernel/ruleset/delivery.rs` reports it. |
 //! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/diagnostics/probe` sends the probe of `test`. |
@@ -87,8 +88,9 @@
 //!   `Env::rng` reads from the operating system, so its memory holds no seed from which its secrets could be derived.
 //! - No code calls a reconciler. Code that wants a change writes to the store.
 //! - Arctic edits no other program's configuration, and touches no kernel object that it cannot recognise as its own.
-//! - Only three commands start other programs: `agent install` (systemd's tools and useradd), `support bundle` (the tools
-//!   whose output it collects) and `dashboard` (a browser).
+//! - The agent starts no program but `arctic` itself, and needs neither `nft` nor `ip`. `backup restore` and the `agent`
+//!   commands that manage the system service start the tools for systemd and for user accounts. Otherwise only `support bundle`
+//!   (the tools whose output it collects), `dashboard` (a browser) and `arctic-license` (git) start other programs.
 //! - No blocking lock is held across an await, and no queue is unbounded. Work that must not interleave takes an asynchronous
 //!   lock, such as `commit_lock`.
 
@@ -414,10 +416,11 @@ pub mod reconcile {
     pub use crate::released::firewall::{Compiled, FirewallStep, Settings, Status, explain, plan};
     pub use crate::released::kernel::remove_interfaces;
     pub use crate::released::reconcile::{Desired, Reconcile, Source, StoreSource, compile, interface_specs};
+    pub use arctic_agent::explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason};
     pub use arctic_agent::reconcile::{
-        Candidate, CaptureVerdict, Change, Condition, ConditionStatus, EngineState, Explanation, FirstPacket,
-        InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep, Marks, PEER_UNREACHABLE, Pace, Plane, Publisher,
-        Reason, Reconciler, ReconcilerStatus, TARGET_UNREACHABLE, bound_to_tunnel, lacking, plan_interfaces,
+        Change, Condition, ConditionStatus, EngineState, InterfaceFacts, InterfacePlan, InterfaceSpec, InterfaceStep,
+        Marks, PEER_UNREACHABLE, Pace, Publisher, Reconciler, ReconcilerStatus, TARGET_UNREACHABLE, bound_to_tunnel,
+        lacking, plan_interfaces,
     };
 }
 

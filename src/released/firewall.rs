@@ -4,9 +4,9 @@ use super::{
     conversions,
     ruleset::{PolicyRouting, Ruleset},
 };
-use arctic_agent::reconcile::{
-    self as own, Condition, Explanation, FirstPacket, InterfaceFacts, Pace, Publisher, Reconciler, ReconcilerStatus,
-    Skipped,
+use arctic_agent::{
+    explain::{Explanation, FirstPacket},
+    reconcile::{self as own, Condition, InterfaceFacts, Pace, Publisher, Reconciler, ReconcilerStatus, Skipped},
 };
 use arctic_core::{
     model::{Findings, PeerId, Rng, Service, ServiceId},
@@ -88,7 +88,7 @@ impl Status {
 
 #[inline]
 pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &FirstPacket) -> Explanation {
-    own::explain(services, &status.joined_with(Default::default()), host, flow)
+    arctic_agent::explain::explain(services, &status.joined_with(Default::default()), host, flow)
 }
 
 #[derive(Debug, Clone)]

@@ -8,6 +8,7 @@
 
 pub mod amounts;
 pub mod api;
+pub mod explain;
 pub mod node;
 pub mod reconcile;
 pub mod store;

@@ -11,7 +11,7 @@ use arctic_host::kernel::{Intercept, MarkMask, Neighbours, Ruleset};
 use std::collections::BTreeSet;
 
 /// Returns the id of the service that stands for the held networks. No real id is zero, because it begins with a timestamp.
-pub(super) fn id() -> ServiceId {
+pub(crate) fn id() -> ServiceId {
     ServiceId::from_bytes([0; 16])
 }
 

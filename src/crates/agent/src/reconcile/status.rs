@@ -55,7 +55,7 @@ pub struct Condition {
 pub const PEER_UNREACHABLE: &str = "PEER_UNREACHABLE";
 
 /// The condition reason for a service that an operator has paused.
-pub(super) const PAUSED: &str = "PAUSED";
+pub(crate) const PAUSED: &str = "PAUSED";
 
 impl Condition {
     /// Returns whether this condition shows that this host has applied the service. `PEER_UNREACHABLE` counts as

@@ -11,7 +11,8 @@ use crate::{
         requests::{Settable, probes::PacketRequest},
         responses::{CandidateView, ExplanationView, sorted},
     },
-    reconcile::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, Status, explain},
+    explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain},
+    reconcile::Status,
 };
 use arctic_core::{
     model::{CollectMap, PeerId, Refused, Service, ServiceBody, ServiceId},

@@ -9,8 +9,8 @@ use crate::{
         requests::{Settable, probes::TestRequest},
         responses::{ConnectionTestView, ExplanationView, sorted},
     },
+    explain::FirstPacket,
     node::probe::{Fate, Passage, Stop, Unwatched, WatchRequest, Watching},
-    reconcile::FirstPacket,
 };
 use arctic_core::{
     model::{Endpoint, Refused, ServiceId},

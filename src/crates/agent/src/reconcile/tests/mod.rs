@@ -14,7 +14,10 @@ mod stopping;
 mod targets;
 
 use super::*;
-use crate::store::StoreError;
+use crate::{
+    explain::{FirstPacket, explain},
+    store::StoreError,
+};
 use arctic_cluster::license::Features;
 use arctic_core::{
     model::{

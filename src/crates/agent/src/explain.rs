@@ -2,11 +2,7 @@
 //! connection, without querying them. The nftables rules implement the same order separately, and a property test
 //! checks that the two agree.
 
-use super::{
-    desired::TARGET_UNREACHABLE,
-    held,
-    status::{PAUSED, Reconciler, Status},
-};
+use crate::reconcile::{ConditionStatus, PAUSED, Reconciler, Status, TARGET_UNREACHABLE, held_service_id};
 use arctic_core::{
     model::{CollectMap, Destination, OrderBy, Service, ServiceId, interface_name, special_networks},
     routing::{CompiledRoute, Criterion, Mismatch, covers_among_others, is_default_route, network_of, sort_routes},
@@ -137,11 +133,9 @@ pub fn explain(services: &[Service], status: &Status, host: &HostFacts, flow: &F
         let condition = status.condition(candidate.route.service, Reconciler::Firewall);
         matches!(candidate.reason, Reason::Inactive(_)) && condition.is_some_and(|condition| condition.reason == PAUSED)
     };
-    let is_held = status
-        .ruleset
-        .guards
-        .iter()
-        .any(|guard| guard.service == held::id() && guard.dest.is_some_and(|network| network.contains(&flow.dest)));
+    let is_held = status.ruleset.guards.iter().any(|guard| {
+        guard.service == held_service_id() && guard.dest.is_some_and(|network| network.contains(&flow.dest))
+    });
     let is_dropped = (is_held || explanation.candidates.iter().any(is_guarded))
         && exclusion(&status.ruleset, &view(host), flow).is_none();
     let outcome = match explanation.outcome {
@@ -305,7 +299,7 @@ fn view(host: &HostFacts) -> HostView {
 /// Uses a service's conditions to describe why its firewall rules are not installed.
 fn inactive(status: &Status, service: ServiceId) -> String {
     let conditions = status.conditions.get(&service).map_or(&[][..], Vec::as_slice);
-    let obstacle = conditions.iter().find(|c| c.status != super::ConditionStatus::Applied);
+    let obstacle = conditions.iter().find(|c| c.status != ConditionStatus::Applied);
     obstacle.map_or_else(
         || "the service has not been applied yet".to_owned(),
         |c| format!("{}: {} ({})", c.reconciler.text(), c.message, c.reason),
