@@ -1,12 +1,17 @@
 //! Tests that `arctic flows` names the bottleneck that a test has planted (dataplane.md §13).
 
+use std::thread;
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use netns_tests::bottleneck::{Bottleneck, Case, SERVER_TIME, explained};
 use netns_tests::deadline::{poll, take_priority};
-use netns_tests::topology::Profile;
-use netns_tests::world::{DEADLINE, PRODUCT, World, metric, wait};
+use netns_tests::lab::Lab;
+use netns_tests::service::{TcpService, seen_from};
+use netns_tests::topology::{Profile, SERVER, SERVER_NET, TOKYO_LAN, ThreeSites, at};
+use netns_tests::wan::{Wan, path::Conditions};
+use netns_tests::world::{BULK_PORT, DEADLINE, MIRROR_PORT, PRODUCT, World, metric, wait};
+use netns_tests::{bulk, cluster};
 use serde_json::Value;
 
 const LINK: Profile = Profile { name: "narrow", rtt: Duration::from_millis(80), rate_mbps: Some(5), ..Profile::CLEAN };
@@ -88,6 +93,69 @@ mod slow {
             assert!((SERVER_TIME..LINK.rtt).contains(&response), "{flow}");
         }
         check_all(&mut world, Bottleneck::Path);
+    }
+
+    // accepts: 118-4
+    #[test]
+    fn both_agents_name_a_policer_that_slows_a_service_fixed_to_kcp() {
+        require!(PRODUCT);
+        let mut world = world("waits-policer", LINK);
+        let policer = "table inet police { chain input { type filter hook input priority 0; policy accept; \
+            meta l4proto udp limit rate over 250 kbytes/second burst 32 kbytes drop; }; }";
+        world.sites.london.sh(&format!("nft '{policer}'")).unwrap();
+
+        let planted = Case { bottleneck: Bottleneck::Path, is_download: true, is_kcp: true }.plant(&mut world).unwrap();
+        for peer in ["london", "tokyo"] {
+            wait("the verdict names the policer", DEADLINE, || {
+                let flow = explained(&world.cluster.operator, &planted.client, peer)?;
+                let advice = flow["advice"].as_str().unwrap_or_default();
+                ensure!(advice.contains("from tokyo to london seems to be throttled"), "{flow}");
+                Ok(())
+            });
+        }
+    }
+
+    // accepts: 118-4
+    #[test]
+    fn a_better_way_through_a_third_member_is_named_with_commands_that_work() {
+        require!(PRODUCT);
+        take_priority();
+        let mut sites = ThreeSites::build(Lab::new("waits-hub").unwrap()).unwrap();
+        let server = sites.lab.host("server").unwrap();
+        let ThreeSites { london, tokyo, oslo, lab, .. } = &sites;
+        lab.veth(tokyo, &server, &["10.71.2.1/24"], &["10.71.2.2/24"]).unwrap();
+        let _bulk = bulk::server(&server, at(SERVER, BULK_PORT)).unwrap();
+        let _mirror = TcpService::mirror(&server, at(SERVER, MIRROR_PORT)).unwrap();
+
+        let poor = Conditions { delay: Duration::from_millis(100), rate_bps: Some(2_000_000), ..Conditions::default() };
+        let _direct = Wan::connect((london, &["10.71.0.1/24"]), (tokyo, &["10.71.0.2/24"]), poor, 1).unwrap();
+        london.route(&ThreeSites::TOKYO.to_string(), "10.71.0.2").unwrap();
+        tokyo.route(&ThreeSites::LONDON.to_string(), "10.71.0.1").unwrap();
+
+        let (_agents, [_, operator, _]) = cluster::form(lab, [oslo, london, tokyo]);
+        wait("london knows tokyo", DEADLINE, || {
+            let peer: Value = operator.json(&["peers", "get", "tokyo"])?;
+            ensure!(peer["status"] == "healthy", "{peer}");
+            Ok(())
+        });
+        cluster::serve_with(&operator, &["--transport", "kcp"], &[SERVER_NET]).unwrap();
+
+        let hub = thread::scope(|scope| {
+            scope.spawn(|| bulk::download(london, at(SERVER, BULK_PORT), "cubic", 2 * OBSERVED_FOR).unwrap());
+            let suggested = poll(2 * OBSERVED_FOR, || {
+                let flows: Value = operator.json(&["flows", "--state", "open"])?;
+                flows[0].get("hub").cloned().with_context(|| flows.to_string())
+            });
+            suggested.unwrap()
+        });
+        assert_eq!(hub["peer_name"], "oslo");
+
+        for command in hub["commands"].as_array().unwrap() {
+            operator.ok(&Vec::from_iter(command.as_str().unwrap().split(' ').skip(1))).unwrap();
+        }
+        assert_eq!(seen_from(london, at(SERVER, MIRROR_PORT)).unwrap(), TOKYO_LAN);
+        let at_hub: Vec<Value> = operator.json(&["flows", "--peer", "oslo"]).unwrap();
+        assert!(at_hub.iter().any(|flow| flow["target_peer_name"] == "tokyo"), "{at_hub:?}");
     }
 
     #[test]

@@ -59,7 +59,7 @@ pub use cluster::{
 };
 pub(crate) use diagnostics::doctor::certificate::validity as certificate_validity;
 pub(crate) use diagnostics::doctor::gaps::Gaps;
-pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, bits_per_s};
+pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, Transfer, bits_per_s};
 pub(crate) use diagnostics::perf::{Load, MeasuredCall};
 pub(crate) use diagnostics::probe;
 pub use diagnostics::{

@@ -59,6 +59,8 @@ function verdict(flow, prefix = "") {
         others.length > 0 && `Also: ${others.map(share).join("; ")}.`,
         flow.server_response_ms !== null && `The server responds in ${roundTrip(flow.server_response_ms)}.`,
         flow.advice.split("`").map((part, at) => (at % 2 ? h("code", null, part) : part)),
+        flow.hub?.text,
+        ...(flow.hub?.commands ?? []).map((command) => h("code", null, command)),
         flow.caveat,
     ];
     const paragraphs = lines.filter(Boolean).map((line) => h("p", null, line));

@@ -262,6 +262,20 @@ view! {
         caveat: Option<String>,
         /// Whether a flow between inline servers takes the proxy or travels as packets, and why
         way: Option<String>,
+        ;
+        /// A member through which the flow would have a much better way than its direct path
+        hub: HubView,
+    }
+
+    pub struct HubView => Hub {
+        /// Peer that would pass the traffic on
+        peer_id: PeerId,
+        /// Name of that peer
+        peer_name: String,
+        /// How the two ways compare, in plain words
+        text: String,
+        /// Commands that lead new connections to the flow's server that way, in order
+        commands: Vec<String>,
     }
 
     pub struct WaitShareView => WaitShare {

@@ -200,8 +200,16 @@ fn details(flow: &Flow) -> String {
     }
     let no_verdict = "This flow has no verdict. Only TCP that an agent of release 0.5.0 or later proxies has one.";
     let advice = flow.advice.as_deref().or((flow.state != "refused").then_some(no_verdict));
-    let paragraphs = flow.observation.as_deref().into_iter().chain(advice).chain(flow.caveat.as_deref());
-    output::labelled(rows) + &String::from_iter(paragraphs.map(|text| format!("\n{}\n", output::visible(text))))
+    let paragraph = |text: &str| format!("\n{}\n", output::visible(text));
+
+    let mut text = output::labelled(rows);
+    text.extend(flow.observation.as_deref().into_iter().chain(advice).map(paragraph));
+    if let Some(hub) = &flow.hub {
+        text += &paragraph(&hub.text);
+        text.extend(hub.commands.iter().map(|command| format!("  {}\n", output::visible(command))));
+    }
+    text.extend(flow.caveat.as_deref().map(paragraph));
+    text
 }
 
 /// Prints the details of the busiest flow of a client, or else of its newest.
@@ -373,6 +381,15 @@ mod tests {
         let lines = [&flow, &ended, &ping].map(update_line).concat();
         insta::assert_snapshot!([at(None), at(Some(80)), at(Some(70)), lines, details(&ended)].join("\n"));
         assert!(at(Some(80)).lines().all(|line| line.chars().count() <= 80));
+    }
+
+    #[test]
+    fn the_commands_for_a_hub_stay_whole_in_a_narrow_terminal() {
+        let command = "arctic routes add 10.71.2.10/32 --service lon-tyo-via-hub --wait";
+        let hub = json!({"text": "The way through oslo is shorter:", "commands": [command]});
+        let flow = Flow::read(&json!({"state": "open", "advice": "The path is full.", "hub": hub})).unwrap();
+        let text = fit(&details(&flow), Some(40));
+        assert!(text.ends_with(&format!("is full.\n\nThe way through oslo is shorter:\n  {command}\n")), "{text}");
     }
 
     #[test]

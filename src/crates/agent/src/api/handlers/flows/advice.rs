@@ -1,8 +1,8 @@
 //! Puts the verdict on a flow into words, and says what would help.
 
-use super::{paths::PathFacts, reports::Missing};
+use super::{limits::Limit, paths::PathFacts, reports::Missing};
 use crate::amounts::{bytes_text, rate_text};
-use arctic_core::model::{FlowCarrier, ServiceBody, shell_word};
+use arctic_core::model::{FlowCarrier, ServiceBody, Transport, shell_word};
 use arctic_waits::{Cause, End, Evidence, Observation, Silence, Verdict};
 use std::time::Duration;
 
@@ -18,6 +18,8 @@ pub(super) struct Wording<'a> {
     pub carrier: FlowCarrier,
     /// The name of the relay in `path`.
     pub relay: Option<&'a str>,
+    /// The name of the member through which the flow would have a much better way.
+    pub hub: Option<&'a str>,
     pub path: PathFacts,
 }
 
@@ -69,6 +71,9 @@ impl Wording<'_> {
 
     fn on_path(&self) -> String {
         let Self { source, target, path, .. } = *self;
+        if let Some(text) = path.limit.filter(|_| self.relay.is_none()).and_then(|limit| self.on_flow_limit(limit)) {
+            return text;
+        }
         let mut text = format!("The path between {source} and {target} is full.");
 
         let rate = rate_text(path.other_bps);
@@ -81,23 +86,97 @@ impl Wording<'_> {
             text += " The line is shared with other traffic, and Arctic leaves part of it to that traffic.";
         }
 
-        match self.relay {
-            Some(relay) => {
-                text += &format!(
-                    " The path now leads through the relay {relay}, whose line may be the limit. For a direct path, let \
-                     {source} or {target} accept inbound connections."
-                );
+        text += &match (self.relay, self.hub) {
+            (Some(relay), _) => format!(
+                " The path now leads through the relay {relay}, whose line may be the limit. For a direct path, let \
+                 {source} or {target} accept inbound connections."
+            ),
+            (None, Some(hub)) => {
+                format!(" The way through {hub} may be faster, unless the line of {source} or {target} is the limit.")
             }
-            None if path.other_flows > 0 || path.is_giving_way => {
-                text += " Less other traffic would help, and so would a faster line or a second uplink.";
-            }
-            None => text += " A faster line or a second uplink would help.",
-        }
-        if self.carrier == FlowCarrier::Tcp && self.service.is_none_or(|service| !service.fully_transparent) {
+            (None, None) => self.on_full_line(),
+        };
+
+        let may_take_kcp = path.limit.is_none() && self.service.is_none_or(|service| !service.fully_transparent);
+        if self.carrier == FlowCarrier::Tcp && may_take_kcp {
             let update = self.update_command();
             text += &format!(" If the path loses packets, kcp may be faster: `{update} --transport kcp`.");
         }
         text
+    }
+
+    fn on_full_line(&self) -> String {
+        let remedy = if self.path.other_flows > 0 || self.path.is_giving_way {
+            "Less other traffic would help, and so would a faster line or a second uplink"
+        } else {
+            "A faster line or a second uplink would help"
+        };
+
+        // Only `auto` looks for a limit with test data, and only while it uses `kcp`.
+        match self.carrier {
+            FlowCarrier::Kcp if self.is_auto() => format!(" {remedy}."),
+            FlowCarrier::Kcp => {
+                format!(" {remedy}, unless the network limits UDP or each flow.{}", self.on_trying_tcp())
+            }
+            _ => format!(" {remedy}, unless the network limits each flow."),
+        }
+    }
+
+    /// Names a limit on a flow. Returns `None` if this flow has escaped it, so that the path is simply full.
+    fn on_flow_limit(&self, limit: Limit) -> Option<String> {
+        let (from, to) = if self.path.is_upload { (self.source, self.target) } else { (self.target, self.source) };
+        Some(match limit {
+            Limit::Throttled { bps } => {
+                let remedy = if self.is_auto() {
+                    " The service therefore uses tcp wherever it can.".to_owned()
+                } else {
+                    self.on_trying_tcp()
+                };
+                format!(
+                    "Arctic's UDP flow from {from} to {to} is throttled to about {}, although the line has room. A \
+                     firewall or a provider limits UDP or each flow, and all connections by kcp share this one.{remedy}",
+                    rate_text(bps)
+                )
+            }
+            Limit::Avoided { is_as_slow: false, .. } => return None,
+            Limit::Avoided { bps, is_as_slow: true } if self.path.other_flows > 0 => format!(
+                "This TCP flow is as slow as Arctic's throttled UDP flow from {from} to {to}. Either the network limits each \
+                 flow to about {}, or the {} flows fill the line.",
+                rate_text(bps),
+                self.path.other_flows + 1
+            ),
+            Limit::Avoided { bps, is_as_slow: true } => format!(
+                "The network from {from} to {to} seems to limit each flow to about {}, because this TCP flow is as slow \
+                 as Arctic's throttled UDP flow. More connections at once would help, until they fill the line.",
+                rate_text(bps)
+            ),
+            Limit::Policed { bps, loss } => format!(
+                "The path from {from} to {to} seems to be throttled to about {}: it drops {:.0}% of the packets without \
+                 queueing them. The limit may be for the whole line, for UDP or for each flow, and all connections by kcp \
+                 share one UDP flow.{}",
+                rate_text(bps),
+                100.0 * loss,
+                self.on_trying_tcp()
+            ),
+            Limit::Collapsed { bps, best_bps } => format!(
+                "The path from {from} to {to} is full at {}, although it has carried {} in the last hour. Either Arctic's \
+                 UDP flow is throttled, or the path has lost capacity to a fault or to other traffic.{}",
+                rate_text(bps),
+                rate_text(best_bps),
+                self.on_trying_tcp()
+            ),
+        })
+    }
+
+    fn on_trying_tcp(&self) -> String {
+        if self.service.is_some_and(|service| service.avoid_metered) {
+            return " The service cannot try tcp, because it avoids metered uplinks.".to_owned();
+        }
+        format!(" To give each new connection a TCP flow of its own, run `{} --transport tcp`.", self.update_command())
+    }
+
+    fn is_auto(&self) -> bool {
+        self.service.is_some_and(|service| service.transport_type == Transport::Auto)
     }
 
     fn on_outage(&self, time: Duration) -> String {
@@ -136,9 +215,10 @@ impl Wording<'_> {
         } else {
             "More bandwidth would not help"
         };
+        let distance = if self.hub.is_none() { ", and Arctic cannot shorten the distance" } else { "" };
         format!(
             "The client and the server take turns, and each turn crosses the path between {source} and {target}. \
-             {bandwidth}, and Arctic cannot shorten the distance. Let the program send more at once, or move the server \
+             {bandwidth}{distance}. Let the program send more at once, or move the server \
              closer.{}",
             self.on_detour()
         )
@@ -167,7 +247,8 @@ impl Wording<'_> {
 
     fn on_detour(&self) -> String {
         let detour = |relay| format!(" The path now leads through the relay {relay}, and a direct one may be shorter.");
-        self.relay.map(detour).unwrap_or_default()
+        let shortcut = |hub| format!(" The way through {hub} is shorter.");
+        self.relay.map(detour).or(self.hub.map(shortcut)).unwrap_or_default()
     }
 }
 
@@ -235,7 +316,7 @@ mod tests {
     }
 
     fn wording(relay: Option<&str>, path: PathFacts) -> Wording<'_> {
-        Wording { source: "london", target: "tokyo", service: None, carrier: FlowCarrier::Kcp, relay, path }
+        Wording { source: "london", target: "tokyo", service: None, carrier: FlowCarrier::Kcp, relay, hub: None, path }
     }
 
     fn advice(cause: Cause, share: f64, relay: Option<&str>, path: PathFacts) -> String {
@@ -257,9 +338,56 @@ mod tests {
         }
     }
 
+    fn limited(limit: Limit) -> PathFacts {
+        PathFacts { limit: Some(limit), ..PathFacts::default() }
+    }
+
+    #[test]
+    fn flows_that_may_fill_the_line_prove_no_limit_for_each() {
+        let limit = Limit::Avoided { bps: 5_000_000, is_as_slow: true };
+        let text = advice(Cause::Path, 1.0, None, PathFacts { other_flows: 7, ..limited(limit) });
+        assert!(text.contains("limits each flow to about 5.0Mbit, or the 8 flows fill the line"), "{text}");
+    }
+
+    // accepts: 118-4
+    #[test]
+    fn a_limit_is_named_with_its_direction_instead_of_a_faster_line() {
+        let bps = 2_000_000;
+        let limits = [
+            Limit::Throttled { bps },
+            Limit::Avoided { bps, is_as_slow: true },
+            Limit::Policed { bps, loss: 0.08 },
+            Limit::Collapsed { bps, best_bps: 38_000_000 },
+        ];
+        for limit in limits {
+            let text = advice(Cause::Path, 1.0, None, limited(limit));
+            let is_named = ["from tokyo to london", "throttled", "2.0Mbit"].iter().all(|words| text.contains(words));
+            assert!(is_named && !text.contains("faster line"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_flow_that_has_escaped_throttled_udp_is_not_sent_back_to_kcp() {
+        let path = limited(Limit::Avoided { bps: 2_000_000, is_as_slow: false });
+        let text = Wording { carrier: FlowCarrier::Tcp, ..wording(None, path) }.advice(&verdict(Cause::Path, 1.0));
+        assert!(text.contains("is full") && !text.contains("kcp"), "{text}");
+    }
+
+    #[test]
+    fn a_hub_is_named_instead_of_a_faster_line_or_a_fixed_distance() {
+        for cause in [Cause::Path, Cause::RoundTrips] {
+            let text =
+                Wording { hub: Some("oslo"), ..wording(None, PathFacts::default()) }.advice(&verdict(cause, 1.0));
+            assert!(
+                text.contains("through oslo") && !text.contains("faster line") && !text.contains("cannot"),
+                "{text}"
+            );
+        }
+    }
+
     #[test]
     fn the_advice_says_what_shares_the_path() {
-        let path = PathFacts { relay: None, other_flows: 3, other_bps: 12_000_000, is_giving_way: true };
+        let path = PathFacts { other_flows: 3, other_bps: 12_000_000, is_giving_way: true, ..PathFacts::default() };
         let text = advice(Cause::Path, 1.0, None, path);
         assert!(text.contains("3 other flows with 12.0Mbit") && text.contains("The line is shared"), "{text}");
     }

@@ -2,9 +2,13 @@
 //! service.
 //!
 //! To say what a flow waits for, `reports` fetches the other peer's observations, [`triage`] combines them with this
-//! agent's, and `advice` puts the verdict into words, with what `paths` knows.
+//! agent's, and `advice` puts the verdict into words, with what `paths` knows. From the `measurements` of both agents,
+//! `limits` tells a throttled flow from a full line, and `hubs` finds a better way through another member.
 
 mod advice;
+mod hubs;
+mod limits;
+mod measurements;
 mod paths;
 pub(in crate::api) mod reports;
 
@@ -27,6 +31,7 @@ use arctic_core::{
 };
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, ServiceTraffic};
 use arctic_waits::{Observation, Verdict, triage};
+use hubs::{HubWay, Suggestions};
 use paths::{PathFacts, Paths};
 use reports::Missing;
 use std::{
@@ -74,6 +79,7 @@ struct Judged {
     verdict: Verdict,
     source: PeerId,
     path: PathFacts,
+    hub_ways: Vec<HubWay>,
     /// The other peer, if it has not contributed, and why not.
     missing: Option<(PeerId, Missing)>,
 }
@@ -90,10 +96,12 @@ async fn judge(r: &Request, own_id: PeerId, flows: &[Flow]) -> Result<BTreeMap<u
     let reports = r.api.flow_reports.fetch(r.node(), &observed).await;
 
     let judged = observed.iter().zip(reports).filter_map(|(flow, report)| {
-        let verdict = triage(&flow.record, report.ok(), !flow.is_open)?;
+        let verdict = triage(&flow.record, report.times.ok(), !flow.is_open)?;
         let source = if flow.ends.target == own_id { flow.peer } else { own_id };
-        let path = paths.facts(flow, verdict.main_sender == flow.record.local);
-        Some((flow.number, Judged { verdict, source, path, missing: report.err().map(|why| (flow.peer, why)) }))
+        let path = paths.facts(flow, verdict.main_sender == flow.record.local, &report.paths);
+        let hub_ways = paths.hub_ways(flow, &verdict, &report.paths);
+        let missing = report.times.err().map(|why| (flow.peer, why));
+        Some((flow.number, Judged { verdict, source, path, hub_ways, missing }))
     });
     Ok(judged.collect_map())
 }
@@ -131,6 +139,8 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
     let sessions = targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))).collect_map();
     let verdicts = judge(&r, from, &found.flows).await?;
+    let has_hub_ways = verdicts.values().any(|judged| !judged.hub_ways.is_empty());
+    let suggestions = has_hub_ways.then(|| Suggestions::read(&r, &names)).transpose()?;
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
     let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
@@ -140,6 +150,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             .filter(|service| is_inline_service(service))
             .and_then(|_| take_way(&mut flow));
         let judged = verdicts.get(&flow.number);
+        let hub = judged.and_then(|judged| suggestions.as_ref()?.hub_for(&flow.ends, &judged.hub_ways));
         let explained = judged.map(|judged| {
             let wording = Wording {
                 source: name_of(judged.source),
@@ -147,6 +158,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
                 service: services.get(&flow.ends.service),
                 carrier: flow.ends.carrier,
                 relay: judged.path.relay.map(name_of),
+                hub: hub.as_ref().map(|hub| name_of(hub.peer_id)),
                 path: judged.path,
             };
             (shares(&judged.verdict, &wording), wording.advice(&judged.verdict))
@@ -195,6 +207,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             advice,
             caveat: judged.and_then(|judged| judged.missing).map(|(peer, why)| advice::caveat(why, name_of(peer))),
             way,
+            hub,
         }
     };
     let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();

@@ -1,6 +1,8 @@
 //! `POST /v1/gossip/flows` (api.md §2), with which an agent asks the peer at the other end of its flows what they wait
-//! for there. It asks only while somebody lists flows, so unwatched flows cause no traffic.
+//! for there, and what it has measured of its paths. It asks only while somebody lists flows, so unwatched flows cause no
+//! traffic.
 
+use super::measurements::{Measurements, possible_hubs};
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
@@ -42,6 +44,22 @@ struct Asked(SocketAddr, SocketAddr, u64, bool);
 #[derive(Serialize, Deserialize)]
 struct Message<T> {
     flows: Vec<T>,
+    /// Only a response has these, and only from release 0.7.0 on.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    paths: Option<Measurements>,
+}
+
+/// What the other peer has contributed to the verdict on one flow.
+pub(super) struct Contribution {
+    pub times: Result<PeerTimes, Missing>,
+    /// These are empty if the peer has not reported any.
+    pub paths: Arc<Measurements>,
+}
+
+/// A peer's response, with a report on each flow that it was asked about.
+struct Response {
+    reports: Vec<Result<Report, Missing>>,
+    paths: Arc<Measurements>,
 }
 
 #[derive(Clone, Copy, Serialize, Deserialize)]
@@ -67,6 +85,7 @@ struct Kept {
     /// Whether the flow was open at this agent when it asked.
     was_open: bool,
     report: Result<Report, Missing>,
+    paths: Arc<Measurements>,
 }
 
 impl Kept {
@@ -88,12 +107,8 @@ fn key(flow: &ObservedFlow) -> Key {
 pub(in crate::api) struct PeerReports(Mutex<BTreeMap<Key, Kept>>);
 
 impl PeerReports {
-    /// Returns the other peer's times for each of the flows, in their order.
-    pub(super) async fn fetch(
-        self: &Arc<Self>,
-        node: &Node,
-        flows: &[ObservedFlow],
-    ) -> Vec<Result<PeerTimes, Missing>> {
+    /// Returns the other peer's contribution for each of the flows, in their order.
+    pub(super) async fn fetch(self: &Arc<Self>, node: &Node, flows: &[ObservedFlow]) -> Vec<Contribution> {
         let mut requests = JoinSet::new();
         for (peer, flows) in self.outdated(flows, node.env().clock.mono()) {
             if node.peer_health(peer).status == PeerStatus::Healthy {
@@ -105,13 +120,15 @@ impl PeerReports {
         let _ = timeout(WAIT_MAX, async { while requests.join_next().await.is_some() {} }).await;
         requests.detach_all();
         let all = lock(&self.0);
-        let times = |flow: &ObservedFlow| {
+        let contribution = |flow: &ObservedFlow| {
             let kept = all.get(&key(flow)).filter(|kept| kept.was_open == flow.is_open);
-            kept.ok_or(Missing::NoResponse)?
-                .report
-                .map(|Report { times, knows_overlap, .. }| PeerTimes { times, knows_overlap })
+            let report = kept.map_or(Err(Missing::NoResponse), |kept| kept.report);
+            Contribution {
+                times: report.map(|Report { times, knows_overlap, .. }| PeerTimes { times, knows_overlap }),
+                paths: kept.map(|kept| kept.paths.clone()).unwrap_or_default(),
+            }
         };
-        flows.iter().map(times).collect()
+        flows.iter().map(contribution).collect()
     }
 
     /// Drops the reports that are too old, and returns the flows about which each peer must be asked.
@@ -132,27 +149,31 @@ impl PeerReports {
     }
 
     async fn refresh(self: Arc<Self>, node: Node, peer: PeerId, flows: Vec<ObservedFlow>) {
-        let Some(reports) = ask(&node, peer, &flows).await else {
+        let Some(Response { reports, paths }) = ask(&node, peer, &flows).await else {
             return tracing::debug!(%peer, "the peer has not reported what its flows wait for");
         };
         let at = node.env().clock.mono();
-        let kept =
-            flows.iter().zip(reports).map(|(flow, report)| (key(flow), Kept { at, was_open: flow.is_open, report }));
-        lock(&self.0).extend(kept);
+        let kept = |(flow, report): (&ObservedFlow, _)| {
+            (key(flow), Kept { at, was_open: flow.is_open, report, paths: paths.clone() })
+        };
+        lock(&self.0).extend(flows.iter().zip(reports).map(kept));
     }
 }
 
-async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Vec<Result<Report, Missing>>> {
+async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Response> {
     let asked =
         |flow: &ObservedFlow| Asked(flow.ends.client, flow.ends.destination, flow.age.as_millis() as u64, flow.is_open);
-    let body = serde_json::to_vec(&Message { flows: flows.iter().map(asked).collect() }).ok()?;
+    let body = serde_json::to_vec(&Message { flows: flows.iter().map(asked).collect(), paths: None }).ok()?;
     let request = PeerRequest { answer_timeout: USABLE_FOR, ..PeerRequest::post(PATH, body) };
     let response = timeout(USABLE_FOR, node.call_peer(peer, &request, None)).await.ok()?.ok()?;
     if matches!(response.status, 404 | 405) {
-        return Some(vec![Err(Missing::EarlierRelease); flows.len()]);
+        return Some(Response { reports: vec![Err(Missing::EarlierRelease); flows.len()], paths: Arc::default() });
     }
-    let reports: Message<Option<Report>> = serde_json::from_slice(&response.body).ok()?;
-    Some(reports.flows.into_iter().map(|report| report.ok_or(Missing::Forgotten)).collect())
+    let message: Message<Option<Report>> = serde_json::from_slice(&response.body).ok()?;
+    Some(Response {
+        reports: message.flows.into_iter().map(|report| report.ok_or(Missing::Forgotten)).collect(),
+        paths: Arc::new(message.paths.unwrap_or_default()),
+    })
 }
 
 /// Handles `POST /v1/gossip/flows`. A peer learns only about the flows of which it is the other end.
@@ -172,5 +193,8 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
         let times = if is_open { flow.record.recent.times } else { flow.record.total.times };
         (difference(flow) <= AGE_DIFFERENCE_MAX).then_some(Report { times, is_open: flow.is_open, knows_overlap: true })
     };
-    ApiAnswer::ok(&Message { flows: asked.flows.iter().map(report).collect() })
+    let flows = Vec::from_iter(asked.flows.iter().map(report));
+
+    let hubs = flows.iter().any(Option::is_some).then(|| possible_hubs(r.node())).transpose()?;
+    ApiAnswer::ok(&Message { flows, paths: hubs.map(|hubs| Measurements::read(r.node(), peer, &hubs)) })
 }

@@ -368,8 +368,8 @@ impl Doctor {
             let peer = peers::name_of(&self.store, target);
             let cause = format!("{}, so service {} falls back to TCP", throttle.describe(&peer), service.body.name);
             let fix = format!(
-                "Check whether a firewall or a provider between this host and {peer} limits the rate of UDP, which \
-                 also slows the IP tunnel. `arctic perf {} --compare{}` measures both transports.",
+                "Check whether a firewall or a provider between this host and {peer} limits the rate of UDP or of each \
+                 flow, which also slows the IP tunnel. `arctic perf {} --compare{}` measures both transports.",
                 shell_word(&peer),
                 if throttle.to_target { " --reverse" } else { "" }
             );

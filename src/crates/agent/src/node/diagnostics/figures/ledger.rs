@@ -109,6 +109,17 @@ impl Ledger {
         })
     }
 
+    /// Returns the usage of the last `LOSS_WINDOW`, or since the start if that has too few packets to show a loss rate.
+    pub fn packets(&self, peer: PeerId) -> Usage {
+        let Some(Account { total, recent, .. }) = self.accounts.get(&peer) else { return Usage::default() };
+        let lately = recent.front().map(|(_, before)| *total - *before);
+        lately.filter(|lately| lately.packets_observed >= PACKETS_MIN).unwrap_or(*total)
+    }
+
+    pub fn sampled_at(&self) -> Mono {
+        self.sampled_at
+    }
+
     pub fn interval_length(&self) -> Duration {
         self.sampled_at - self.interval_since
     }

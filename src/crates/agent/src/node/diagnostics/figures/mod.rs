@@ -2,28 +2,32 @@
 //! metrics and the dashboard all read them here (operations.md §4).
 
 mod ledger;
+mod transfer;
 
 pub use ledger::{IntervalFigures, PeerFigures, bits_per_s};
+pub use transfer::Transfer;
 
 use crate::{
     node::{
         events::history::History,
         reachability::Reachability,
-        state::{Shared, SharedMember, peers},
+        state::{EngineHandle, Shared, SharedMember, peers},
         uplinks::Uplinks,
         usage::Recorder,
     },
     store::{Store, allowed_to_block},
 };
-use arctic_core::model::{PeerId, UnixTime, lock};
+use arctic_core::model::{Mono, PeerId, UnixTime, Usage, UsageByPeer, lock};
 use arctic_host::env::{Clock, UsageMeter};
 use ledger::{Interval, Ledger};
 use std::{
+    collections::BTreeMap,
     sync::{Arc, Mutex},
     time::Duration,
 };
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use transfer::{Sample, TransferGauge};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
 const HISTORY_INTERVAL: Duration = Duration::from_secs(5 * 60);
@@ -47,7 +51,9 @@ pub struct Figures {
     member: Arc<SharedMember>,
     reachability: Arc<Reachability>,
     usage: Arc<UsageMeter>,
+    engines: Arc<EngineHandle>,
     ledger: Mutex<Ledger>,
+    transfers: Mutex<BTreeMap<PeerId, TransferGauge>>,
     history: History<Interval>,
     uplinks: Arc<Uplinks>,
     pub recorder: Arc<Recorder>,
@@ -62,6 +68,8 @@ impl Figures {
             reachability: reachability.clone(),
             usage: shared.usage.clone(),
             uplinks: uplinks.clone(),
+            engines: shared.engines.clone(),
+            transfers: Mutex::default(),
             recorder: Recorder::new(shared),
             ledger: Mutex::new(Ledger::new(shared.env.clock.mono())),
             history: History::open_with_capacity(shared.config.data_dir.join("peer-history.jsonl"), INTERVALS_MAX),
@@ -71,6 +79,16 @@ impl Figures {
     /// Returns the figures as of the last sample, or `None` if nothing has been exchanged with the peer.
     pub fn of(&self, peer: PeerId) -> Option<PeerFigures> {
         lock(&self.ledger).figures(peer)
+    }
+
+    /// Returns the counts from which the loss on the way to a peer is estimated.
+    pub fn packets_of(&self, peer: PeerId) -> Usage {
+        lock(&self.ledger).packets(peer)
+    }
+
+    /// Returns the figures of what this host sends to a peer, if that is a transfer at a steady rate.
+    pub fn transfer_to(&self, peer: PeerId) -> Option<Transfer> {
+        lock(&self.transfers).get(&peer)?.transfer()
     }
 
     /// Returns the intervals of the last 24 hours, oldest first. The last one is still open.
@@ -130,6 +148,7 @@ impl Figures {
     fn sample(&self, is_last: bool) -> Option<Interval> {
         let (used, now) = (self.usage.take(), self.clock.mono());
         self.recorder.sample(&used, Some(self.uplinks.statuses()), is_last);
+        self.sample_transfers(&used, now);
         // Ignore the RTT of an unhealthy peer, because its link keeps the last RTT through an outage.
         let round_trip = |peer| self.reachability.view(peer).round_trip.filter(|_| self.member.is_healthy(peer));
         let mut ledger = lock(&self.ledger);
@@ -138,5 +157,24 @@ impl Figures {
             ledger.retain(|peer| peers::is_trusted(&self.store, peer));
             ledger.close_interval((now, self.clock.unix()))
         })
+    }
+
+    fn sample_transfers(&self, used: &UsageByPeer, now: Mono) {
+        let elapsed = now - lock(&self.ledger).sampled_at();
+        let sample = |(peer, usage): (&PeerId, &Usage)| {
+            let bps = Some(bits_per_s(usage.bytes_sent, elapsed)).filter(|bps| TransferGauge::is_transfer(*bps))?;
+            let queue_delay = self.engines.questions()?.session(*peer)?.queue_delay()?;
+            Some((*peer, Sample { bps, usage: *usage, queue_delay }))
+        };
+        let samples = BTreeMap::from_iter(used.iter().filter_map(sample));
+
+        let mut gauges = lock(&self.transfers);
+        for peer in samples.keys() {
+            gauges.entry(*peer).or_default();
+        }
+        gauges.retain(|peer, gauge| {
+            gauge.handle_sample(now, samples.get(peer).copied());
+            !gauge.is_empty()
+        });
     }
 }
