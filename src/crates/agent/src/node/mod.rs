@@ -9,8 +9,9 @@
 //! | `cluster` | Membership, handshakes, gossip, the license and the cluster lock |
 //! | `uplinks` | The state of the host's uplinks, and the choice of the preferred one |
 //! | `apply` | The reconcilers and the engines |
+//! | `throttling` | The detection of throttled UDP, which steers `auto` |
 //! | `events` | The event log and the audit log |
-//! | `diagnostics` | `ping`, `perf`, `test`, `doctor`, the figures of each peer, and the detection of throttled UDP for `auto` |
+//! | `diagnostics` | `ping`, `perf`, `test`, `doctor`, and the figures of each peer |
 //! | `usage` | The record of who used the links |
 //! | `reports` | The problems and uplinks that each host reports to the administrators |
 //! | `notifications` | The webhooks, and the messages that are posted to them |
@@ -34,6 +35,7 @@ mod run;
 mod state;
 #[cfg(test)]
 mod tests;
+mod throttling;
 mod uplinks;
 pub(crate) mod usage;
 
@@ -113,6 +115,7 @@ use process::{data_dir, handover::Predecessors, identity};
 use reachability::Reachability;
 use state::Shared;
 use std::sync::Arc;
+use throttling::ThrottleWatcher;
 use uplinks::Uplinks;
 
 /// The control plane of a running agent. A clone is another handle to the same agent.
@@ -129,6 +132,7 @@ struct Inner {
     apply: Apply,
     observer: Arc<Observer>,
     diagnostics: Diagnostics,
+    throttling: Arc<ThrottleWatcher>,
     uplinks: Arc<Uplinks>,
     reports: Arc<Reports>,
     notifier: Arc<Notifier>,
@@ -154,6 +158,7 @@ impl Node {
         let observer = Observer::new(&shared, &cluster.health, &cluster.cluster_lock);
         let uplinks = Uplinks::new(&shared, &reachability);
         let diagnostics = Diagnostics::new(&shared, &reachability, &cluster.health, &uplinks);
+        let throttling = ThrottleWatcher::new(&shared, &reachability, &diagnostics.perf);
         let apply = Apply::new(&shared, &reachability, &predecessors, &uplinks);
 
         let reports = Reports::new(&shared, &reachability, &cluster, &diagnostics, &uplinks);
@@ -167,6 +172,7 @@ impl Node {
             apply,
             observer,
             diagnostics,
+            throttling,
             uplinks,
             reports,
             notifier,

@@ -145,7 +145,7 @@ impl Node {
         drivers.spawn(cluster.sites.clone().drive_sites(stop.clone()));
         #[cfg(feature = "compat")]
         drivers.spawn(self.inner.reachability.clone().drive_reverse(stop.clone()));
-        drivers.spawn(diagnostics.throttling.clone().drive_throttling(stop.clone()));
+        drivers.spawn(self.inner.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         drivers.spawn(diagnostics.doctor.clone().drive_gauges(stop.clone()));
         drivers.spawn(cluster.membership.clone().drive_join(stop.clone()));

@@ -1,5 +1,4 @@
-//! The agent's side of `arctic ping`, `arctic perf`, `arctic test` and `arctic doctor`, the figures of each peer, and the
-//! measurements by which `auto` detects throttled UDP.
+//! The agent's side of `arctic ping`, `arctic perf`, `arctic test` and `arctic doctor`, and the figures of each peer.
 
 pub mod doctor;
 pub mod figures;
@@ -7,7 +6,6 @@ mod liveness;
 pub mod perf;
 pub mod ping;
 pub mod probe;
-mod throttling;
 mod transports;
 
 use super::{cluster::view::HealthView, reachability::Reachability, state::Shared};
@@ -18,7 +16,6 @@ use perf::PerfRunner;
 use ping::Pinger;
 use probe::ProbeRunner;
 use std::sync::Arc;
-use throttling::ThrottleWatcher;
 
 pub struct Diagnostics {
     pub pinger: Arc<Pinger>,
@@ -27,7 +24,6 @@ pub struct Diagnostics {
     pub probes: Arc<ProbeRunner>,
     pub figures: Arc<Figures>,
     pub liveness: Liveness,
-    pub throttling: Arc<ThrottleWatcher>,
 }
 
 impl Diagnostics {
@@ -37,16 +33,14 @@ impl Diagnostics {
         health: &Arc<HealthView>,
         uplinks: &Arc<super::Uplinks>,
     ) -> Self {
-        let perf = PerfRunner::new(shared, reachability, health);
         let doctor = Doctor::new(shared, health);
         Self {
             probes: ProbeRunner::new(shared, reachability, &doctor),
-            throttling: ThrottleWatcher::new(shared, reachability, &perf),
             doctor,
             figures: Figures::new(shared, reachability, uplinks),
             liveness: Liveness::new(shared, reachability),
             pinger: Pinger::new(shared, reachability),
-            perf,
+            perf: PerfRunner::new(shared, reachability, health),
         }
     }
 }

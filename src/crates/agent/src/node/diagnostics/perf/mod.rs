@@ -109,7 +109,7 @@ enum Over {
 }
 
 /// Why the throughput measurement of one transport has no result.
-pub(super) enum Failure {
+pub(in crate::node) enum Failure {
     /// The whole throughput measurement was rejected, so the remaining transports cannot be measured either.
     Refused(Refused),
     Transport(String),
@@ -132,7 +132,7 @@ impl From<Failure> for io::Error {
 
 /// Sends the test data of a throughput measurement at no more than `max_mbps` Mbit/s until the receiver closes the
 /// connection.
-pub(super) async fn send(
+pub(in crate::node) async fn send(
     stream: &mut (impl AsyncWrite + Unpin),
     counters: &(dyn Fn() -> Sent + Send + Sync),
     max_mbps: u32,
@@ -248,12 +248,12 @@ impl PerfRunner {
     }
 
     /// Returns whether this agent is measuring a path for an operator or for a peer.
-    pub(super) fn is_measuring(&self) -> bool {
+    pub(in crate::node) fn is_measuring(&self) -> bool {
         self.measuring.try_lock().is_err()
     }
 
     /// Starts a transfer of test data, which the caller sends or reads until it drops the stream.
-    pub(super) async fn start_transfer(
+    pub(in crate::node) async fn start_transfer(
         &self,
         peer: PeerId,
         connection: Connection,
@@ -467,7 +467,7 @@ impl PerfRunner {
     }
 
     /// Opens a connection over a transport, for a transfer of test data.
-    pub(super) async fn connect_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
+    pub(in crate::node) async fn connect_by(&self, peer: PeerId, transport: Transport) -> Result<Connection, Failure> {
         let questions =
             self.engines.questions().ok_or_else(|| Failure::Transport("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {

@@ -8,8 +8,8 @@ mod detector;
 #[cfg(test)]
 mod tests;
 
-use super::perf::{PerfRunner, send};
-use crate::node::{
+use super::{
+    diagnostics::perf::{PerfRunner, send},
     reachability::Reachability,
     state::{EngineHandle, LocalPeer, Shared},
 };
