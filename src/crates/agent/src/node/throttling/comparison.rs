@@ -11,6 +11,12 @@ use std::{collections::VecDeque, time::Duration};
 pub(super) const FASTER: f64 = 2.0;
 /// UDP goes on counting as throttled while `tcp` delivers this many times the rate of `kcp`.
 const STILL_FASTER: f64 = 1.25;
+/// A path limits each flow if `kcp` keeps `KCP_KEPT` of its rate while one TCP connection adds `TCP_ADDED` of that rate. That
+/// connection is no faster, but `tcp` is, because each of its flows has its own.
+const KCP_KEPT: f64 = 0.9;
+const TCP_ADDED: f64 = 0.75;
+/// A link whose rate swings can look the same for a while, but `kcp` then exceeds this multiple of its rate at some point.
+const KCP_SWING: f64 = 1.15;
 /// If `kcp` can deliver this many times the suspected limit, there is no such limit.
 const HEADROOM: f64 = 1.5;
 /// Test data is sent at no more than this many times the suspected limit.
@@ -38,6 +44,8 @@ impl Span {
 const RATE_WINDOW: Span = Span { at_least_ms: 500, round_trips: 3 };
 /// The time that `tcp` has to get through slow start and reach the required rate.
 const TCP_LIMIT: Span = Span { at_least_ms: 1000, round_trips: 16 };
+/// The time that `tcp` has to show a limit on each flow. It is longer, because the average includes slow start.
+const EACH_FLOW_LIMIT: Span = Span { at_least_ms: 2500, round_trips: 32 };
 /// How long `kcp` is loaded. Only the second half counts, because the first one may empty a policer's token bucket.
 const KCP_LOAD: Span = Span { at_least_ms: 1500, round_trips: 8 };
 /// How long `kcp` is loaded in a recheck. It is longer, because a policer's bucket is then full and `kcp` starts at a low rate.
@@ -81,11 +89,21 @@ pub(super) enum Outcome {
     Failed,
 }
 
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Occasion {
+    /// `kcp` has a steady rate. If TCP waits in a queue meanwhile, a further flow would only take the neighbours' capacity.
+    Suspicion { is_tcp_queued: bool },
+    /// An earlier comparison has found the limit.
+    Recheck,
+}
+
 #[derive(Debug)]
 pub(super) struct Comparison {
     /// The limit that is being tested.
     pub suspected: Throttle,
     is_recheck: bool,
+    /// Whether nothing has ruled out a limit on each flow so far.
+    may_limit_each_flow: bool,
     round_trip: Duration,
     step: Step,
     /// The first sample of the current step.
@@ -97,10 +115,18 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// Starts to test a limit. A recheck tests one that an earlier comparison has found.
-    pub fn new(suspected: Throttle, round_trip: Duration, is_recheck: bool) -> Self {
-        let step = if is_recheck { Step::Saturate } else { Step::Screen };
-        Self { suspected, is_recheck, round_trip, step, began: None, undisturbed: None, window: VecDeque::new() }
+    pub fn new(suspected: Throttle, round_trip: Duration, occasion: Occasion) -> Self {
+        let is_recheck = occasion == Occasion::Recheck;
+        Self {
+            suspected,
+            is_recheck,
+            may_limit_each_flow: occasion == Occasion::Suspicion { is_tcp_queued: false },
+            round_trip,
+            step: if is_recheck { Step::Saturate } else { Step::Screen },
+            began: None,
+            undisturbed: None,
+            window: VecDeque::new(),
+        }
     }
 
     /// Returns the transport over which the current step needs test data, and the highest rate in Mbit/s.
@@ -144,9 +170,16 @@ impl Comparison {
             // Count the real flows too, because they use `tcp` by now and leave the test data only a share of the link.
             tcp += rate(sample.tcp_flows, oldest.tcp_flows);
         }
-        let is_faster = tcp >= self.rate() * if self.is_recheck { STILL_FASTER } else { FASTER };
-        let has_headroom = kcp >= self.rate() * HEADROOM;
         let elapsed = sample.at - began.at;
+
+        let is_tcp_settled = self.step != Step::Saturate && elapsed >= TCP_LIMIT.at(self.round_trip);
+        let [kcp_share, tcp_share] = self.average_shares(sample);
+        self.may_limit_each_flow &= kcp <= self.rate() * KCP_SWING && (!is_tcp_settled || kcp_share > KCP_KEPT);
+        let limits_each_flow = self.may_limit_each_flow && is_tcp_settled && tcp_share > TCP_ADDED;
+        let tcp_limit = if self.may_limit_each_flow { EACH_FLOW_LIMIT } else { TCP_LIMIT }.at(self.round_trip);
+
+        let is_faster = limits_each_flow || tcp >= self.rate() * if self.is_recheck { STILL_FASTER } else { FASTER };
+        let has_headroom = kcp >= self.rate() * HEADROOM;
         let [not_throttled, exceeded] = [Outcome::NotThrottled, Outcome::Exceeded].map(|end| Some(Progress::Done(end)));
         match self.step {
             Step::Screen if has_headroom => exceeded,
@@ -157,16 +190,25 @@ impl Comparison {
             Step::Saturate if elapsed < kcp_load => None,
             Step::Saturate if has_headroom => exceeded,
             Step::Saturate => {
+                self.may_limit_each_flow &= kcp > self.rate() * KCP_KEPT;
                 self.suspected.bytes_per_s = self.suspected.bytes_per_s.max(kcp as u64);
                 self.go_to(Step::Confirm)
             }
             Step::Confirm if is_faster => Some(Progress::Done(Outcome::Throttled(self.suspected))),
-            Step::Screen | Step::Confirm => not_throttled.filter(|_| elapsed >= TCP_LIMIT.at(self.round_trip)),
+            Step::Screen | Step::Confirm => not_throttled.filter(|_| elapsed >= tcp_limit),
         }
     }
 
     fn rate(&self) -> f64 {
         self.suspected.bytes_per_s as f64
+    }
+
+    /// Returns the average rates of `kcp` and of the test data over `tcp` in this step, as multiples of the suspected limit. A
+    /// shorter window would not do, because TCP delivers in bursts while it repairs the losses that a limit causes.
+    fn average_shares(&self, sample: Sample) -> [f64; 2] {
+        let before = self.undisturbed.unwrap_or(sample);
+        let limit = (self.rate() * (sample.at - before.at).as_secs_f64()).max(1.0);
+        [sample.kcp - before.kcp, sample.tcp_test.saturating_sub(before.tcp_test)].map(|bytes| bytes as f64 / limit)
     }
 
     /// Returns whether `kcp` has fallen noticeably behind its earlier rate, by at least half of the bytes that `tcp` has
@@ -179,7 +221,7 @@ impl Comparison {
     }
 
     fn go_to(&mut self, step: Step) -> Option<Progress> {
-        *self = Self { step, ..Self::new(self.suspected, self.round_trip, self.is_recheck) };
+        *self = Self { step, began: None, undisturbed: None, window: VecDeque::new(), ..*self };
         Some(Progress::NextStep)
     }
 }

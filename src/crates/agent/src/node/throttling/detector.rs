@@ -1,6 +1,6 @@
 //! Decides when the transports to one target peer are compared, and remembers the result. It does no I/O.
 
-use super::comparison::{Comparison, FASTER, Outcome, Span};
+use super::comparison::{Comparison, FASTER, Occasion, Outcome, Span};
 use arctic_core::model::Mono;
 use arctic_host::env::{Delivered, Throttle};
 use std::{collections::VecDeque, ops::RangeInclusive, time::Duration};
@@ -154,9 +154,11 @@ impl Detector {
         let tcp_bytes = delivered[0].tcp + delivered[1].tcp;
         let is_active = std::mem::replace(&mut self.tcp_bytes, tcp_bytes).abs_diff(tcp_bytes) >= ACTIVE_BYTES;
         if let Some(throttle) = self.throttle {
-            return (is_active && self.recheck.is_over(now)).then(|| Comparison::new(throttle, round_trip, true));
+            return (is_active && self.recheck.is_over(now))
+                .then(|| Comparison::new(throttle, round_trip, Occasion::Recheck));
         }
-        let bytes_min = if self.is_tcp_queued() { QUEUED_BYTES } else { 0 };
+        let is_tcp_queued = self.is_tcp_queued();
+        let bytes_min = if is_tcp_queued { QUEUED_BYTES } else { 0 };
         [false, true].into_iter().find_map(|to_target| {
             let (direction, delivered) =
                 (&mut self.directions[usize::from(to_target)], delivered[usize::from(to_target)]);
@@ -166,7 +168,8 @@ impl Detector {
             let is_suspect = SUSPECT_RATES.contains(&rate) && rate * FASTER <= allowed && bytes >= bytes_min;
             (is_suspect && direction.is_due(now, rate)).then(|| {
                 direction.compared_at_bytes = delivered.kcp;
-                Comparison::new(Throttle { to_target, bytes_per_s: rate as u64 }, round_trip, false)
+                let suspected = Throttle { to_target, bytes_per_s: rate as u64 };
+                Comparison::new(suspected, round_trip, Occasion::Suspicion { is_tcp_queued })
             })
         })
     }

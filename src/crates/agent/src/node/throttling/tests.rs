@@ -30,6 +30,8 @@ struct Model<F> {
     round_trip: Duration,
     to_target: bool,
     allowed: f64,
+    /// The rate in Mbit/s that the path allows each flow. The applications have many connections.
+    flow_limit: f64,
     is_peer_busy: bool,
     /// The time that TCP waits in a queue from the first second on.
     tcp_delay: Duration,
@@ -52,6 +54,7 @@ impl<F: Fn(f64) -> Path> Model<F> {
             round_trip: Duration::from_millis(round_trip_ms),
             to_target: false,
             allowed: UNLIMITED,
+            flow_limit: UNLIMITED,
             is_peer_busy: false,
             tcp_delay: Duration::ZERO,
             detector: Detector::default(),
@@ -68,6 +71,8 @@ impl<F: Fn(f64) -> Path> Model<F> {
     /// Advances by one tick, with test data offered at these rates. Returns the test bytes that `tcp` has delivered.
     fn tick(&mut self, kcp_test: f64, tcp_test: f64) -> f64 {
         let Path { link, udp_limit, demand } = (self.path_at)(self.now.since_start().as_secs_f64());
+        let udp_limit = udp_limit.min(self.flow_limit);
+        let tcp_test = tcp_test.min(self.flow_limit);
         let (kcp_flows, tcp_flows) = if self.detector.throttle().is_some() { (0.0, demand) } else { (demand, 0.0) };
         // Two competitors each get half of a capacity, and whatever the other one leaves.
         let share = |capacity: f64, own: f64, other: f64| own.min((capacity - other).max(capacity / 2.0));
@@ -161,6 +166,21 @@ fn a_limit_in_either_direction_is_found_during_the_first_transfer() {
             assert!(model.comparisons.len() <= 8 && model.cost() < 0.01, "{:?}", model.comparisons);
         }
     }
+}
+
+// accepts: 118-2
+#[test]
+fn a_limit_on_each_flow_is_found_although_one_tcp_connection_is_no_faster() {
+    for (round_trip_ms, flow_limit, within_s) in [(10, 0.5, 8), (100, 5.0, 10), (300, 2.0, 25)] {
+        let model = Model { flow_limit, ..Model::new(round_trip_ms, |_| FREE) }.run(3600);
+        assert!(matches!(model.changes[..], [(at, true)] if at <= within_s), "{round_trip_ms}: {:?}", model.changes);
+    }
+}
+
+#[test]
+fn a_share_of_a_full_queue_is_not_taken_for_a_limit_on_each_flow() {
+    let model = Model { flow_limit: 5.0, tcp_delay: Duration::from_millis(40), ..Model::new(100, |_| FREE) }.run(600);
+    assert!(!model.comparisons.is_empty() && model.changes.is_empty(), "{:?}", model.changes);
 }
 
 #[test]
