@@ -24,6 +24,7 @@ pub(crate) enum Received {
 /// One stream to another peer over either transport, polled from a single task. The stream is reset if it is dropped
 /// before it has ended.
 pub(crate) trait Carrier: Send + 'static {
+    /// Returns the transport that carries the stream's data now. That changes if a kcp stream moves.
     fn transport(&self) -> Transport;
     /// Reads at most `wanted` bytes from the network and writes their plaintext to `out`, which must be the buffer from
     /// [`with_plain`]. Returns the number of bytes written, or 0 once the peer has cleanly ended its direction.

@@ -4,8 +4,8 @@ use crate::packet::PacketCounts;
 use arctic_core::model::Mono;
 use std::time::Duration;
 
-/// The period over which the work and the loss of a session are measured.
-const PERIOD: Duration = Duration::from_secs(1);
+/// The period over which the work and the loss of a session are measured. A first transfer is slow until one has ended.
+const PERIOD: Duration = Duration::from_millis(500);
 /// A path that loses more than one packet in this many is worth the cost of `kcp`.
 const LOSSY_ONE_IN: u64 = 500;
 /// A period with fewer packets says nothing. Its work may be a single pass during which the whole process was paused.
@@ -24,11 +24,12 @@ pub struct ProcessorLimit {
 
 impl ProcessorLimit {
     /// Records the time that one pass over the session has taken. `packets` returns the totals of both directions.
-    pub fn note_work(&mut self, now: Mono, work: Duration, packets: impl FnOnce() -> PacketCounts) {
+    /// Returns whether a period has just ended that shows the limit.
+    pub fn note_work(&mut self, now: Mono, work: Duration, packets: impl FnOnce() -> PacketCounts) -> bool {
         self.work += work;
         let period = now.saturating_since(self.since);
         if period < PERIOD {
-            return;
+            return false;
         }
         let packets = packets();
         let settled = packets.settled.saturating_sub(self.packets.settled);
@@ -41,7 +42,9 @@ impl ProcessorLimit {
             _ if is_busy => Some(now + REMEMBERED_FOR),
             _ => self.until,
         };
+        let is_renewed = until > self.until;
         *self = Self { since: now, work: Duration::ZERO, packets, until };
+        is_renewed
     }
 
     pub fn is_reached(&self, now: Mono) -> bool {
@@ -53,26 +56,27 @@ impl ProcessorLimit {
 mod tests {
     use super::*;
 
-    /// Runs one period for each entry of work in milliseconds, packets and losses. Returns the verdict after each.
-    fn verdicts<const N: usize>(limit: &mut ProcessorLimit, periods: [(u64, u64, u64); N]) -> [bool; N] {
-        periods.map(|(work_ms, settled, lost)| {
+    /// Runs one period for each entry of work in percent, packets and losses. Returns the verdict after each.
+    fn verdicts<const N: usize>(limit: &mut ProcessorLimit, periods: [(u32, u64, u64); N]) -> [bool; N] {
+        periods.map(|(percent, settled, lost)| {
             let (now, before) = (limit.since + PERIOD, limit.packets);
             let totals = PacketCounts { settled: before.settled + settled, lost: before.lost + lost };
-            limit.note_work(now, Duration::from_millis(work_ms), || totals);
+            let is_shown = limit.note_work(now, PERIOD * percent / 100, || totals);
+            assert_eq!(is_shown, limit.until == Some(now + REMEMBERED_FOR));
             limit.is_reached(now)
         })
     }
 
     #[test]
-    fn only_a_busy_second_without_loss_shows_the_limit() {
-        let periods = [(300, 50_000, 0), (900, 50_000, 500), (900, 10, 0), (600, 50_000, 20)];
+    fn only_a_busy_period_without_loss_shows_the_limit() {
+        let periods = [(30, 50_000, 0), (90, 50_000, 500), (90, 10, 0), (60, 50_000, 20)];
         assert_eq!(verdicts(&mut ProcessorLimit::default(), periods), [false, false, false, true]);
     }
 
     #[test]
     fn the_limit_outlasts_an_idle_session_but_neither_loss_nor_five_minutes() {
         let limit = &mut ProcessorLimit::default();
-        let periods = [(600, 50_000, 0), (0, 2, 1), (100, 5000, 50), (600, 50_000, 0)];
+        let periods = [(60, 50_000, 0), (0, 2, 1), (10, 5000, 50), (60, 50_000, 0)];
         assert_eq!(verdicts(limit, periods), [true, true, false, true]);
         assert!(!limit.is_reached(limit.since + REMEMBERED_FOR));
     }

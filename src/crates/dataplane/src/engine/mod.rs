@@ -13,8 +13,8 @@ use crate::{
     platform::{Bound, Platform},
     protocols::Protocols,
     proxy::{
-        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Outages, Reachability, ReturnRoutes,
-        Source, SynAckGate, Targets, synack,
+        Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Moves, Outages, Reachability,
+        ReturnRoutes, Source, SynAckGate, Targets, synack,
     },
     session::{self, Callees, Predecessors, Sessions},
     shaper::Shaper,
@@ -241,6 +241,7 @@ impl Engine {
             ports.map(|_| Inline::start(config, source.clone(), exit.short_cuts.clone(), inline_rng, is_reload));
         let inline = inline.as_ref().map_or_else(Weak::new, Arc::downgrade);
         let challenged = inline.clone();
+        let moving = Arc::downgrade(&source);
         sessions.start(Callees {
             accept: Box::new(move |stream, peer| _ = accepting.upgrade().map(|exit| exit.accept_kcp(stream, peer))),
             deliver: Box::new(move |peer, batch| {
@@ -250,6 +251,7 @@ impl Engine {
             receive_plain: Box::new(move |way, datagram| {
                 challenged.upgrade().inspect(|inline| inline.receive_plain(way, datagram));
             }),
+            relieve: Box::new(move |peer| _ = moving.upgrade().map(|source| source.move_busy_streams(peer))),
             pools: Arc::downgrade(&source.pools),
         });
         lifecycle.spawn_service(maintain(source.clone()));
@@ -466,6 +468,7 @@ fn assemble(
         marks: Default::default(),
         targets: Targets::default(),
         outages: Outages::default(),
+        moves: Moves::default(),
         next_ticket: AtomicU64::new(Rng::from_seed(seed()?).u64()),
     };
     Ok(Parts { source: Arc::new(source), exit: Arc::new(exit), prober })
@@ -478,7 +481,7 @@ fn seed() -> Result<[u8; 32], EngineError> {
 /// Applies each forwarding snapshot to the engine's state for peers and services, and samples the traffic rates, until
 /// a reload or shutdown.
 async fn maintain(source: Arc<Source>) {
-    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, outages, .. } = &*source;
+    let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, outages, moves, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
         if source.protocols.sessions.platform.has_tcp_proxy() {
             pools.follow(&snapshot);
@@ -486,6 +489,7 @@ async fn maintain(source: Arc<Source>) {
         outages.follow(Instant::now(), &snapshot);
         chooser.prune(&snapshot);
         targets.prune(&snapshot);
+        moves.prune(&snapshot);
         counters.prune(&snapshot);
         shaper.prune(&snapshot);
         ready(())

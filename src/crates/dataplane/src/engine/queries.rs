@@ -74,6 +74,9 @@ impl Questions for Queries {
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>) {
         if let Some(source) = self.source.upgrade() {
             source.chooser.set_throttle(peer, throttle);
+            if throttle.is_some() {
+                source.move_busy_streams(peer);
+            }
         }
     }
 

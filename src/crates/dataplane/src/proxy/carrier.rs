@@ -17,6 +17,9 @@ pub(crate) trait ProxyCarrier: Carrier + Sized {
     /// Sets the traffic class of the data that this end sends. It has no effect over TCP, because only kcp has a scheduler.
     fn set_class(&self, _class: TrafficClass) {}
 
+    /// Lets a kcp stream move to `tcp`, by naming it after the ticket in its header.
+    fn allow_moves(&self, _ticket: u64) {}
+
     /// Returns whether the other peer has sent its final frame for the stream. See [`TlsStream::is_over`].
     fn is_over(&self) -> bool {
         self.as_tcp().is_some_and(TlsStream::is_over)
@@ -51,6 +54,10 @@ impl ProxyCarrier for TlsStream {
 impl ProxyCarrier for KcpStream {
     fn set_class(&self, class: TrafficClass) {
         self.schedule_as(class);
+    }
+
+    fn allow_moves(&self, ticket: u64) {
+        self.set_ticket(ticket);
     }
 
     fn avoid_metered(&self) {

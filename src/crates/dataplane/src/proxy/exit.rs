@@ -16,7 +16,7 @@ use crate::{
     host::{Host, is_local},
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
-    session::{KcpStream, Sessions, path_header},
+    session::{KcpStream, Sessions, path_header, subflow_header},
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal},
@@ -345,6 +345,10 @@ impl Exit {
             self.sessions.accept_path(peer, Called::new(carrier, None, early));
             return None;
         }
+        if let Some(ticket) = header.ticket.filter(|ticket| header == subflow_header(*ticket)) {
+            Box::pin(self.serve_subflow(carrier, peer, ticket, early)).await;
+            return None;
+        }
         if header.is_call() {
             if send(&mut carrier, &encode_reply(Ok(()))).await.is_ok() {
                 let tcp = carrier.as_tcp().map(|stream| stream.tcp().clone());
@@ -382,6 +386,7 @@ impl Exit {
         }
         let class = self.forwarding.borrow().classes.of_stream(&header);
         carrier.set_class(class);
+        header.ticket.inspect(|ticket| carrier.allow_moves(*ticket));
         let by = carrier.transport();
         let (ends, counters) = (self.ends_of(&header, by), self.counters.service(service));
         let flow = self.counters.flows.open(ends, Some(counters), carrier.round_trip()).with_peer(peer);
@@ -420,6 +425,18 @@ impl Exit {
                 span().in_scope(|| tracing::debug!("reset a flow because the host's firewall no longer accepts it"));
                 None
             }),
+        }
+    }
+
+    /// Makes a TLS connection carry the data of the kcp stream that `peer` has opened with this ticket.
+    async fn serve_subflow<S: ProxyCarrier>(&self, mut carrier: S, peer: PeerId, ticket: u64, early: Vec<u8>) {
+        let Some(connection) = carrier.as_tcp_mut() else { return };
+        let Some(subflow) = self.sessions.driver(peer).and_then(|driver| driver.accept_subflow(ticket)) else {
+            return drop(self.refuse(carrier, StreamRefusal::Busy).await);
+        };
+        if send(connection, &encode_reply(Ok(()))).await.is_ok() {
+            let stop = subflow.carry(connection, early, self.copier.reserve_memory(0), |_| true).await;
+            tracing::debug!(%peer, "a stream has left its TCP connection: {stop}");
         }
     }
 

@@ -5,6 +5,7 @@
 //! transport of an `auto` service. `hedge` decides over which connections to try the stream, `attempt` carries out
 //! those decisions, and `opening` buffers the client's bytes in the meantime. `cut_off` finds the targets that cannot
 //! reach a service's destinations. `outages` knows which connections may lead to a process that has gone.
+//! `moves` takes the busy streams of an `auto` service from `kcp` to `tcp` while they run.
 //!
 //! On the target peer, `exit` checks the stream and connects to its destination. `copy` then moves the bytes on both
 //! peers, and `deliveries` lets flows finish before the engine shuts down. `carrier` adds the stream operations that
@@ -24,6 +25,7 @@ pub(crate) mod exit;
 mod guesses;
 mod hedge;
 mod intercept;
+mod moves;
 mod opening;
 mod outages;
 mod reachability;
@@ -39,6 +41,7 @@ pub(crate) use cut_off::Targets;
 pub(crate) use destinations::Destinations;
 pub(crate) use exit::{Admission, Exit};
 pub(crate) use intercept::{Intercept, ListenError};
+pub(crate) use moves::Moves;
 pub(crate) use outages::Outages;
 pub(crate) use reachability::Reachability;
 pub(crate) use return_routes::ReturnRoutes;

@@ -74,6 +74,7 @@ pub(crate) struct Driver {
 pub(super) struct State {
     pub peer: Peer,
     pub wakers: BTreeMap<(Handle, StreamId), Wakers>,
+    pub subflows: BTreeMap<(Handle, StreamId), Waker>,
     echoes: BTreeMap<u64, oneshot::Sender<Duration>>,
     /// The events that the next pass hands on.
     events: Vec<Event>,
@@ -94,6 +95,7 @@ impl Driver {
         let state = Mutex::new(State {
             peer,
             wakers: BTreeMap::new(),
+            subflows: BTreeMap::new(),
             echoes: BTreeMap::new(),
             events: vec![],
             processor: ProcessorLimit::default(),
@@ -329,11 +331,16 @@ impl Driver {
             events.into_iter().for_each(|event| self.hand_on(sessions, event));
             state = lock(&self.state);
         }
-        state.note_work(began, self.now());
+        let shows_limit = state.note_work(began, self.now());
         state.is_passing = false;
         state.must_repeat |= out.parts.len() == BATCH_MAX;
         if state.must_repeat || state.set_timer(self.start).is_ready() {
             self.wake();
+        }
+        drop(state);
+
+        if let Some(callees) = sessions.callees.get().filter(|_| shows_limit) {
+            (callees.relieve)(self.id);
         }
     }
 
@@ -395,12 +402,13 @@ impl State {
         !self.is_passing && due.is_some_and(|due| self.due.is_none_or(|set| due < set))
     }
 
-    fn note_work(&mut self, began: Mono, now: Mono) {
+    /// See [`ProcessorLimit::note_work`].
+    fn note_work(&mut self, began: Mono, now: Mono) -> bool {
         self.work += now - began;
         self.processor.note_work(now, now - began, || {
             let session = self.peer.current().and_then(|current| self.peer.multiplexer(current));
             session.map(|session| session.packet_counts_both_ways()).unwrap_or_default()
-        });
+        })
     }
 
     fn fill(&mut self, now: Mono, out: &mut Batch<Transmit>) {
@@ -441,6 +449,9 @@ impl State {
                 }
                 Event::Stream(session, StreamEvent::Writable(stream)) => {
                     woken.extend(self.wakers.get_mut(&(session, stream)).and_then(|wakers| wakers.writer.take()));
+                }
+                Event::Stream(session, StreamEvent::Subflow(stream)) => {
+                    woken.extend(self.subflows.remove(&(session, stream)));
                 }
                 Event::Echo { token, round_trip } => _ = self.echoes.remove(&token).map(|to| to.send(round_trip)),
                 event => self.events.push(event),

@@ -5,6 +5,7 @@
 //! | `peers` | Keeps a driver for each trusted peer, and tells it what the host knows and wants. |
 //! | `driver` | The lock, the timer and the task of one peer. |
 //! | `stream` | A task's handle to one stream. |
+//! | `subflow` | The TLS connection that carries the data of one stream which has moved to `tcp`. |
 //! | `dispatch` | Takes each received datagram to its peer, and each sent one to its path. |
 //! | `udp` | The UDP sockets. |
 //! | `other_traffic` | Reads the uplinks' counters, which show the traffic of other people. |
@@ -27,6 +28,7 @@ mod peers;
 mod probes;
 mod remembered;
 mod stream;
+mod subflow;
 mod test_calls;
 mod udp;
 
@@ -36,6 +38,7 @@ pub(crate) use handover::{Predecessors, greet};
 pub(crate) use inside_tcp::path_header;
 pub(crate) use other_traffic::SpeedTest;
 pub(crate) use stream::KcpStream;
+pub(crate) use subflow::{Candidates, SubflowBytes, subflow_header};
 
 use crate::{
     host::has_aes,
@@ -71,6 +74,8 @@ pub(crate) struct Callees {
     pub accept: Box<dyn Fn(KcpStream, PeerId) + Send + Sync>,
     pub deliver: Deliver,
     pub receive_plain: ReceivePlain,
+    /// Is told periodically while this host's processor limits the session with a peer.
+    pub relieve: Box<dyn Fn(PeerId) + Send + Sync>,
     pub pools: Weak<Pools>,
 }
 

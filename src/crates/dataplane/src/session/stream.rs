@@ -168,6 +168,11 @@ impl KcpStream {
         self.view.with_session(|session| session.streams.set_class(self.view.stream, class));
     }
 
+    /// See [`arctic_transport::streams::Streams::set_ticket`].
+    pub fn set_ticket(&self, ticket: u64) {
+        self.view.with_session(|session| session.streams.set_ticket(self.view.stream, ticket));
+    }
+
     /// Returns the session's smoothed RTT, or zero if the session has ended.
     pub fn smoothed_round_trip(&self) -> Duration {
         self.view.with_session(|session| session.round_trip()).unwrap_or_default()
@@ -176,7 +181,8 @@ impl KcpStream {
 
 impl Carrier for KcpStream {
     fn transport(&self) -> Transport {
-        Transport::Kcp
+        let has_moved = self.view.with_session(|session| session.streams.has_subflow(self.view.stream));
+        if has_moved == Some(true) { Transport::Tcp } else { Transport::Kcp }
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {

@@ -2,7 +2,7 @@
 
 use super::{load::Load, meter::Meter, service::ServiceCounters};
 use crate::{platform::Platform, stream::RoundTrip};
-use arctic_core::model::{Account, Accounts, FlowState, Mono, PeerId, UnixTime, lock};
+use arctic_core::model::{Account, Accounts, FlowCarrier, FlowState, Mono, PeerId, UnixTime, lock};
 use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, Flows, ObservedFlow};
 use arctic_waits::{Check, End, Progress, WaitRecorder, WaitTimes};
 use std::{
@@ -46,6 +46,8 @@ struct Listed {
 struct Entry {
     /// The flow's description at the time it was opened.
     flow: Flow,
+    /// What carries the flow now, which changes if it moves.
+    carrier: Mutex<FlowCarrier>,
     meter: Meter,
     /// The other peer of a TCP flow, and the bytes in each direction that the usage records already include. The IP tunnel
     /// records the usage of datagrams itself.
@@ -68,22 +70,38 @@ impl Entry {
         Mono::from_duration(now - self.opened_at)
     }
 
+    fn ends(&self) -> FlowEnds {
+        FlowEnds { carrier: *lock(&self.carrier), ..self.flow.ends }
+    }
+
     fn show(&self, now: Instant) -> Flow {
         let reason = lock(&self.explanation).map(Cow::Borrowed);
-        Flow { carried: self.meter.read(now), round_trip: (self.round_trip)(), reason, ..self.flow.clone() }
+        Flow {
+            ends: self.ends(),
+            carried: self.meter.read(now),
+            round_trip: (self.round_trip)(),
+            reason,
+            ..self.flow.clone()
+        }
     }
 
     fn observe(&self, now: Instant) -> Option<ObservedFlow> {
         let (peer, _) = (*lock(&self.accounted))?;
         let record = lock(&self.waits).as_ref()?.read(self.age(now));
-        let Flow { number, ends, .. } = self.flow;
-        Some(ObservedFlow { number, ends, peer, age: now - self.opened_at, is_open: true, record })
+        Some(ObservedFlow {
+            number: self.flow.number,
+            ends: self.ends(),
+            peer,
+            age: now - self.opened_at,
+            is_open: true,
+            record,
+        })
     }
 
     fn ended(&self, at: UnixTime, reason: &'static str) -> Flow {
         let carried = Carried { bps_to_target: 0, bps_to_source: 0, ..self.meter.read(Instant::now()) };
         let (ended_at, reason) = (Some(at), Some(Cow::Borrowed(lock(&self.explanation).unwrap_or(reason))));
-        Flow { state: FlowState::Ended, carried, ended_at, reason, ..self.flow.clone() }
+        Flow { ends: self.ends(), state: FlowState::Ended, carried, ended_at, reason, ..self.flow.clone() }
     }
 }
 
@@ -143,6 +161,7 @@ impl FlowTable {
         let flow = listed.begin(ends, started_at);
         let entry = Arc::new(Entry {
             flow,
+            carrier: Mutex::new(ends.carrier),
             meter: Meter::default(),
             accounted: Mutex::default(),
             round_trip,
@@ -298,7 +317,7 @@ impl OpenFlow {
 
     /// See [`WaitRecorder::handle_check`].
     pub fn handle_check(&self, now: Instant, check: Check) {
-        let shortage = || lock(&self.table.load).shortage(now, self.entry.flow.ends.carrier);
+        let shortage = || lock(&self.table.load).shortage(now, self.entry.ends().carrier);
         self.count_waits(|recorder| recorder.handle_check(self.age(now), check, shortage));
     }
 
@@ -308,6 +327,10 @@ impl OpenFlow {
         if let Some((service, times)) = self.connection_of.as_ref().zip(times) {
             *lock(&service.waits) += times;
         }
+    }
+
+    pub fn set_carrier(&self, carrier: FlowCarrier) {
+        *lock(&self.entry.carrier) = carrier;
     }
 
     pub fn explain(&self, explanation: &'static str) {

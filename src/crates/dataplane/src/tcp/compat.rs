@@ -20,13 +20,16 @@ pub(super) enum Protocol {
     /// The protocol variant in which each side ends a stream with a final frame (`DONE` if it ended
     /// cleanly, `CUT` if it was aborted), so the connection survives an aborted stream.
     FinalFrames,
-    /// The current variant of the stream protocol. The target peer begins by naming its instance, and sends a TLS
-    /// close_notify when it closes a connection without having read the next stream.
+    /// The protocol variant in which the target peer begins by naming its instance, and sends a TLS close_notify when it
+    /// closes a connection without having read the next stream.
     Instances,
+    /// The current variant of the stream protocol, in which a connection can become the subflow of a kcp stream.
+    Subflows,
 }
 
 /// The ALPN names of the stream protocol's variants, in order of preference.
-const NAMES: [(&[u8], Protocol); 4] = [
+const NAMES: [(&[u8], Protocol); 5] = [
+    (b"streams-4", Protocol::Subflows),
     (b"streams-3", Protocol::Instances),
     (LAST_WORDS_PROTOCOL, Protocol::FinalFrames),
     (STREAMS_PROTOCOL, Protocol::Frames),
@@ -50,6 +53,10 @@ impl Protocol {
         self >= Self::Instances
     }
 
+    pub fn supports_subflows(self) -> bool {
+        self >= Self::Subflows
+    }
+
     pub fn has_frames(self) -> bool {
         self >= Self::Frames
     }
@@ -69,7 +76,14 @@ mod tests {
             let protocol = Protocol::negotiated(alpn.map(str::as_bytes));
             [protocol.supports_tickets(), protocol.has_frames(), protocol.has_final_frames()]
         };
-        assert_eq!(Protocol::offered(), ["streams-3", "streams-2", "streams", "tickets"].map(str::as_bytes));
+        assert_eq!(
+            Protocol::offered(),
+            ["streams-4", "streams-3", "streams-2", "streams", "tickets"].map(str::as_bytes)
+        );
+        assert_eq!(
+            [b"streams-4", b"streams-3"].map(|name| Protocol::negotiated(Some(name)).supports_subflows()),
+            [true, false]
+        );
         assert_eq!(
             [b"streams-3", b"streams-2"].map(|name| Protocol::negotiated(Some(name)).names_instance()),
             [true, false]

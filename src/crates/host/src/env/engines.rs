@@ -411,7 +411,8 @@ pub trait Questions: Send + Sync + 'static {
     }
     /// Returns what has been delivered to a target peer or from it, or `None` if there is no `kcp` session with it.
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
-    /// Tells `auto` whether UDP is throttled on the path to a target peer.
+    /// Tells `auto` whether UDP is throttled on the path to a target peer. Call this periodically while it is, because
+    /// each call also moves the open flows that are busy to `tcp`.
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>);
     /// Returns the state of the paths to each peer with which a session is open or wanted.
     fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {

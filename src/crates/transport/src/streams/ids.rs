@@ -42,6 +42,11 @@ impl StreamIds {
         self.next.is_none_or(|own| own % self.step != id % self.step).then(|| id / self.step)
     }
 
+    /// Returns whether this end is the one that opens the stream with this ID.
+    pub fn is_own(&self, id: StreamId) -> bool {
+        self.ordinal(id).is_none()
+    }
+
     /// Returns whether a frame with this ID opens a stream.
     pub fn is_new(&self, id: StreamId) -> bool {
         self.ordinal(id).is_some_and(|ordinal| !self.opened.contains(ordinal))

@@ -4,15 +4,18 @@
 //! |---|---|
 //! | `set` | Holds the streams of a session, and the frames that they have yet to send. |
 //! | `stream` | Retransmits and reassembles the data of one stream. |
+//! | `subflow` | Carries the data of one stream over a TCP connection instead of the session's packets. |
 //! | `ids` | Knows which end opens which stream IDs, and which of them have been used. |
 //! | `windows` | Sizes the receive windows and the send buffers of a session's streams. |
 
 pub(crate) mod ids;
 mod set;
 pub(crate) mod stream;
+mod subflow;
 mod windows;
 
 pub use set::{Progress, StreamEvent, Streams};
+pub use subflow::{Candidate, Subflow, SubflowEnd};
 
 use std::time::Duration;
 

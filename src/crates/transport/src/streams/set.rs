@@ -1,7 +1,7 @@
 //! The streams of one session, and the frames that they have yet to send. The multiplexer decides when they are sent.
 
 use super::{
-    MAX_STREAMS_PER_SESSION, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
+    MAX_STREAMS_PER_SESSION, UNSENT_MAX_BYTES, WINDOW_INITIAL_BYTES, WINDOW_MIN_BYTES,
     ids::StreamIds,
     stream::{Spare, Stream, StreamRange, StreamState},
 };
@@ -27,6 +27,8 @@ pub enum StreamEvent {
     Opened(StreamId),
     Readable(StreamId),
     Writable(StreamId),
+    /// The stream's [`Subflow`](super::Subflow) has data to send, or has to end.
+    Subflow(StreamId),
 }
 
 /// The result of reading from or writing to a stream.
@@ -97,6 +99,8 @@ impl Streams {
         if stream.sending.is_ended() {
             return Progress::Moved(0);
         }
+        // The caller's limit suits the rate of the session's paths, which says nothing about a subflow.
+        let max = if stream.sending.has_subflow { UNSENT_MAX_BYTES } else { max };
         let room = max.min(stream.unsent_max).saturating_sub(stream.sending.unsent());
         if room == 0 {
             stream.writer_blocked = true;
@@ -218,16 +222,18 @@ impl Streams {
     }
 
     fn forget(&mut self, id: StreamId) {
-        self.all.remove(&id);
+        if self.all.remove(&id).is_some_and(|stream| stream.sending.has_subflow) {
+            self.events.push_back(StreamEvent::Subflow(id));
+        }
     }
 
     /// Queues a stream that has data to send. A stream that was idle goes ahead of the busy streams.
-    fn queue(&mut self, id: StreamId) {
-        if let Some(stream) = self.all.get_mut(&id)
-            && !stream.is_queued
-            && !stream.is_reset()
-            && stream.sending.is_sendable()
-        {
+    pub(super) fn queue(&mut self, id: StreamId) {
+        let Some(stream) = self.all.get_mut(&id).filter(|stream| !stream.is_reset()) else { return };
+        if stream.sending.awaits_subflow() {
+            self.events.push_back(StreamEvent::Subflow(id));
+        }
+        if !stream.is_queued && stream.sending.is_sendable() {
             stream.is_queued = true;
             self.sendable_first.push_back(id, stream.class);
         }
@@ -239,6 +245,7 @@ impl Streams {
             StreamState::Open => {
                 stream.state = StreamState::Reset;
                 self.events.extend([StreamEvent::Readable(id), StreamEvent::Writable(id)]);
+                self.events.extend(stream.sending.has_subflow.then_some(StreamEvent::Subflow(id)));
             }
             StreamState::Reset => {}
             StreamState::Detached => self.forget(id),

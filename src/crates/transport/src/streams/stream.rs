@@ -13,7 +13,7 @@ use crate::{
 };
 use arctic_core::model::{Mono, TrafficClass};
 use bytes::BufMut;
-use std::{collections::VecDeque, time::Duration};
+use std::{collections::VecDeque, num::NonZeroU64, ops::Range, time::Duration};
 
 /// Empty buffers that the streams of a session share for reuse, so that an idle stream holds no memory.
 #[derive(Default)]
@@ -70,11 +70,46 @@ pub(crate) struct Sending {
     max_data: u64,
     /// The stream offset at which the application last began to write after everything had been acknowledged.
     burst_start: u64,
+    /// Whether a [`Subflow`](super::Subflow) takes the new data. Packets then carry only lost data and the end of the stream.
+    pub has_subflow: bool,
 }
 
 impl Sending {
     fn written(&self) -> u64 {
         self.base + self.buffer.len() as u64
+    }
+
+    /// Returns the stream offset up to which data is buffered and flow control allows sending.
+    fn allowed(&self) -> u64 {
+        self.written().min(self.max_data)
+    }
+
+    /// Returns the stream offset up to which packets may carry new data.
+    fn allowed_in_packets(&self) -> u64 {
+        if self.has_subflow { self.next } else { self.allowed() }
+    }
+
+    /// Returns whether new data waits for the stream's subflow.
+    pub fn awaits_subflow(&self) -> bool {
+        self.has_subflow && self.next < self.allowed()
+    }
+
+    /// Copies as much new data to `out` as fits and flow control allows, and counts it as sent. Returns its length.
+    pub fn take_for_subflow(&mut self, out: &mut [u8]) -> usize {
+        let length = self.allowed().saturating_sub(self.next).min(out.len() as u64);
+        let [front, back] = self.slices(self.next..self.next + length);
+        out[..front.len()].copy_from_slice(front);
+        out[front.len()..][..back.len()].copy_from_slice(back);
+        self.next += length;
+        length as usize
+    }
+
+    /// Returns the buffered data between two stream offsets.
+    fn slices(&self, offsets: Range<u64>) -> [&[u8]; 2] {
+        let (front, back) = self.buffer.as_slices();
+        let (from, to) = ((offsets.start - self.base) as usize, (offsets.end - self.base) as usize);
+        let split = front.len();
+        [&front[from.min(split)..to.min(split)], &back[from.max(split) - split..to.max(split) - split]]
     }
 
     pub fn unsent(&self) -> usize {
@@ -131,14 +166,17 @@ impl Sending {
     /// Returns whether there is anything to send that flow control allows.
     pub fn is_sendable(&self) -> bool {
         !self.lost.is_empty()
-            || self.next < self.written().min(self.max_data)
+            || self.next < self.allowed_in_packets()
             || (self.end_is(EndState::Due) && self.next == self.written())
     }
 
     /// Returns whether unsent data waits only for flow control credit. Credit that has run out because the receiver waits
     /// for lost data does not count.
     pub fn lacks_credit(&self) -> bool {
-        self.unsent() > 0 && self.next >= self.max_data && self.lost.is_empty() && self.acked.is_empty()
+        // A subflow does not report its losses, so any data that it has yet to deliver may be lost.
+        let may_have_gap =
+            !self.lost.is_empty() || !self.acked.is_empty() || (self.has_subflow && self.in_flight() > 0);
+        self.unsent() > 0 && self.next >= self.max_data && !may_have_gap
     }
 
     /// Returns whether lost data is waiting for retransmission.
@@ -159,7 +197,7 @@ impl Sending {
     /// Returns whether the stream is expected to send at least `bytes` more without a pause. The send buffer shows only
     /// the start of a long transfer, which is assumed to go on for as long as it has lasted.
     pub fn has_backlog(&self, bytes: u64) -> bool {
-        let ready = self.written().min(self.max_data).saturating_sub(self.next);
+        let ready = self.allowed_in_packets().saturating_sub(self.next);
         let goes_on = ready > 0 && self.unsent() >= BACKLOG_BYTES && !self.is_ended();
         ready + if goes_on { self.next - self.burst_start } else { 0 } >= bytes || self.has_lost(bytes)
     }
@@ -178,14 +216,14 @@ impl Sending {
     /// Returns whether retransmission can be deferred: new data is ready, and all lost data starts at or after offset
     /// `from`.
     fn holds(&self, from: u64) -> bool {
-        self.next < self.written().min(self.max_data) && self.lost.first().is_some_and(|(start, _)| start >= from)
+        self.next < self.allowed_in_packets() && self.lost.first().is_some_and(|(start, _)| start >= from)
     }
 
     /// Returns whether the stream's next frame would fill `room` bytes with new data and leave more to send. That
     /// requires that no retransmission goes first. Retransmissions are deferred if all lost data is at or after offset
     /// `held_from`.
     pub fn fills(&self, held_from: u64, room: usize) -> bool {
-        (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.written().min(self.max_data)
+        (self.lost.is_empty() || self.holds(held_from)) && self.next + (room as u64) < self.allowed_in_packets()
     }
 
     /// Returns whether the peer has not acknowledged any byte of this direction.
@@ -208,7 +246,7 @@ impl Sending {
             Some(range) => range,
             None => {
                 let start = self.next;
-                let stop = self.written().min(self.max_data).min(start + room).max(start);
+                let stop = self.allowed_in_packets().min(start + room).max(start);
                 if start == stop && !(self.end_is(EndState::Due) && stop == self.written()) {
                     return None;
                 }
@@ -221,11 +259,7 @@ impl Sending {
             *state = (*state).max(EndState::Sent);
             *end
         });
-        let (front, back) = self.buffer.as_slices();
-        let (from, to) = ((start - self.base) as usize, (stop - self.base) as usize);
-        let split = front.len();
-        let data = [&front[from.min(split)..to.min(split)], &back[from.max(split) - split..to.max(split) - split]];
-        put_stream(out, stream, start, end, data);
+        put_stream(out, stream, start, end, self.slices(start..stop));
         Some(StreamRange { stream, offset: start, length: (stop - start) as u32, end: end.is_some() })
     }
 
@@ -446,6 +480,8 @@ pub(crate) struct Stream {
     /// Whether the stream must not use a path over a metered uplink.
     pub avoids_metered: bool,
     pub class: TrafficClass,
+    /// The name by which a subflow finds the stream at the other end. A stream without one cannot have a subflow.
+    pub ticket: Option<NonZeroU64>,
 }
 
 impl Stream {
@@ -460,6 +496,7 @@ impl Stream {
             unsent_max: usize::MAX,
             avoids_metered: false,
             class: TrafficClass::Normal,
+            ticket: None,
         }
     }
 

@@ -154,6 +154,8 @@ impl State {
                 Event::Stream(handle, StreamEvent::Writable(stream)) => {
                     woken.extend(self.wakers.get_mut(&(handle, stream)).and_then(|wakers| wakers.writer.take()));
                 }
+                // The streams of released peers never get a subflow.
+                Event::Stream(_, StreamEvent::Subflow(_)) => {}
             }
         }
         (woken, changed)

@@ -1,4 +1,4 @@
-//! Chooses the transport for each new flow of an `auto` service (dataplane.md §2).
+//! Chooses the transport for the flows of an `auto` service (dataplane.md §2).
 //!
 //! `selector` makes the decision for one target peer. Whether UDP is throttled is measured by the agent, which reads
 //! [`Chooser::delivered`] and reports to [`Chooser::set_throttle`].
@@ -24,6 +24,13 @@ pub(crate) struct Chooser {
     targets: Mutex<BTreeMap<PeerId, Target>>,
 }
 
+/// What makes `kcp` much slower than `tcp`.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum KcpLimit {
+    Path { bytes_per_s: u64 },
+    Processor,
+}
+
 #[derive(Default)]
 struct Target {
     selector: Selector,
@@ -46,6 +53,22 @@ impl Chooser {
             return service.transport;
         }
         self.select(service.target).map_or(Transport::Tcp, |reason| reason.for_class(class).transport())
+    }
+
+    /// Returns the limit because of which open flows of a class should move to `tcp`. Returns `None` beside a call, because
+    /// TCP would fill the queue that the session keeps short.
+    pub(super) fn kcp_limit(&self, peer: PeerId, class: TrafficClass) -> Option<KcpLimit> {
+        let limit = match self.select(peer)?.for_class(class) {
+            Reason::Throttled(throttle) => KcpLimit::Path { bytes_per_s: throttle.bytes_per_s },
+            Reason::Processor => KcpLimit::Processor,
+            _ => return None,
+        };
+        (!self.protocols.keeps_queue_short(peer)).then_some(limit)
+    }
+
+    /// Returns whether a new `auto` flow of a class would get `tcp`. A flow that has moved stays there for as long.
+    pub(super) fn prefers_tcp(&self, peer: PeerId, class: TrafficClass) -> bool {
+        self.select(peer).is_some_and(|reason| reason.for_class(class).transport() == Transport::Tcp)
     }
 
     /// Returns whether new `auto` flows must wait for the session instead of falling back to `tcp`, because it bonds uplinks or

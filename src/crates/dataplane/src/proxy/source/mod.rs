@@ -13,6 +13,7 @@ use super::{
     destinations::Destinations,
     flow_span,
     hedge::{NotOpened, refused},
+    moves::Moves,
     opening::{Opening, Progress},
     outages::Outages,
     reachability::{Reachability, service_with_mark},
@@ -79,6 +80,7 @@ pub(crate) struct Source {
     pub marks: Mutex<MarkReader>,
     pub targets: Targets,
     pub outages: Outages,
+    pub moves: Moves,
     /// The next stream ticket, which is the number by which a target peer detects a stream that was sent twice. Each
     /// engine starts at a random number, so that its tickets differ from those of the previous process.
     pub next_ticket: AtomicU64,
@@ -541,6 +543,11 @@ impl<'a> SourceFlow<'a> {
         }
         let class = self.source.forwarding.borrow().classes.of_stream(&opening.header);
         carrier.set_class(class);
+        let is_auto = |known: &ForwardedService| known.transport == Transport::Auto;
+        let may_move = self.source.forwarding.borrow().services.get(&service).is_some_and(is_auto);
+        if let Some(ticket) = opening.header.ticket.filter(|_| may_move) {
+            carrier.allow_moves(ticket);
+        }
         let (target, by) = (self.target, carrier.transport().into());
         let ends = FlowEnds { service, target, carrier: by, protocol: TCP, client: source, destination };
         let mut flow = self

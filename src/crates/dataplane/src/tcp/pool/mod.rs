@@ -116,6 +116,8 @@ pub(crate) struct Target {
     /// Whether the target peer detects duplicate streams by the IDs (tickets) in their headers, according to the last
     /// TLS handshake.
     supports_tickets: AtomicBool,
+    /// Whether the last TLS handshake has shown that the target peer accepts no subflows.
+    lacks_subflows: AtomicBool,
     /// Whether a connection that was dialled for a flow has just succeeded. This shows that the target peer is
     /// reachable again, so the task that refills the pool ends its backoff.
     answered: AtomicBool,
@@ -334,6 +336,7 @@ impl Target {
             alarm: Arc::new(Alarm(Notify::new())),
             arrived: Notify::new(),
             supports_tickets: AtomicBool::new(false),
+            lacks_subflows: AtomicBool::new(false),
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
             course: Mutex::default(),
@@ -353,6 +356,10 @@ impl Target {
 
     pub fn supports_tickets(&self) -> bool {
         self.supports_tickets.load(Relaxed)
+    }
+
+    pub fn lacks_subflows(&self) -> bool {
+        self.lacks_subflows.load(Relaxed)
     }
 
     /// Returns the process to which the newest idle connection leads.

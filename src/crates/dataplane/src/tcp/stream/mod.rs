@@ -163,6 +163,10 @@ impl TlsStream {
         self.protocol.supports_tickets()
     }
 
+    pub fn supports_subflows(&self) -> bool {
+        self.protocol.supports_subflows()
+    }
+
     fn has_final_frames(&self) -> bool {
         self.frames.as_ref().is_some_and(Frames::has_final_frames)
     }
@@ -216,6 +220,17 @@ impl TlsStream {
             self.unsent.append(&sealed[*written.as_ref().unwrap_or(&0)..length]);
             written.map(drop).or_else(|e| if e.kind() == io::ErrorKind::WouldBlock { Ok(()) } else { Err(e) })
         })
+    }
+
+    /// Sends at most `READ_BYTES` of the current stream. Whatever the socket does not accept is buffered until the next flush.
+    pub fn send_data(&mut self, data: &[u8]) -> io::Result<()> {
+        let has_frames = self.frames.is_some();
+        self.send(|records, out| match has_frames {
+            true => data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)),
+            false => records.seal(data, out),
+        })?;
+        self.sent += data.len() as u64;
+        Ok(())
     }
 
     fn send_marker(&mut self, marker: &[u8], closing: Closing) -> io::Result<()> {
@@ -334,12 +349,8 @@ impl Carrier for TlsStream {
 
     fn poll_send(&mut self, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_flush(cx))?;
-        let (data, has_frames) = (&data[..data.len().min(READ_BYTES)], self.frames.is_some());
-        self.send(|records, out| match has_frames {
-            true => data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)),
-            false => records.seal(data, out),
-        })?;
-        self.sent += data.len() as u64;
+        let data = &data[..data.len().min(READ_BYTES)];
+        self.send_data(data)?;
         if self.restart_at.take_if(|at| self.sent > *at).is_some()
             && let Err(e) = sockets::restart_congestion_control(&*self.tcp)
         {

@@ -30,6 +30,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
     pub(super) fn observe_check(&self) {
         // What this poll has moved comes first, because it may have ended a silence.
         self.observe_poll(self.now);
+        self.flow.set_carrier(self.carrier.transport().into());
         self.flow.handle_check(self.now, self.read_check());
     }
 

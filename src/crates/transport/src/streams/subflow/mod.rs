@@ -1,0 +1,298 @@
+//! A subflow, which is a TCP connection that carries the data of one stream in place of the session's packets
+//! (dataplane.md §2).
+//!
+//! The stream stays in its session, which goes on carrying its flow control, its end and its reset. To the stream, a
+//! subflow is like one long packet: the sender keeps each byte until it is acknowledged, and the receiver stores each byte
+//! by its offset and ignores duplicates. When a subflow ends for any reason, its unacknowledged bytes count as lost, and the
+//! session retransmits them. So the two ends never have to agree on whether a subflow exists.
+//!
+//! Each direction of the connection is a series of records: `acknowledged:u64 offset:u64 length:u32 data`, big-endian.
+//! `offset` is the place of the data in the stream, and `acknowledged` is the offset that follows the last byte which the
+//! sender of the record has received on this connection. Flow control leaves room for all data, so an end never stops reading.
+
+#[cfg(test)]
+mod tests;
+
+use super::{
+    StreamEvent, Streams, WINDOW_MAX_BYTES,
+    stream::{Stream, StreamRange},
+};
+use crate::{
+    multiplexer::{Multiplexer, Violation},
+    packet::frame::{Frame, NUMBER_MAX, StreamId},
+};
+use arctic_core::model::{Mono, TrafficClass};
+use bytes::{Buf, BufMut};
+use std::{num::NonZeroU64, ops::Range, time::Duration};
+
+const HEAD_BYTES: usize = 20;
+/// Received data is acknowledged after this time, or as soon as `ACK_BYTES` have arrived.
+const ACK_DELAY: Duration = Duration::from_millis(20);
+const ACK_BYTES: u64 = 512 << 10;
+/// A subflow has failed if its data gets no acknowledgement for this time and `STALL_ROUND_TRIPS` RTTs. That leaves TCP
+/// time for several retransmission timeouts.
+const STALL_TIMEOUT: Duration = Duration::from_secs(2);
+const STALL_ROUND_TRIPS: u32 = 8;
+/// A subflow is idle if it carries less than `IDLE_BYTES` in this time.
+const IDLE_PERIOD: Duration = Duration::from_secs(5);
+const IDLE_BYTES: u64 = 16 << 10;
+
+/// Why a subflow has to end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum SubflowEnd {
+    #[error("the stream has ended")]
+    Finished,
+    #[error("the stream is no longer busy")]
+    Idle,
+    #[error("the peer has returned the stream to the session")]
+    Left,
+    #[error("the peer has stopped acknowledging data")]
+    Stalled,
+    #[error(transparent)]
+    Violation(#[from] Violation),
+}
+
+/// A stream that this end has opened, and that could get a subflow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Candidate {
+    pub stream: StreamId,
+    pub ticket: u64,
+    pub class: TrafficClass,
+    /// The bytes that the stream has carried so far, in both directions together.
+    pub bytes: u64,
+}
+
+impl Stream {
+    /// The class `background` is excluded because only the session can make it give way.
+    fn may_get_subflow(&self) -> bool {
+        self.ticket.is_some() && !self.sending.has_subflow && !self.is_reset() && self.class != TrafficClass::Background
+    }
+}
+
+impl Streams {
+    /// Allows a stream to have a subflow. No other stream from the same peer to the same process may get the same ticket.
+    pub fn set_ticket(&mut self, id: StreamId, ticket: u64) {
+        if let Some(stream) = self.all.get_mut(&id) {
+            stream.ticket = NonZeroU64::new(ticket);
+        }
+    }
+
+    /// Returns the stream that the peer has opened with this ticket.
+    pub fn find_accepted(&self, ticket: u64) -> Option<StreamId> {
+        let ticket = NonZeroU64::new(ticket)?;
+        self.all.iter().find(|(id, stream)| stream.ticket == Some(ticket) && !self.ids.is_own(**id)).map(|(id, _)| *id)
+    }
+
+    pub fn subflow_candidates(&self) -> impl Iterator<Item = Candidate> {
+        let own = self.all.iter().filter(|(id, stream)| self.ids.is_own(**id) && stream.may_get_subflow());
+        own.filter_map(|(id, stream)| {
+            let bytes = stream.sending.sent() + stream.receiving.received();
+            Some(Candidate { stream: *id, ticket: stream.ticket?.get(), class: stream.class, bytes })
+        })
+    }
+
+    pub fn has_subflow(&self, id: StreamId) -> bool {
+        self.all.get(&id).is_some_and(|stream| stream.sending.has_subflow)
+    }
+}
+
+/// One end of a subflow. Its owner must call [`Self::close`] when the connection fails, or when a method returns an error.
+pub struct Subflow {
+    stream: StreamId,
+    /// The offsets that have been sent on the connection and not acknowledged.
+    in_flight: Range<u64>,
+    /// When the peer last acknowledged data, or when data was sent while none was in flight.
+    progress_at: Mono,
+    /// The part of the next record's head that has arrived.
+    head: Vec<u8>,
+    /// The offsets of the current record's data that have not arrived yet. It is `None` before the first record.
+    expected: Option<Range<u64>>,
+    /// The offset that follows the last byte received, and its value in the last record sent.
+    received: u64,
+    reported: u64,
+    /// When a record is due even without data.
+    record_due: Option<Mono>,
+    acknowledged_bytes: u64,
+    received_bytes: u64,
+    /// When the current `IDLE_PERIOD` began, and the bytes that had been carried by then.
+    period: (Mono, u64),
+}
+
+impl Subflow {
+    /// Makes a stream send its new data through a subflow. Returns `None` if it has one already, or may not have one.
+    pub fn open(now: Mono, session: &mut Multiplexer, id: StreamId) -> Option<Self> {
+        let stream = session.streams.all.get_mut(&id).filter(|stream| stream.may_get_subflow())?;
+        stream.sending.has_subflow = true;
+
+        let offset = stream.sending.sent();
+        Some(Self {
+            stream: id,
+            in_flight: offset..offset,
+            progress_at: now,
+            head: Vec::with_capacity(HEAD_BYTES),
+            expected: None,
+            received: 0,
+            reported: 0,
+            // The first record tells the peer from which offset on this end uses the subflow.
+            record_due: Some(now),
+            acknowledged_bytes: 0,
+            received_bytes: 0,
+            period: (now, 0),
+        })
+    }
+
+    /// Returns the stream to the session's packets, which retransmit whatever the peer has not acknowledged.
+    pub fn close(self, session: &mut Multiplexer) {
+        let Some(stream) = session.streams.all.get_mut(&self.stream) else { return };
+        stream.sending.has_subflow = false;
+
+        session.streams.on_lost(self.range(self.in_flight.end));
+        // Let the stream's reader see that its transport has changed.
+        session.streams.events.push_back(StreamEvent::Readable(self.stream));
+    }
+
+    pub fn acknowledged_bytes(&self) -> u64 {
+        self.acknowledged_bytes
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.received_bytes
+    }
+
+    /// Writes the next record to `out`, and returns its length. Returns 0 if there is nothing to send.
+    pub fn poll_transmit(&mut self, now: Mono, session: &mut Multiplexer, out: &mut [u8]) -> usize {
+        let (mut head, data) = out.split_at_mut(HEAD_BYTES);
+        let length = self.take_data(&mut session.streams, data);
+        // The peer needs the last acknowledgement of a finished stream now, because the subflow is about to end.
+        let is_due = self.record_due.is_some_and(|due| due <= now || session.streams.is_reset(self.stream));
+        if length == 0 && !is_due {
+            return 0;
+        }
+
+        head.put_u64(self.received);
+        head.put_u64(self.in_flight.end);
+        head.put_u32(length as u32);
+        self.reported = self.received;
+        self.record_due = None;
+
+        if self.in_flight.is_empty() {
+            self.progress_at = now;
+        }
+        self.in_flight.end += length as u64;
+        HEAD_BYTES + length
+    }
+
+    fn take_data(&self, streams: &mut Streams, out: &mut [u8]) -> usize {
+        let Some(stream) = streams.all.get_mut(&self.stream).filter(|stream| !stream.is_reset()) else { return 0 };
+        let room = (WINDOW_MAX_BYTES - (self.in_flight.end - self.in_flight.start)).min(out.len() as u64);
+        let length = stream.sending.take_for_subflow(&mut out[..room as usize]);
+        if length == 0 {
+            return 0;
+        }
+
+        if std::mem::take(&mut stream.writer_blocked) {
+            streams.events.push_back(StreamEvent::Writable(self.stream));
+        }
+        if stream.sending.is_sendable() {
+            // The end of the stream is due, now that all data has left.
+            streams.queue(self.stream);
+        }
+        length
+    }
+
+    /// Handles the next bytes that have arrived on the connection.
+    pub fn handle_bytes(&mut self, now: Mono, session: &mut Multiplexer, mut bytes: &[u8]) -> Result<(), SubflowEnd> {
+        while !bytes.is_empty() {
+            if let Some(expected) = self.expected.as_mut().filter(|expected| !expected.is_empty()) {
+                let (data, rest) = bytes.split_at((expected.end - expected.start).min(bytes.len() as u64) as usize);
+                let offset = expected.start;
+                expected.start += data.len() as u64;
+                self.on_data(now, &mut session.streams, offset, data)?;
+                bytes = rest;
+            } else {
+                let (part, rest) = bytes.split_at((HEAD_BYTES - self.head.len()).min(bytes.len()));
+                self.head.extend_from_slice(part);
+                if self.head.len() == HEAD_BYTES {
+                    self.on_head(now, &mut session.streams)?;
+                }
+                bytes = rest;
+            }
+        }
+
+        // A session that counts as busy tests its paths often, so it is ready to take the stream back.
+        session.last_data = Some(now);
+        Ok(())
+    }
+
+    fn on_head(&mut self, now: Mono, streams: &mut Streams) -> Result<(), Violation> {
+        let mut head = &self.head[..];
+        let acknowledged = head.get_u64();
+        let offset = head.get_u64();
+        let length = head.get_u32();
+        self.head.clear();
+
+        if acknowledged > self.in_flight.end {
+            return Err(Violation::Acknowledgement);
+        }
+        if offset > NUMBER_MAX {
+            return Err(Violation::Stream);
+        }
+
+        self.expected = Some(offset..offset + u64::from(length));
+        if acknowledged > self.in_flight.start {
+            streams.on_acked(self.range(acknowledged));
+            self.acknowledged_bytes += acknowledged - self.in_flight.start;
+            self.in_flight.start = acknowledged;
+            self.progress_at = now;
+        }
+        Ok(())
+    }
+
+    fn on_data(&mut self, now: Mono, streams: &mut Streams, offset: u64, data: &[u8]) -> Result<(), Violation> {
+        streams.check(&Frame::Stream { stream: self.stream, offset, end: None, data })?;
+        streams.on_data(now, self.stream, offset, None, data, false);
+        self.received = offset + data.len() as u64;
+        self.received_bytes += data.len() as u64;
+
+        let due = if self.received.abs_diff(self.reported) >= ACK_BYTES { now } else { now + ACK_DELAY };
+        self.record_due = Some(self.record_due.map_or(due, |earlier| earlier.min(due)));
+        Ok(())
+    }
+
+    /// Returns the data in flight that comes before the offset `end`.
+    fn range(&self, end: u64) -> StreamRange {
+        let offset = self.in_flight.start;
+        StreamRange { stream: self.stream, offset, length: (end - offset) as u32, end: false }
+    }
+
+    /// Returns an error if the subflow has to end. Call this after [`Self::poll_transmit`], and at least once a second.
+    pub fn check(&mut self, now: Mono, session: &Multiplexer) -> Result<(), SubflowEnd> {
+        let stream = session.streams.all.get(&self.stream).filter(|stream| !stream.is_reset());
+        let stream = stream.ok_or(SubflowEnd::Finished)?;
+
+        // Only a packet can have brought the data that was expected next on the connection.
+        if self.expected.as_ref().is_some_and(|expected| stream.receiving.received() > expected.start) {
+            return Err(SubflowEnd::Left);
+        }
+
+        let stall_timeout = STALL_TIMEOUT + STALL_ROUND_TRIPS * session.shortest_round_trip();
+        if !self.in_flight.is_empty() && now - self.progress_at >= stall_timeout {
+            return Err(SubflowEnd::Stalled);
+        }
+
+        let (began, bytes_before) = self.period;
+        if now - began >= IDLE_PERIOD {
+            let bytes = self.acknowledged_bytes + self.received_bytes;
+            if bytes - bytes_before < IDLE_BYTES && self.in_flight.is_empty() {
+                return Err(SubflowEnd::Idle);
+            }
+            self.period = (now, bytes);
+        }
+        Ok(())
+    }
+
+    /// Returns when [`Self::poll_transmit`] has an acknowledgement to send.
+    pub fn poll_timeout(&self) -> Option<Mono> {
+        self.record_due
+    }
+}
