@@ -55,19 +55,26 @@ fn a_distant_target_uses_kcp_and_falls_back_to_tcp_if_udp_is_blocked_inbound() {
     wait_for_choice(operator, &world.tcp, "kcp", "the RTT to the target peer is high");
 }
 
-/// Polices UDP to 1 Mbit/s in one direction, and transfers data in that direction until `auto` has noticed. Then runs
-/// `afterwards` while the transfers go on.
-fn with_throttled_udp(name: &str, is_upload: bool, afterwards: impl FnOnce(&World)) {
+/// Returns a world with an `auto` service, in which UDP is policed to 1 Mbit/s in one direction.
+fn throttled_world(name: &str, is_upload: bool) -> World {
     // A comparison needs a steady rate, and gives up if `kcp` falls 100 ms behind it.
     take_priority();
     let world = World::new(name, FAR);
-    let (operator, client) = (&world.cluster.operator, &world.sites.client);
+    let operator = &world.cluster.operator;
     operator.ok(&["services", "update", &world.tcp, "--transport", "auto", "--wait"]).unwrap();
     wait_for_choice(operator, &world.tcp, "kcp", "the RTT to the target peer is high");
     let policer = "table inet police { chain input { type filter hook input priority 0; policy accept; \
         meta l4proto udp limit rate over 125 kbytes/second burst 32 kbytes drop; }; }";
-    let (receiver, direction) = if is_upload { (&world.sites.tokyo, "to") } else { (&world.sites.london, "from") };
+    let receiver = if is_upload { &world.sites.tokyo } else { &world.sites.london };
     receiver.sh(&format!("nft '{policer}'")).unwrap();
+    world
+}
+
+/// Transfers data in the throttled direction until `auto` has noticed. Then runs `afterwards` while the transfers go on.
+fn with_throttled_udp(name: &str, is_upload: bool, afterwards: impl FnOnce(&World)) {
+    let world = throttled_world(name, is_upload);
+    let (operator, client) = (&world.cluster.operator, &world.sites.client);
+    let direction = if is_upload { "to" } else { "from" };
 
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
@@ -102,6 +109,86 @@ fn an_upload_reveals_throttled_udp_and_the_service_changes_to_tcp() {
 
 mod slow {
     use super::*;
+    use netns_tests::content::Content;
+    use netns_tests::world::ECHO_PORT;
+    use std::io::{Read, Write};
+    use std::net::{Shutdown, TcpStream};
+    use std::sync::atomic::AtomicUsize;
+
+    const SEED: u64 = 118;
+    const CHUNK_BYTES: usize = 16 << 10;
+
+    /// Writes until `is_over`, and then closes that direction. Returns the number of bytes.
+    fn write_content(mut stream: &TcpStream, is_over: &AtomicBool) -> usize {
+        let mut content = Content::new(SEED);
+        let mut chunk = [0; CHUNK_BYTES];
+        let mut written = 0;
+        while !is_over.load(Relaxed) {
+            content.fill(&mut chunk);
+            stream.write_all(&chunk).unwrap();
+            written += CHUNK_BYTES;
+        }
+        stream.shutdown(Shutdown::Write).unwrap();
+        written
+    }
+
+    /// Reads to a clean end, and checks and counts every byte.
+    fn read_content(mut stream: &TcpStream, read: &AtomicUsize) {
+        let mut content = Content::new(SEED);
+        let [mut chunk, mut expected] = [[0; CHUNK_BYTES]; 2];
+        while let length @ 1.. = stream.read(&mut chunk).unwrap() {
+            content.fill(&mut expected[..length]);
+            assert!(chunk[..length] == expected[..length], "wrong bytes after offset {}", read.load(Relaxed));
+            read.fetch_add(length, Relaxed);
+        }
+    }
+
+    // accepts: 118-2
+    #[test]
+    fn an_open_connection_leaves_throttled_udp_returns_while_tcp_fails_and_keeps_every_byte() {
+        require!(PRODUCT);
+        let world = throttled_world("auto-move", false);
+        let london = &world.sites.london;
+        let stream = world.sites.client.run(|| TcpStream::connect(at(SERVER, ECHO_PORT))).unwrap();
+        stream.set_read_timeout(Some(DEADLINE)).unwrap();
+        stream.set_write_timeout(Some(DEADLINE)).unwrap();
+        let own = stream.local_addr().unwrap().to_string();
+
+        let read = AtomicUsize::new(0);
+        let wait_until_carried_by = |carrier: &str| {
+            // A comparison that a busy machine spoils is repeated after a minute.
+            wait(&format!("the connection uses {carrier}"), 4 * DEADLINE, || {
+                let flows: Vec<Value> = world.cluster.operator.json(&["flows", "--state", "open"])?;
+                ensure!(flows.iter().any(|flow| flow["client"] == own && flow["carrier"] == carrier), "{flows:?}");
+                Ok(())
+            });
+            let before = read.load(Relaxed);
+            wait(&format!("data arrives by {carrier}"), DEADLINE, || {
+                ensure!(read.load(Relaxed) > before + 8 * CHUNK_BYTES);
+                Ok(())
+            });
+        };
+
+        let is_over = AtomicBool::new(false);
+        let written = thread::scope(|scope| {
+            let over = SetOnDrop(&is_over);
+            let writer = scope.spawn(|| write_content(&stream, &is_over));
+            scope.spawn(|| read_content(&stream, &read));
+            wait_until_carried_by("kcp");
+            wait_until_carried_by("tcp");
+
+            let black_hole = "table inet hole { chain input { type filter hook input priority 0; policy accept; \
+                iifname to-tokyo meta l4proto tcp drop; }; }";
+            london.sh(&format!("nft '{black_hole}'")).unwrap();
+            wait_until_carried_by("kcp");
+
+            london.sh("nft delete table inet hole").unwrap();
+            wait_until_carried_by("tcp");
+            drop(over);
+            writer.join().unwrap()
+        });
+        assert_eq!(read.into_inner(), written);
+    }
 
     #[test]
     fn a_processor_that_limits_kcp_on_a_clean_path_gives_new_flows_tcp() {

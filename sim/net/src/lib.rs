@@ -19,6 +19,7 @@
 //! | `divided` | A download or a call whose provider treats flows one by one. |
 //! | `timeline` | The mode, the rate and the window of a download over time. |
 //! | `mesh` | Two sites and two relays under random faults. |
+//! | `moves` | Streams that move to TCP connections and back under random faults. |
 
 #![forbid(unsafe_code)]
 
@@ -32,6 +33,7 @@ pub mod line;
 mod link;
 mod load;
 pub mod mesh;
+pub mod moves;
 mod neighbour;
 mod office;
 pub mod path;

@@ -3,10 +3,11 @@
 
 use arctic_links::{
     CallQuality, Crowd, CrowdOutcome, Divided, FlowCase, FlowComparison, Link, Office, Outcome, Sender, SharedLine,
-    Timeline, Transfer, mesh,
+    Timeline, Transfer, mesh, moves,
 };
 use clap::Parser;
 use std::{
+    collections::BTreeMap,
     num::NonZero,
     path::PathBuf,
     process::ExitCode,
@@ -24,7 +25,7 @@ struct Options {
     /// The number of generated links
     #[arg(long, default_value = "1000")]
     generated: u64,
-    /// The seed of the first generated link, or the first seed of --sessions
+    /// The seed of the first generated link, or the first seed of --sessions or --moves
     #[arg(long, default_value = "1")]
     from: u64,
     /// Also run the named links, which have one impairment each
@@ -52,10 +53,13 @@ struct Options {
     #[arg(long, value_name = "TEXT", default_value = "", requires = "cases")]
     only: String,
     /// Run the sessions of two sites and two relays under random faults and attacks instead
-    #[arg(long, conflicts_with_all = ["generated", "named", "trace", "shared", "office", "flows", "runs", "seconds", "up_to", "worst"])]
+    #[arg(long, group = "faults", conflicts_with_all = ["generated", "named", "trace", "shared", "office", "flows", "runs", "seconds", "up_to", "worst"])]
     sessions: bool,
-    /// The number of seeds for --sessions. A single seed prints its history
-    #[arg(long, default_value = "1000", requires = "sessions")]
+    /// Move streams to TCP connections and back under crashes, reloads and outages instead, and check every byte
+    #[arg(long, group = "faults", conflicts_with_all = ["generated", "named", "trace", "shared", "office", "cases", "timeline", "runs", "seconds", "up_to", "worst"])]
+    moves: bool,
+    /// The number of seeds for --sessions or --moves. A single seed prints its history
+    #[arg(long, default_value = "1000", requires = "faults")]
     seeds: u64,
     /// The number of runs on each link, each with another seed for loss and jitter
     #[arg(long, default_value = "1")]
@@ -115,6 +119,9 @@ fn main() -> ExitCode {
     let options = Options::parse();
     if options.sessions {
         return report_sessions(&options);
+    }
+    if options.moves {
+        return report_moves(&options);
     }
     if options.neighbours {
         return report_neighbours(&options);
@@ -204,6 +211,29 @@ fn report_sessions(&Options { from, seeds, .. }: &Options) -> ExitCode {
         let [median, most, all] = [50, 99, 100].map(|percent| recoveries[last * percent / 100]);
         println!("Traffic flowed again after {median:?} in half of the faults, {most:?} in 99 %, and {all:?} in all.");
     }
+    println!("{} passed, {failed} failed", seeds - failed);
+    if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn report_moves(&Options { from, seeds, .. }: &Options) -> ExitCode {
+    let results = run_all(&Vec::from_iter((0..seeds).map(|n| from.wrapping_add(n))), |seed| {
+        let moves::Outcome { history, counts, violation } = moves::run(*seed);
+        if seeds == 1 {
+            println!("{}", history.join("\n"));
+        }
+        if let Some(violation) = &violation {
+            println!("{violation}; replay it with `scripts/sweep --moves --from {seed} --seeds 1`");
+        }
+        (u64::from(violation.is_some()), counts)
+    });
+
+    let failed: u64 = results.iter().map(|(failed, _)| failed).sum();
+    let mut totals = BTreeMap::<_, u64>::new();
+    for (event, count) in results.into_iter().flat_map(|(_, counts)| counts) {
+        *totals.entry(event).or_default() += count;
+    }
+
+    totals.iter().for_each(|(event, count)| println!("{count:8} {event}"));
     println!("{} passed, {failed} failed", seeds - failed);
     if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
