@@ -52,7 +52,7 @@ mod world;
 pub use arctic_core::model::{Call, CallQuality};
 pub use crowd::{Crowd, CrowdOutcome, Sender};
 pub use divided::{Cargo, Divided, DividedOutcome};
-pub use flows::{Controller, Download, FlowCase, FlowComparison, FlowFigures, Media, Mix};
+pub use flows::{Controller, Download, FlowCase, FlowComparison, FlowFigures, Media, Mix, TcpDownload, TcpOutcome};
 pub use link::Link;
 pub use load::{DatagramFlow, FlowOutcome};
 pub use office::{Office, OfficeOutcome};

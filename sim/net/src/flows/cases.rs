@@ -10,8 +10,14 @@ use std::time::Duration;
 
 /// The goals hold on links of at least this rate. On a slower return path, the tunnel's headers alone miss them.
 const RETURN_MIN_BPS: u64 = 500_000;
-const BULK: Download =
-    Download { controller: Controller::Cubic, bytes: 1480, packets_per_ack: 2, supply: None, start: Duration::ZERO };
+pub(super) const BULK: Download = Download {
+    controller: Controller::Cubic,
+    bytes: 1480,
+    packets_per_ack: 2,
+    supply: None,
+    packets: None,
+    start: Duration::ZERO,
+};
 const QUIC: Download = Download { controller: Controller::PacedCubic, bytes: 1280, ..BULK };
 /// A download that begins while the flow already carries something else.
 const LATER: Download = Download { start: Duration::from_secs(4), ..BULK };
@@ -69,7 +75,7 @@ impl Mix {
 }
 
 impl FlowCase {
-    fn new(name: String, link: Link, mix: Mix) -> Self {
+    pub(super) fn new(name: String, link: Link, mix: Mix) -> Self {
         Self { name, link, mix, has_outages: false, has_pauses: false, is_mirrored: false }
     }
 
@@ -117,6 +123,9 @@ impl FlowCase {
             case("sparse-acks/bursts", &typical[1], Mix::download(sparse)),
             case("sparse-acks/near", &lossy("near", 50.0, 40), Mix::download(sparse)),
             case("slow-video/bursts", &typical[1], Mix::media(slow_video, 2.0)),
+            case("tcp/ocean", &ocean, Mix::download(Download::TCP)),
+            case("tcp/bursts", &typical[1], Mix::download(Download::TCP)),
+            case("tcp/clean", &clean, Mix::download(Download::TCP)),
             case("cubic/clean", &clean, Mix::download(BULK)),
             case("quic/clean", &clean, Mix::download(QUIC)),
             case("call-and-download/far", &lossy("far", 10.0, 160), Mix { has_call: true, ..Mix::download(LATER) }),

@@ -1,11 +1,14 @@
 //! Compares one flow through a session with the same flow by plain routing.
 
 mod cases;
+mod hystart;
 mod program;
+mod tcp;
 mod transfer;
 
 pub use program::Media;
 pub(crate) use program::Program;
+pub use tcp::{TcpDownload, TcpOutcome};
 pub use transfer::{Controller, Download};
 
 use crate::{
@@ -74,7 +77,6 @@ pub struct FlowComparison {
 
 impl FlowCase {
     pub fn compare(&self, runs: u64, time: Duration) -> FlowComparison {
-        let lossless = self.link.clone().with(|both| (both.loss, both.burst) = (0.0, None));
         let median = |run: &dyn Fn(u64) -> FlowFigures| {
             let all = Vec::from_iter((1..=runs).map(run));
             let of = |figure: fn(&FlowFigures) -> f64| {
@@ -91,8 +93,13 @@ impl FlowCase {
                 parity: of(|run| run.parity),
             }
         };
-        let [plain, ideal] = [&self.link, &lossless].map(|link| median(&|seed| self.route_plainly(link, seed, time)));
+        let [plain, ideal] = [&self.link, &self.lossless_link()]
+            .map(|link| median(&|seed| FlowFigures::of(&self.route_plainly(link, seed, time), time)));
         FlowComparison { case: self.clone(), arctic: median(&|seed| self.carry(seed, time)), plain, ideal }
+    }
+
+    fn lossless_link(&self) -> Link {
+        self.link.clone().with(|both| (both.loss, both.burst) = (0.0, None))
     }
 
     fn is_cut(&self, second: u64) -> bool {
@@ -125,7 +132,7 @@ impl FlowCase {
         FlowFigures { parity: parity as f64 / sent as f64, ..FlowFigures::of(&program, time) }
     }
 
-    fn route_plainly(&self, link: &Link, seed: u64, time: Duration) -> FlowFigures {
+    fn route_plainly(&self, link: &Link, seed: u64, time: Duration) -> Program {
         let mut program = Program::new(self.mix, 0, link.rtt(), seed);
         let mut paths = [Path::new(link.up, !seed), Path::new(link.down, seed)];
         paths[HUB].set_trace(0, link.trace.clone());
@@ -148,7 +155,7 @@ impl FlowCase {
             let due = [program.due_ns(SITE), program.due_ns(HUB), flights.first_key_value().map(|((at, _), _)| *at)];
             now = due.into_iter().flatten().min().unwrap_or(u64::MAX);
         }
-        FlowFigures::of(&program, time)
+        program
     }
 }
 

@@ -1,11 +1,12 @@
-//! The two ends of one UDP flow, which may carry a download, a stream and a call at once, as a VPN does.
+//! The two ends of one flow. A UDP flow may carry a download, a stream and a call at once, as a VPN does.
 
-use super::{Mix, transfer::Transfer};
+use super::{Controller, Mix, transfer::Transfer};
 use crate::{
     Call,
     load::{HUB, SITE},
     random::SplitMix,
 };
+use arctic_core::wire::ip::{TCP, UDP};
 use std::time::Duration;
 
 const HEADERS_BYTES: usize = 28;
@@ -55,6 +56,7 @@ pub(super) struct Timed {
 
 pub(crate) struct Program {
     mix: Mix,
+    requested_ns: u64,
     pub(super) start_ns: u64,
     pub(super) transfer: Option<Transfer>,
     pub(super) timed: Vec<Timed>,
@@ -74,6 +76,7 @@ impl Program {
         let start_ns = now + rtt.as_nanos() as u64;
         Self {
             mix,
+            requested_ns: now,
             start_ns,
             transfer: mix.download.map(|download| Transfer::new(download, start_ns, rtt, seed)),
             timed: vec![],
@@ -89,6 +92,11 @@ impl Program {
 
     pub fn downloaded_bytes(&self) -> usize {
         self.transfer.as_ref().map_or(0, |transfer| transfer.delivered * transfer.download.bytes)
+    }
+
+    /// Returns the time from the request until a download of a fixed size was acknowledged.
+    pub fn download_time(&self) -> Option<Duration> {
+        Some(Duration::from_nanos(self.transfer.as_ref()?.finished_ns? - self.requested_ns))
     }
 
     /// Returns when an end's next frame or answer is due.
@@ -148,9 +156,11 @@ impl Program {
         if let Some(transfer) = &mut self.transfer {
             transfer.poll(now, side == HUB, &mut self.outboxes[side]);
         }
+        let is_tcp = self.mix.download.is_some_and(|download| download.controller == Controller::LinuxTcp);
+        let protocol = if is_tcp { TCP } else { UDP };
         let build = |(message, bytes): (Message, usize)| {
             let mut packet = vec![0; bytes];
-            (packet[0], packet[9], packet[15 + 4 * side], packet[19 - 4 * side]) = (0x45, 17, 1, 2);
+            (packet[0], packet[9], packet[15 + 4 * side], packet[19 - 4 * side]) = (0x45, protocol, 1, 2);
             packet[2..4].copy_from_slice(&(bytes as u16).to_be_bytes());
             packet[HEADERS_BYTES] = if self.mix.is_wireguard { 4 } else { 0 };
             packet[NUMBER_AT..][..8].copy_from_slice(&(self.messages.len() as u64).to_be_bytes());

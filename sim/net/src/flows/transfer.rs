@@ -1,6 +1,9 @@
-//! A reliable transfer such as QUIC, or TCP inside a VPN. Its acknowledgements cross the link, and it takes reordering for loss.
+//! A reliable transfer such as QUIC or TCP. Its acknowledgements cross the link, and it takes reordering for loss.
 
-use super::program::{Message, Outbox};
+use super::{
+    hystart::{HyStart, Sample},
+    program::{Message, Outbox},
+};
 use crate::{bbr, cubic::Cubic};
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,6 +11,9 @@ use std::{collections::BTreeMap, time::Duration};
 const PACKET_THRESHOLD: usize = 3;
 const ACK_DELAY_NS: u64 = 25_000_000;
 const ACK_BYTES: usize = 112;
+const TCP_ACK_BYTES: usize = 52;
+/// Between HyStart and the first loss, Linux grows the window by at least this share in each RTT.
+const FIRST_GROWTH: f64 = 0.05;
 const PACING_GAIN: f64 = 1.25;
 /// A paced sender catches up on at most this much time at once.
 const PACING_BURST_NS: u64 = 2_000_000;
@@ -19,6 +25,8 @@ const SLOW_START_SAMPLES: u32 = 8;
 pub enum Controller {
     Cubic,
     PacedCubic,
+    /// TCP with CUBIC and HyStart, and without pacing.
+    LinuxTcp,
     Bbr,
 }
 
@@ -31,6 +39,8 @@ pub struct Download {
     pub packets_per_ack: usize,
     /// The rate in Mbit/s at which the application produces data, and the time between two portions. `None` is unlimited.
     pub supply: Option<(f64, Duration)>,
+    /// The size of the download, unless it is endless.
+    pub packets: Option<usize>,
     pub start: Duration,
 }
 
@@ -45,6 +55,7 @@ pub(super) struct Transfer {
     rtt_ns: u64,
     min_rtt_ns: u64,
     delayed_samples: u32,
+    hystart: HyStart,
     next_send_ns: u64,
     /// The last time that a packet was sent or acknowledged, and the number of probe timeouts since an acknowledgement.
     active_ns: u64,
@@ -56,6 +67,7 @@ pub(super) struct Transfer {
     ack_due_ns: Option<u64>,
     /// The acknowledged packets, without those that the sender had already given up and sent again.
     pub delivered: usize,
+    pub finished_ns: Option<u64>,
 }
 
 impl Transfer {
@@ -72,6 +84,7 @@ impl Transfer {
             rtt_ns,
             min_rtt_ns: u64::MAX,
             delayed_samples: 0,
+            hystart: HyStart::default(),
             next_send_ns: start_ns,
             active_ns: start_ns,
             timeouts: 0,
@@ -80,6 +93,7 @@ impl Transfer {
             known: 0,
             ack_due_ns: None,
             delivered: 0,
+            finished_ns: None,
         }
     }
 
@@ -92,7 +106,8 @@ impl Transfer {
 
     fn send_ns(&self) -> Option<u64> {
         let has_room = self.bbr.as_ref().map_or(self.in_flight.len() < self.cubic.window as usize, bbr::Bbr::has_room);
-        has_room.then(|| self.next_send_ns.max(self.supplied_ns()))
+        let has_data = self.download.packets.is_none_or(|packets| self.sent - self.lost < packets);
+        (has_room && has_data).then(|| self.next_send_ns.max(self.supplied_ns()))
     }
 
     fn probe_ns(&self) -> Option<u64> {
@@ -138,7 +153,8 @@ impl Transfer {
 
     fn acknowledge(&mut self, out: &mut Outbox) {
         (self.reported, self.ack_due_ns) = (self.arrived.len(), None);
-        out.push((Message::Ack(self.reported), ACK_BYTES));
+        let bytes = if self.download.controller == Controller::LinuxTcp { TCP_ACK_BYTES } else { ACK_BYTES };
+        out.push((Message::Ack(self.reported), bytes));
     }
 
     pub fn on_data(&mut self, now: u64, number: usize, out: &mut Outbox) {
@@ -147,6 +163,14 @@ impl Transfer {
         self.ack_due_ns.get_or_insert(now + ACK_DELAY_NS);
         if !is_next || self.arrived.len() >= self.reported + self.download.packets_per_ack {
             self.acknowledge(out);
+        }
+    }
+
+    fn grow_window(&mut self, now: u64, sent_at: u64) {
+        let before = self.cubic.window;
+        self.cubic.on_ack(now, sent_at);
+        if self.download.controller == Controller::LinuxTcp && self.lost == 0 {
+            self.cubic.window = self.cubic.window.max(before + FIRST_GROWTH);
         }
     }
 
@@ -161,7 +185,7 @@ impl Transfer {
             self.delivered += 1;
             match self.bbr.as_mut().zip(packet) {
                 Some((bbr, packet)) => bbr.on_ack(now, &packet),
-                None if is_window_used && !self.cubic.is_recovering(sent_at) => self.cubic.on_ack(now, sent_at),
+                None if is_window_used && !self.cubic.is_recovering(sent_at) => self.grow_window(now, sent_at),
                 None => {}
             }
         }
@@ -173,6 +197,15 @@ impl Transfer {
         self.delayed_samples = if rtt > self.min_rtt_ns + allowed { self.delayed_samples + 1 } else { 0 };
         if self.delayed_samples >= SLOW_START_SAMPLES && self.download.controller == Controller::PacedCubic {
             self.cubic.leave_slow_start(now);
+        }
+        if self.download.controller == Controller::LinuxTcp {
+            let Self { sent: next_to_send, min_rtt_ns, cubic: Cubic { window, .. }, .. } = *self;
+            if self.hystart.on_ack(now, Sample { acked: largest, next_to_send, window, rtt_ns: rtt, min_rtt_ns }) {
+                self.cubic.leave_slow_start(now);
+            }
+        }
+        if self.download.packets.is_some_and(|packets| self.delivered >= packets) {
+            self.finished_ns.get_or_insert(now);
         }
         while let Some(oldest) = self.in_flight.first_entry().filter(|oldest| *oldest.key() < largest) {
             if oldest.key() + PACKET_THRESHOLD > largest && now - oldest.get().0 <= self.rtt_ns.max(rtt) * 9 / 8 {

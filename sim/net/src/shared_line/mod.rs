@@ -14,6 +14,7 @@ use std::{fmt, time::Duration};
 
 /// The transfer has recovered once it has this share of its earlier rate.
 const RECOVERED: f64 = 0.85;
+const RECOVERY_GOAL_SECONDS: u64 = 6;
 const RECOVERY_MAX_SECONDS: u64 = 10;
 
 #[derive(Debug, Clone, PartialEq)]
@@ -151,7 +152,7 @@ impl SharedLine {
             beside_transfer: by_class(0.25, 0.0),
             neighbour: by_class(0.3, 0.6),
             page: by_class(2.5, 2.0),
-            recovery_seconds: RECOVERY_MAX_SECONDS,
+            recovery_seconds: RECOVERY_GOAL_SECONDS,
         }
     }
 
