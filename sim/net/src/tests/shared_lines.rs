@@ -60,6 +60,7 @@ fn the_class_background_gives_way_without_counters_but_holds_no_other_class_back
 mod slow {
     use super::*;
 
+    // accepts: 118-5
     #[test]
     fn the_named_lines_meet_their_goals_in_two_runs_of_three() {
         for office in SharedLine::named().into_iter().flat_map(SharedLine::variants) {
@@ -173,7 +174,7 @@ mod slow {
     #[test]
     fn a_download_inside_udp_gives_way() {
         for controller in [Controller::Cubic, Controller::Bbr] {
-            let download = Download { controller, bytes: 1280, packets_per_ack: 2, supply: None, start: ms(0) };
+            let download = Download { controller, bytes: 1280, ..Download::TCP };
             let mix = Mix { download: Some(download), ..Mix::default() };
             let mut site = Site::new(&office(), 1, 1);
             site.world.application[0].program = Some(Program::new(mix, ns(site.world.now), ms(150), 1));

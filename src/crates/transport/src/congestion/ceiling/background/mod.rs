@@ -22,8 +22,8 @@ const HARMLESS_SHARE: f64 = 0.75;
 const SQUEEZED_SHARE: f64 = 0.88;
 const SQUEEZED_SAMPLES: usize = 6;
 const WATCHED_SAMPLES: usize = 15;
-/// After an episode, the path resumes at this share of the line's rate.
-const RESUMED_SHARE: f64 = 0.7;
+/// After an episode, the path resumes at this share of the line's rate, which is also that of a probe.
+const RESUMED_SHARE: f64 = 0.85;
 
 #[derive(Default)]
 pub(in crate::congestion) struct Background {
