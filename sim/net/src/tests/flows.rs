@@ -104,8 +104,55 @@ fn a_peer_without_brief_pieces_still_gets_downloads_repaired_and_streams_on_time
     assert!(stream.delay_max < ms(40 + 80), "{stream:?}");
 }
 
+fn tcp_download(mbps: f64, rtt_ms: u64, loss: f64, megabytes: usize) -> TcpDownload {
+    let link = Link::constant("lossy", mbps, rtt_ms).with(|both| both.loss = loss);
+    TcpDownload { link, bytes: megabytes * 1_000_000 }
+}
+
+/// Checks the time of each download in several sessions, as a multiple of that by plain routing without loss.
+fn assert_slowdown(download: &TcpDownload, sessions: u64, downloads: usize, most: f64) {
+    let ideal = download.ideal_time();
+    let outcomes = (1..=sessions).flat_map(|seed| download.carry(seed, downloads));
+    let slowdowns = Vec::from_iter(outcomes.map(|outcome| outcome.time.div_duration_f64(ideal)));
+    assert!(slowdowns.iter().all(|slowdown| *slowdown <= most), "{}: {slowdowns:.2?}", download.link);
+}
+
+// accepts: 118-3
+#[test]
+fn loss_does_not_end_the_slow_start_of_a_second_download() {
+    assert_slowdown(&tcp_download(20.0, 160, 0.01, 5), 2, 2, 1.5);
+}
+
+#[test]
+fn a_peer_without_the_long_span_gets_more_parity_instead() {
+    let download = tcp_download(20.0, 160, 0.01, 20);
+    let [long, short] = [true, false].map(|has_long_span| {
+        let mut session = Transfer::bonded(std::slice::from_ref(&download.link), 1);
+        session.world.session(HUB, SITE).set_long_span(has_long_span);
+        download.carry_in(&mut session)
+    });
+    assert!(short.parity > 1.5 * long.parity && short.time < long.time.mul_f64(1.15), "{long:?} {short:?}");
+}
+
 mod slow {
     use super::*;
+
+    // accepts: 118-3
+    #[test]
+    fn loss_adds_less_than_half_to_the_time_of_5_mb_by_tcp() {
+        for (mbps, rtt_ms, loss) in [(20.0, 160, 0.01), (10.0, 600, 0.005), (200.0, 150, 0.005)] {
+            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, 5), 7, 2, 1.5);
+        }
+    }
+
+    // accepts: 118-3
+    #[test]
+    fn loss_adds_little_to_the_time_of_a_large_download_by_tcp() {
+        for (mbps, rtt_ms, loss, megabytes) in [(20.0, 160, 0.01, 30), (10.0, 600, 0.005, 15), (200.0, 150, 0.005, 175)]
+        {
+            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, megabytes), 3, 1, 1.15);
+        }
+    }
 
     #[test]
     fn downloads_of_every_shape_stay_fast_on_lossy_links() {

@@ -12,6 +12,7 @@
 //! | `queue` | Builds the packets of one path, and shares it with the streams. |
 //! | `load` | Finds out whether a path is overloaded. |
 //! | `repair` | Adds parity, and repairs lost packets. |
+//! | `flights` | Adds parity at both ends of a download's bursts. |
 //! | `copies` | Copies calls to a second path while the first is doubtful. |
 //! | `inbox` | Holds received packets, and joins their fragments. |
 
@@ -19,6 +20,7 @@ mod behaviour;
 mod calls;
 mod copies;
 mod exchanges;
+mod flights;
 mod flows;
 mod handling;
 mod inbox;
@@ -44,7 +46,7 @@ use crate::{
     multiplexer::{Multiplexer, PathId, uplink_load::Direction},
     packet::{
         BASE_MTU_BYTES,
-        frame::{self, Frame},
+        frame::{self, Frame, Repair},
         loss::SentFrame,
     },
 };
@@ -114,6 +116,8 @@ pub(crate) struct Datagrams {
     memory: Option<Share>,
     has_extensions: bool,
     has_brief_pieces: bool,
+    /// Whether downloads get parity with the long span.
+    has_long_span: bool,
     shows_dscp: bool,
     pub sent_tos: u8,
     /// Whether a router has marked the packet that is being received.
@@ -159,6 +163,11 @@ impl Multiplexer {
         self.datagrams.has_brief_pieces = has_brief_pieces;
         self.datagrams.has_extensions = true;
         self.datagrams.shows_dscp = shows_dscp;
+    }
+
+    /// Sets whether the peer understands LONG_PROTECTED and LONG_REPAIR frames.
+    pub fn set_long_span(&mut self, is_understood: bool) {
+        self.datagrams.has_long_span = is_understood;
     }
 
     pub fn has_extensions(&self) -> bool {
@@ -292,17 +301,17 @@ impl Multiplexer {
         space.delivered.mark(number);
         self.last_data = Some(now);
         inbox.resequencer.gap_timeout = persistence(space.round_trip());
-        let repairer = &mut space.datagram_queue.repairer;
+        let queue = &mut space.datagram_queue;
         for frame in frames {
             let deliver = |frames: &[u8], is_repaired: bool| {
                 frame::decode_padded(frames)
                     .for_each(|frame| inbox.push(now, &frame, arrival(is_rebuilt || is_repaired, true)));
             };
             match *frame {
-                Frame::Protected { number, frames } => {
-                    repairer.get_or_insert_default().on_protected(number, frames, deliver)
+                Frame::Protected { span, number, frames } => {
+                    queue.repairer(now, span).on_protected(number, frames, deliver)
                 }
-                Frame::Repair(parity) => repairer.get_or_insert_default().on_parity(parity, deliver),
+                Frame::Repair(Repair { span, parity }) => queue.repairer(now, span).on_parity(parity, deliver),
                 _ => inbox.push(now, frame, arrival(is_rebuilt, false)),
             }
         }

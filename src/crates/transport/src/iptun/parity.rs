@@ -21,6 +21,33 @@ pub const COVERAGE: u64 = 30;
 const COVERAGE_TIME: Duration = Duration::from_millis(50);
 const HEADER_BYTES: usize = 9;
 
+/// How far back a parity message reaches.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Span {
+    /// It covers some of the latest [`COVERAGE`] numbers, so a packet is recovered soon or never.
+    #[default]
+    Short,
+    /// It covers up to 128 consecutive numbers. That recovers far more packets with the same parity, though some of them later.
+    Long,
+}
+
+impl Span {
+    pub const fn packets(self) -> u64 {
+        match self {
+            Self::Short => COVERAGE,
+            Self::Long => 128,
+        }
+    }
+
+    /// Returns how far behind the newest packet a lost one is still worth recovering.
+    fn patience(self) -> u64 {
+        match self {
+            Self::Short => COVERAGE,
+            Self::Long => 2 * self.packets(),
+        }
+    }
+}
+
 /// A 64-byte chunk of a packet, treated as 32 two-byte Galois field elements for computing parity. The first half holds
 /// the first byte of each element, and the second half holds the second byte.
 type Chunk = [u8; 64];
@@ -91,10 +118,12 @@ fn factor(row: u8, number: u64) -> GfElement {
 /// A parity message as it appears on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Parity {
+    span: Span,
     row: u8,
     /// The number (message counter) of the newest packet that a parity message covers.
     newest: u64,
     /// A bitmap of the packets that a parity message covers. Bit n stands for the packet with counter `newest - n`.
+    /// With a long span, it is the number of those packets instead.
     covered: u32,
     sum: Vec<u8>,
 }
@@ -110,16 +139,24 @@ impl Parity {
     /// Decodes a parity message. `number` is the counter of the message itself, which is higher than the counters that
     /// it covers.
     pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
+        Self::decode_with(Span::Short, number, bytes)
+    }
+
+    pub fn decode_with(span: Span, number: u64, bytes: &[u8]) -> Option<Self> {
         let ([row, newest @ .., c0, c1, c2, c3], sum) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let behind = (number as u32).wrapping_sub(u32::from_be_bytes(*newest));
         let newest = number.checked_sub(behind.into())?;
-        Some(Self { row: *row, newest, covered: u32::from_be_bytes([*c0, *c1, *c2, *c3]), sum: sum.to_vec() })
+        Some(Self { span, row: *row, newest, covered: u32::from_be_bytes([*c0, *c1, *c2, *c3]), sum: sum.to_vec() })
     }
 
     fn numbers(&self) -> impl Iterator<Item = u64> {
-        let (newest, covered) = (self.newest, self.covered);
-        (0..u64::from(u32::BITS))
-            .filter(move |back| covered >> back & 1 == 1)
+        let Self { span, newest, covered, .. } = *self;
+        let reach = match span {
+            Span::Short => u32::BITS.into(),
+            Span::Long => span.packets().min(covered.into()),
+        };
+        (0..reach)
+            .filter(move |back| span == Span::Long || covered >> back & 1 == 1)
             .filter_map(move |n| newest.checked_sub(n))
     }
 }
@@ -134,15 +171,30 @@ struct Sent {
 /// The recently sent packets that the next parity message covers.
 #[derive(Default)]
 pub struct Window {
+    span: Span,
     packets: VecDeque<Sent>,
     /// The buffers of packets that are too old for parity to cover, kept for reuse.
     spare: Vec<Chunks>,
 }
 
 impl Window {
+    /// With a long span, the packets must have consecutive numbers.
+    pub fn new(span: Span) -> Self {
+        Self { span, ..Self::default() }
+    }
+
+    pub fn span(&self) -> Span {
+        self.span
+    }
+
     pub fn push(&mut self, now: Mono, number: u64, packet: &[u8]) {
-        while let Some(old) = self.packets.pop_front_if(|p| p.number + COVERAGE <= number || now - p.at > COVERAGE_TIME)
-        {
+        self.push_within(now, number, packet, COVERAGE_TIME, self.span.packets());
+    }
+
+    /// Adds a packet, and stops covering those that are older than `age` or not among the latest `count` numbers.
+    pub fn push_within(&mut self, now: Mono, number: u64, packet: &[u8], age: Duration, count: u64) {
+        let count = count.min(self.span.packets());
+        while let Some(old) = self.packets.pop_front_if(|p| p.number + count <= number || now - p.at > age) {
             self.spare.push(old.chunks);
         }
         let chunks = chunks_in(self.spare.pop().unwrap_or_default(), packet);
@@ -160,9 +212,12 @@ impl Window {
     pub fn sum(&self, row: u8, latest: u64) -> Option<Parity> {
         let newest = self.packets.back()?.number;
         let (mut adder, mut sum, mut covered, mut longest) = (Adder::default(), vec![], 0, 0);
-        for packet in self.packets.iter().filter(|p| p.number + COVERAGE > latest) {
+        for packet in self.packets.iter().filter(|p| p.number + self.span.packets() > latest) {
             adder.add(&mut sum, &packet.chunks, factor(row, packet.number));
-            covered |= 1 << (newest - packet.number);
+            covered += match self.span {
+                Span::Short => 1 << (newest - packet.number),
+                Span::Long => 1,
+            };
             longest = longest.max(packet.len.next_multiple_of(2));
         }
         if covered == 0 {
@@ -170,7 +225,7 @@ impl Window {
         }
         let mut sum = bytes_of(&sum);
         sum.truncate(longest);
-        Some(Parity { row, newest, covered, sum })
+        Some(Parity { span: self.span, row, newest, covered, sum })
     }
 }
 
@@ -206,21 +261,27 @@ impl Equation {
 
 /// A ring buffer of recently received packets, indexed by message counter.
 #[derive(Default)]
-struct Arrived(Vec<(Option<u64>, Chunks)>);
+struct Arrived {
+    span: Span,
+    slots: Vec<(Option<u64>, Chunks)>,
+}
 
 impl Arrived {
-    /// The capacity of the buffer of received packets. It is large enough that a parity message still finds its packets
+    /// Returns the capacity of the buffer of received packets. It is large enough that a parity message still finds its packets
     /// when it arrives `COVERAGE` messages late.
-    const SLOTS: u64 = 2 * COVERAGE + 1;
+    fn capacity(&self) -> u64 {
+        self.span.packets() + COVERAGE + 1
+    }
 
     fn get(&self, number: u64) -> Option<&Chunks> {
-        let (held, chunks) = self.0.get((number % Self::SLOTS) as usize)?;
+        let (held, chunks) = self.slots.get((number % self.capacity()) as usize)?;
         (*held == Some(number)).then_some(chunks)
     }
 
     fn insert(&mut self, number: u64, packet: &[u8]) {
-        self.0.resize_with(Self::SLOTS as usize, Default::default);
-        let (held, chunks) = &mut self.0[(number % Self::SLOTS) as usize];
+        let capacity = self.capacity();
+        self.slots.resize_with(capacity as usize, Default::default);
+        let (held, chunks) = &mut self.slots[(number % capacity) as usize];
         if *held <= Some(number) {
             *held = Some(number);
             *chunks = chunks_in(std::mem::take(chunks), packet);
@@ -237,10 +298,15 @@ pub struct Solver {
 }
 
 impl Solver {
+    pub fn new(span: Span) -> Self {
+        Self { arrived: Arrived { span, slots: vec![] }, equations: vec![] }
+    }
+
     /// Drops the equations from received parity that are too old to recover a useful packet. `newest` is the highest
     /// message counter received.
     pub fn forget(&mut self, newest: u64) {
-        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + COVERAGE >= newest));
+        let patience = self.arrived.span.patience();
+        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + patience >= newest));
     }
 
     /// Records a received packet. Returns the lost packets that can now be recovered, each with its counter and with
@@ -258,8 +324,8 @@ impl Solver {
     /// packet has not arrived and is still worth recovering.
     pub fn parity(&mut self, parity: &Parity, is_missing: impl Fn(u64) -> bool) -> Vec<(u64, Vec<u8>)> {
         let missing: Vec<u64> = parity.numbers().filter(|number| self.arrived.get(*number).is_none()).collect();
-        // Either nothing is missing, or the parity covers a packet that is no longer stored.
-        if missing.is_empty() || missing.into_iter().any(|number| !is_missing(number)) {
+        // Either nothing is missing, or more than parity ever makes up for, or it covers a packet that is no longer stored.
+        if !(1..=u32::BITS as usize).contains(&missing.len()) || missing.into_iter().any(|number| !is_missing(number)) {
             return vec![];
         }
         let factors = parity.numbers().map(|number| (number, factor(parity.row, number))).collect();
@@ -334,9 +400,34 @@ mod tests {
 
         #[test]
         fn arbitrary_parity_messages_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40), number: u64) {
-            if let Some(sum) = Parity::decode(number, &bytes) {
-                Solver::default().parity(&sum, |_| true);
+            for span in [Span::Short, Span::Long] {
+                if let Some(sum) = Parity::decode_with(span, number, &bytes) {
+                    Solver::new(span).parity(&sum, |_| true);
+                }
             }
+        }
+
+        #[test]
+        fn a_long_span_recovers_any_of_its_packets(lost in proptest::collection::btree_set(72..200u64, 1..8)) {
+            let packet = |number: u64| [number as u8; 64];
+            let (mut window, mut solver) = (Window::new(Span::Long), Solver::new(Span::Long));
+            for number in 0..200 {
+                window.push(Mono::default(), number, &packet(number));
+                solver.forget(number);
+                if !lost.contains(&number) {
+                    solver.arrived(number, &packet(number));
+                }
+            }
+
+            let mut solved = vec![];
+            for row in 0..lost.len() as u8 {
+                let mut bytes = vec![];
+                window.sum(row, 199).unwrap().encode_to(&mut bytes);
+                let sum = Parity::decode_with(Span::Long, 200, &bytes).unwrap();
+                solved.extend(solver.parity(&sum, |number| lost.contains(&number)));
+            }
+            solved.sort();
+            prop_assert_eq!(solved, Vec::from_iter(lost.iter().map(|number| (*number, packet(*number).to_vec()))));
         }
     }
 }

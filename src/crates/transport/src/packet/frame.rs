@@ -1,6 +1,7 @@
 //! The frames inside an encrypted kcp packet. Integers are LEB128, and a payload is a sequence of frames with no
 //! padding.
 
+use crate::iptun::parity::Span;
 use smallvec::{SmallVec, smallvec};
 
 pub type StreamId = u64;
@@ -82,6 +83,13 @@ pub(crate) struct Piece<'a> {
     pub data: &'a [u8],
 }
 
+/// A parity message for the PROTECTED frames of the same span.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Repair<'a> {
+    pub span: Span,
+    pub parity: &'a [u8],
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Frame<'a> {
     Ping,
@@ -111,11 +119,13 @@ pub(crate) enum Frame<'a> {
     Datagram(&'a [u8]),
     Fragment(Fragment<'a>),
     /// DATAGRAM, FRAGMENT and PIECE frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
+    /// Each span has its own numbers, and only a peer that understands the long one gets it.
     Protected {
+        span: Span,
         number: u32,
         frames: &'a [u8],
     },
-    Repair(&'a [u8]),
+    Repair(Repair<'a>),
     /// The datagram frames of a packet on another path. The frame extends to the end of the packet.
     Copy {
         path: u8,
@@ -168,6 +178,8 @@ const LATEST: u8 = 22;
 const BRIEF_PIECE: u8 = 23;
 const ACK_WITH_OTHER_TRAFFIC: u8 = 24;
 const GIVING_WAY: u8 = 25;
+const LONG_PROTECTED: u8 = 26;
+const LONG_REPAIR: u8 = 27;
 /// The largest integer that a kcp frame may contain. The sum of two such integers cannot overflow.
 pub const NUMBER_MAX: u64 = (1 << 62) - 1;
 /// The most ranges of packet numbers in one ACK frame.
@@ -227,10 +239,14 @@ impl Frame<'_> {
             Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
-            Frame::Protected { number, frames } => {
-                out.extend([PROTECTED].iter().chain(&number.to_be_bytes()).chain(*frames))
+            Frame::Protected { span, number, frames } => {
+                let kind = if *span == Span::Long { LONG_PROTECTED } else { PROTECTED };
+                out.extend([kind].iter().chain(&number.to_be_bytes()).chain(*frames))
             }
-            Frame::Repair(parity) => out.extend([REPAIR].iter().chain(*parity)),
+            Frame::Repair(Repair { span, parity }) => {
+                let kind = if *span == Span::Long { LONG_REPAIR } else { REPAIR };
+                out.extend([kind].iter().chain(*parity))
+            }
             Frame::Datagram(data) => {
                 put_all(out, DATAGRAM, &[data.len() as u64]);
                 out.extend_from_slice(data);
@@ -320,11 +336,13 @@ pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             }
             DATAGRAM => Frame::Datagram(take_counted(input)?),
             FRAGMENT => Frame::Fragment(take_fragment(input)?),
-            PROTECTED => {
+            PROTECTED | LONG_PROTECTED => {
+                let span = if kind == LONG_PROTECTED { Span::Long } else { Span::Short };
                 let (number, frames) = std::mem::take(input).split_first_chunk().ok_or(FrameError::Short)?;
-                Frame::Protected { number: u32::from_be_bytes(*number), frames }
+                Frame::Protected { span, number: u32::from_be_bytes(*number), frames }
             }
-            REPAIR => Frame::Repair(std::mem::take(input)),
+            REPAIR => Frame::Repair(Repair { span: Span::Short, parity: std::mem::take(input) }),
+            LONG_REPAIR => Frame::Repair(Repair { span: Span::Long, parity: std::mem::take(input) }),
             RECEIVED => Frame::Received { stream: take(input)?, offset: take(input)? },
             PARITY => {
                 let base = take(input)?;
@@ -489,14 +507,17 @@ mod tests {
                 Frame::Fragment(Fragment { id: stream as u32, index: 1, count: 2, data: &data }),
                 Frame::Received { stream, offset },
                 Frame::ConnectionClose,
-                if end.is_some() { Frame::Repair(&data) } else { Frame::Protected { number: 7, frames: &data } },
+                match (end, if offset % 2 == 0 { Span::Short } else { Span::Long }) {
+                    (Some(_), span) => Frame::Repair(Repair { span, parity: &data }),
+                    (None, span) => Frame::Protected { span, number: 7, frames: &data },
+                },
             ];
             frames.iter().for_each(|f| f.encode(&mut bytes));
             prop_assert_eq!(decode(&bytes), Ok(frames));
         }
 
         #[test]
-        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..=GIVING_WAY) {
+        fn arbitrary_payloads_do_not_panic(bytes: Vec<u8>, kind in 0..=LONG_REPAIR) {
             let _ = decode(&[&[kind], &bytes[..]].concat());
         }
     }

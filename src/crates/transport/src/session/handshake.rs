@@ -74,6 +74,8 @@ pub(super) struct Hello {
     pub has_brief_pieces: bool,
     /// Whether the sender understands the frames ACK_WITH_OTHER_TRAFFIC and GIVING_WAY, which version 0.5.0 does not.
     pub shares_lines: bool,
+    /// Whether the sender understands the frames LONG_PROTECTED and LONG_REPAIR, which version 0.6.0 does not.
+    pub has_long_span: bool,
 }
 
 impl Hello {
@@ -86,6 +88,7 @@ impl Hello {
             self.has_extensions,
             self.has_brief_pieces,
             self.shares_lines,
+            self.has_long_span,
         ];
         let mut out = vec![flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set))];
         out.extend(self.index.to_be_bytes());
@@ -111,6 +114,7 @@ impl Hello {
             has_extensions,
             has_brief_pieces,
             shares_lines,
+            has_long_span: flags & 128 != 0,
         })
     }
 }

@@ -145,6 +145,7 @@ impl Session {
             self.peer = Some(phase.hello);
             self.multiplexer.set_parity(facts.identity.parity && phase.hello.parity);
             self.multiplexer.shares_lines = phase.hello.shares_lines;
+            self.multiplexer.set_long_span(phase.hello.has_long_span);
             if phase.hello.has_extensions {
                 self.multiplexer.use_extensions(facts.identity.shows_dscp, phase.hello.has_brief_pieces);
             }

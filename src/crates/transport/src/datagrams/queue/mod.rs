@@ -12,6 +12,7 @@ use super::{
     repair::{Protector, Repairer},
 };
 use crate::{
+    iptun::parity::Span,
     multiplexer::{
         Multiplexer, PathId,
         fair_queue::{FairQueue, cost},
@@ -54,10 +55,11 @@ pub(crate) struct DatagramQueue {
     /// When the next heavy flow may leave for another path.
     pub(super) next_move: Mono,
     pub(super) load: Load,
-    protector: Protector,
+    pub(super) protector: Protector,
     pub(super) copies: Copies,
     holds: Holds,
-    pub(super) repairer: Option<Repairer>,
+    /// The receiving end of each span.
+    repairers: [Option<Repairer>; 2],
 }
 
 /// What the packet that is being built holds.
@@ -119,6 +121,12 @@ impl DatagramQueue {
         self.load.is_overloaded(now)
     }
 
+    pub(super) fn repairer(&mut self, now: Mono, span: Span) -> &mut Repairer {
+        let repairer = self.repairers[span as usize].get_or_insert_with(|| Repairer::new(span));
+        repairer.used_at = now;
+        repairer
+    }
+
     pub(super) fn repairable(&self) -> usize {
         self.protector.repairable()
     }
@@ -143,11 +151,14 @@ impl Space {
         let (counts, rtt) = (self.packet_counts(), &self.congestion.rtt);
         let totals = Totals { at: now, counts, acked_bytes: self.sent_packets.acked_bytes };
         self.datagram_queue.load.on_ack(totals, &self.congestion);
-        let DatagramQueue { load, protector, .. } = &mut self.datagram_queue;
+        let DatagramQueue { load, protector, repairers, .. } = &mut self.datagram_queue;
         load.delay = rtt.smoothed().saturating_sub(rtt.min());
         // A download's bursts overflow a short queue before the smoothed RTT shows them.
         let latest = if protector.has_download(now) { rtt.latest().saturating_sub(rtt.min()) } else { load.delay };
         protector.on_ack(counts, load.is_peak(latest) || load.is_overloaded(now));
+
+        protector.release(now);
+        repairers.iter_mut().flatten().for_each(|repairer| repairer.release(now));
     }
 
     /// Returns when datagrams or their parity can next be sent.

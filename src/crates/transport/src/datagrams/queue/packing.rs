@@ -9,7 +9,7 @@ use crate::{
         repair::{Content, PathState},
         sequences::{Origin, Sequences, persistence},
     },
-    iptun::packet::tos_of,
+    iptun::{packet::tos_of, parity::Span},
     multiplexer::{Multiplexer, PathId, space::Space},
     packet::{
         MTU_BYTES,
@@ -227,24 +227,23 @@ impl Multiplexer {
             queue.load.has_ordered = true;
             congestion.on_download();
         }
+        let span = if self.datagrams.has_long_span && !queue.holds.has_call { Span::Long } else { Span::Short };
         let content = match kind {
             // Parity repairs few of the packets of a burst.
             Kind::Download if loss.comes_in_bursts() => {
-                Content::Download { random_loss: congestion.loss_for_parity().map(|_| 0.0) }
+                Content::Download { random_loss: congestion.loss_for_parity().map(|_| 0.0), span }
             }
-            Kind::Download => Content::Download { random_loss: congestion.loss_for_parity() },
+            Kind::Download => Content::Download { random_loss: congestion.loss_for_parity(), span },
             Kind::Mixed => Content::Mixed,
             Kind::Messages | Kind::Call | Kind::Stream if is_light => Content::Light { has_message },
             _ => Content::Stream { is_new: kind == Kind::New },
         };
         let is_affordable = is_light || queue.load.packets_per_second <= PARITY_RATE_MAX;
         if self.sends_parity && is_affordable && (start + 1..=room - REPAIR_OVERHEAD_BYTES).contains(&out.len()) {
-            let packets_per_rtt = congestion
-                .rtt
-                .min()
-                .div_duration_f64(queue.load.packet_time)
-                .min(queue.load.packets_per_second * congestion.rtt.min().as_secs_f64());
-            let state = PathState { room: queue.load.room(), is_full: queue.load.is_full(now), packets_per_rtt };
+            let rtt = congestion.rtt.min();
+            let packets_per_rtt =
+                rtt.div_duration_f64(queue.load.packet_time).min(queue.load.packets_per_second * rtt.as_secs_f64());
+            let state = PathState { room: queue.load.room(), is_full: queue.load.is_full(now), packets_per_rtt, rtt };
             queue.protector.protect(now, content, state, tos >> 2, out, start);
         }
         let Holds { has_call, avoids_metered } =

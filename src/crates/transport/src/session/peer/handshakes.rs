@@ -104,6 +104,7 @@ impl Peer {
             has_extensions: true,
             has_brief_pieces: true,
             shares_lines: true,
+            has_long_span: true,
         }
     }
 }
