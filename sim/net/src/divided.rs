@@ -1,7 +1,7 @@
 //! A download or a call whose provider begins to treat flows one by one.
 
 use crate::{
-    Call, Controller, DatagramFlow, Download, Link, Mix, Transfer,
+    Call, DatagramFlow, Download, Link, Mix, Transfer,
     flows::Program,
     line::Nat,
     load::{HUB, SITE, Star},
@@ -121,8 +121,7 @@ impl Divided {
             Cargo::Call => transfer.flows = [HUB, SITE].map(|sender| DatagramFlow::call(Call::VOICE, sender)).into(),
             Cargo::Packets => {
                 let start = Duration::ZERO;
-                let download =
-                    Download { controller: Controller::Cubic, bytes: 1280, packets_per_ack: 2, supply: None, start };
+                let download = Download { bytes: 1280, start, ..Download::TCP };
                 let mix = Mix { download: Some(download), ..Mix::default() };
                 let program = Program::new(mix, ns(transfer.world.now), self.link.rtt(), seed);
                 transfer.world.application[0].program = Some(program);
