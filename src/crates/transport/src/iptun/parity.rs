@@ -40,7 +40,7 @@ impl Span {
     }
 
     /// Returns how far behind the newest packet a lost one is still worth recovering.
-    fn patience(self) -> u64 {
+    fn recovery_depth(self) -> u64 {
         match self {
             Self::Short => COVERAGE,
             Self::Long => 2 * self.packets(),
@@ -305,8 +305,9 @@ impl Solver {
     /// Drops the equations from received parity that are too old to recover a useful packet. `newest` is the highest
     /// message counter received.
     pub fn forget(&mut self, newest: u64) {
-        let patience = self.arrived.span.patience();
-        self.equations.retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + patience >= newest));
+        let recovery_depth = self.arrived.span.recovery_depth();
+        self.equations
+            .retain(|e| e.factors.first_key_value().is_some_and(|(first, _)| first + recovery_depth >= newest));
     }
 
     /// Records a received packet. Returns the lost packets that can now be recovered, each with its counter and with

@@ -70,7 +70,7 @@ pub(crate) struct Sending {
     max_data: u64,
     /// The stream offset at which the application last began to write after everything had been acknowledged.
     burst_start: u64,
-    /// Whether a [`Subflow`](super::Subflow) takes the new data. Packets then carry only lost data and the end of the stream.
+    /// Whether a [`Subflow`](super::Subflow) takes the data. Packets then carry only what they have lost, and the end of the stream.
     pub has_subflow: bool,
 }
 
@@ -94,14 +94,23 @@ impl Sending {
         self.has_subflow && self.next < self.allowed()
     }
 
-    /// Copies as much new data to `out` as fits and flow control allows, and counts it as sent. Returns its length.
-    pub fn take_for_subflow(&mut self, out: &mut [u8]) -> usize {
-        let length = self.allowed().saturating_sub(self.next).min(out.len() as u64);
-        let [front, back] = self.slices(self.next..self.next + length);
+    /// Leaves the lost and the new data to a subflow, and returns the offset at which that has to begin.
+    pub fn begin_subflow(&mut self) -> u64 {
+        self.has_subflow = true;
+        std::mem::take(&mut self.lost).first().map_or(self.next, |(start, _)| start)
+    }
+
+    /// Copies as much data from the offset `from` on to `out` as fits and flow control allows, and counts it as sent. Skips
+    /// the data that has left the buffer. Returns the offsets that it has copied.
+    pub fn take_for_subflow(&mut self, from: u64, out: &mut [u8]) -> Range<u64> {
+        let start = from.max(self.base);
+        let stop = start + self.allowed().saturating_sub(start).min(out.len() as u64);
+        let [front, back] = self.slices(start..stop);
         out[..front.len()].copy_from_slice(front);
         out[front.len()..][..back.len()].copy_from_slice(back);
-        self.next += length;
-        length as usize
+
+        self.next = self.next.max(stop);
+        start..stop
     }
 
     /// Returns the buffered data between two stream offsets.

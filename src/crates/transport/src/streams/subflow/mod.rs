@@ -9,6 +9,8 @@
 //! Each direction of the connection is a series of records: `acknowledged:u64 offset:u64 length:u32 data`, big-endian.
 //! `offset` is the place of the data in the stream, and `acknowledged` is the offset that follows the last byte which the
 //! sender of the record has received on this connection. Flow control leaves room for all data, so an end never stops reading.
+//!
+//! If a subflow begins with lost data, its first record is empty and has the offset of the first new byte.
 
 #[cfg(test)]
 mod tests;
@@ -105,8 +107,12 @@ pub struct Subflow {
     progress_at: Mono,
     /// The part of the next record's head that has arrived.
     head: Vec<u8>,
-    /// The offsets of the current record's data that have not arrived yet. It is `None` before the first record.
-    expected: Option<Range<u64>>,
+    /// The offsets of the current record's data that have not arrived yet.
+    expected: Range<u64>,
+    /// The offset of the first new byte, until the first record has announced it. It is `None` if no lost data comes first.
+    unannounced: Option<u64>,
+    /// The offset from which the peer sends only on this connection. It is `None` before the peer's first record.
+    exclusive_from: Option<u64>,
     /// The offset that follows the last byte received, and its value in the last record sent.
     received: u64,
     reported: u64,
@@ -119,18 +125,20 @@ pub struct Subflow {
 }
 
 impl Subflow {
-    /// Makes a stream send its new data through a subflow. Returns `None` if it has one already, or may not have one.
+    /// Makes a stream send its data through a subflow. Returns `None` if it has one already, or may not have one.
     pub fn open(now: Mono, session: &mut Multiplexer, id: StreamId) -> Option<Self> {
         let stream = session.streams.all.get_mut(&id).filter(|stream| stream.may_get_subflow())?;
-        stream.sending.has_subflow = true;
+        let offset = stream.sending.begin_subflow();
+        let first_new = stream.sending.sent();
 
-        let offset = stream.sending.sent();
         Some(Self {
             stream: id,
             in_flight: offset..offset,
             progress_at: now,
             head: Vec::with_capacity(HEAD_BYTES),
-            expected: None,
+            expected: 0..0,
+            unannounced: (offset < first_new).then_some(first_new),
+            exclusive_from: None,
             received: 0,
             reported: 0,
             // The first record tells the peer from which offset on this end uses the subflow.
@@ -145,8 +153,8 @@ impl Subflow {
     pub fn close(self, session: &mut Multiplexer) {
         let Some(stream) = session.streams.all.get_mut(&self.stream) else { return };
         stream.sending.has_subflow = false;
-
-        session.streams.on_lost(self.range(self.in_flight.end));
+        let sent = stream.sending.sent();
+        session.streams.on_lost(self.range(sent));
         // Let the stream's reader see that its transport has changed.
         session.streams.events.push_back(StreamEvent::Readable(self.stream));
     }
@@ -162,7 +170,11 @@ impl Subflow {
     /// Writes the next record to `out`, and returns its length. Returns 0 if there is nothing to send.
     pub fn poll_transmit(&mut self, now: Mono, session: &mut Multiplexer, out: &mut [u8]) -> usize {
         let (mut head, data) = out.split_at_mut(HEAD_BYTES);
-        let length = self.take_data(&mut session.streams, data);
+        let offsets = match self.unannounced.take() {
+            Some(first_new) => first_new..first_new,
+            None => self.take_data(now, &mut session.streams, data),
+        };
+        let length = (offsets.end - offsets.start) as usize;
         // The peer needs the last acknowledgement of a finished stream now, because the subflow is about to end.
         let is_due = self.record_due.is_some_and(|due| due <= now || session.streams.is_reset(self.stream));
         if length == 0 && !is_due {
@@ -170,25 +182,29 @@ impl Subflow {
         }
 
         head.put_u64(self.received);
-        head.put_u64(self.in_flight.end);
+        head.put_u64(offsets.start);
         head.put_u32(length as u32);
         self.reported = self.received;
         self.record_due = None;
+        HEAD_BYTES + length
+    }
+
+    /// Copies the next data to `out`, and returns its offsets.
+    fn take_data(&mut self, now: Mono, streams: &mut Streams, out: &mut [u8]) -> Range<u64> {
+        let next = self.in_flight.end;
+        let Some(stream) = streams.all.get_mut(&self.stream).filter(|stream| !stream.is_reset()) else {
+            return next..next;
+        };
+        let room = WINDOW_MAX_BYTES.saturating_sub(next - self.in_flight.start).min(out.len() as u64);
+        let offsets = stream.sending.take_for_subflow(next, &mut out[..room as usize]);
+        if offsets.is_empty() {
+            return offsets;
+        }
 
         if self.in_flight.is_empty() {
             self.progress_at = now;
         }
-        self.in_flight.end += length as u64;
-        HEAD_BYTES + length
-    }
-
-    fn take_data(&self, streams: &mut Streams, out: &mut [u8]) -> usize {
-        let Some(stream) = streams.all.get_mut(&self.stream).filter(|stream| !stream.is_reset()) else { return 0 };
-        let room = (WINDOW_MAX_BYTES - (self.in_flight.end - self.in_flight.start)).min(out.len() as u64);
-        let length = stream.sending.take_for_subflow(&mut out[..room as usize]);
-        if length == 0 {
-            return 0;
-        }
+        self.in_flight.end = offsets.end;
 
         if std::mem::take(&mut stream.writer_blocked) {
             streams.events.push_back(StreamEvent::Writable(self.stream));
@@ -197,16 +213,16 @@ impl Subflow {
             // The end of the stream is due, now that all data has left.
             streams.queue(self.stream);
         }
-        length
+        offsets
     }
 
     /// Handles the next bytes that have arrived on the connection.
     pub fn handle_bytes(&mut self, now: Mono, session: &mut Multiplexer, mut bytes: &[u8]) -> Result<(), SubflowEnd> {
         while !bytes.is_empty() {
-            if let Some(expected) = self.expected.as_mut().filter(|expected| !expected.is_empty()) {
-                let (data, rest) = bytes.split_at((expected.end - expected.start).min(bytes.len() as u64) as usize);
-                let offset = expected.start;
-                expected.start += data.len() as u64;
+            if !self.expected.is_empty() {
+                let offset = self.expected.start;
+                let (data, rest) = bytes.split_at((self.expected.end - offset).min(bytes.len() as u64) as usize);
+                self.expected.start += data.len() as u64;
                 self.on_data(now, &mut session.streams, offset, data)?;
                 bytes = rest;
             } else {
@@ -238,7 +254,8 @@ impl Subflow {
             return Err(Violation::Stream);
         }
 
-        self.expected = Some(offset..offset + u64::from(length));
+        self.expected = offset..offset + u64::from(length);
+        self.exclusive_from.get_or_insert(offset);
         if acknowledged > self.in_flight.start {
             streams.on_acked(self.range(acknowledged));
             self.acknowledged_bytes += acknowledged - self.in_flight.start;
@@ -259,7 +276,7 @@ impl Subflow {
         Ok(())
     }
 
-    /// Returns the data in flight that comes before the offset `end`.
+    /// Returns the unacknowledged data that comes before the offset `end`.
     fn range(&self, end: u64) -> StreamRange {
         let offset = self.in_flight.start;
         StreamRange { stream: self.stream, offset, length: (end - offset) as u32, end: false }
@@ -271,7 +288,7 @@ impl Subflow {
         let stream = stream.ok_or(SubflowEnd::Finished)?;
 
         // Only a packet can have brought the data that was expected next on the connection.
-        if self.expected.as_ref().is_some_and(|expected| stream.receiving.received() > expected.start) {
+        if self.exclusive_from.is_some_and(|from| stream.receiving.received() > from.max(self.expected.start)) {
             return Err(SubflowEnd::Left);
         }
 

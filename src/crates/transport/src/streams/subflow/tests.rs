@@ -121,6 +121,28 @@ fn unacknowledged_data_arrives_once_wherever_the_connection_breaks() {
 }
 
 #[test]
+fn the_next_subflow_resends_what_the_last_one_has_lost() {
+    let (mut pair, [mut sender, receiver]) = Pair::new();
+    pair.ends[0].write(pair.stream, b"lost");
+    pair.record(0, &mut sender);
+    sender.close(&mut pair.ends[0]);
+    receiver.close(&mut pair.ends[1]);
+
+    let [mut sender, mut receiver] = pair.ends.each_mut().map(|end| Subflow::open(pair.now, end, pair.stream).unwrap());
+    pair.ends[0].write(pair.stream, b" and new");
+    pair.exchange_packets();
+    assert_eq!(pair.read().0, b"", "the session's packets are slow, so they leave the data to the subflow");
+
+    for expected in [head(0, 10, 0), [head(0, 6, 12), b"lost and new".to_vec()].concat()] {
+        let record = pair.record(0, &mut sender);
+        assert_eq!(record, expected);
+        pair.deliver(1, &mut receiver, &record).unwrap();
+        assert_eq!(receiver.check(pair.now, &pair.ends[1]), Ok(()));
+    }
+    assert_eq!(pair.read().0, b"lost and new");
+}
+
+#[test]
 fn flow_control_holds_and_each_change_wakes_the_one_who_waits_for_it() {
     let (mut pair, [mut sender, mut receiver]) = Pair::new();
     let data = vec![1; 1 << 20];

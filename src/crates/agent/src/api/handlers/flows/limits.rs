@@ -54,9 +54,9 @@ pub(super) fn found(sender: &Measurements, receiver: &Measurements, carriage: Ca
 /// for which nothing compares the transports.
 pub(super) fn suspected(sender: &Measurements, receiver: &Measurements) -> Option<Limit> {
     let transfer = sender.transfer?;
-    let reverse_loss = receiver.direct.unwrap_or_default().loss();
 
-    let drops_data = transfer.loss >= POLICER_LOSS_MIN.max(POLICER_ASYMMETRY * reverse_loss);
+    let policer_loss = receiver.direct.map(|reverse| POLICER_LOSS_MIN.max(POLICER_ASYMMETRY * reverse.loss()));
+    let drops_data = policer_loss.is_some_and(|least| transfer.loss >= least);
     let has_queue = transfer.queue_delay_ms > POLICER_QUEUE_MAX * sender.direct?.rtt_ms;
     if drops_data && !has_queue {
         let delivered = transfer.bps as f64 * (1.0 - transfer.loss);
@@ -117,6 +117,14 @@ mod tests {
         assert_eq!(judge(0.0, 2.0, 0, 5), None, "a sound line");
         assert_eq!(judge(0.08, 9.0, 0, 5), None, "a full queue");
         assert_eq!(judge(0.08, 2.0, 7, 5), None, "random loss");
+    }
+
+    #[test]
+    fn loss_suggests_no_policer_if_the_receiver_reports_nothing() {
+        let direct = Some(Leg { rtt_ms: 100.0, packets: 100, lost: 8 });
+        let transfer = Some(Transfer { bps: 5 * MBIT, best_bps: 5 * MBIT, loss: 0.08, queue_delay_ms: 2.0 });
+        let sender = Measurements { direct, transfer, ..Measurements::default() };
+        assert_eq!(suspected(&sender, &Measurements::default()), None);
     }
 
     #[test]

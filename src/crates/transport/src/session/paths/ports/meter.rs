@@ -2,7 +2,7 @@
 
 use super::{Alarm, Context};
 use crate::multiplexer::Figures;
-use arctic_core::model::{GivingWay, Mono};
+use arctic_core::model::Mono;
 use std::time::Duration;
 
 /// An interval lasts at least this long, and at least as long as a cycle of the congestion control's probes.
@@ -53,12 +53,11 @@ impl Meter {
 
         let seconds = (cx.now - began).as_secs_f64();
         let settled = figures.counts.settled.saturating_sub(before.counts.settled) as f64;
-        let gives_way = matches!(cx.multiplexer.giving_way(cx.now), Some(GivingWay::Sending | GivingWay::Both));
         Some(Reading {
             bytes_per_second: rate?,
             packets_per_second: settled / seconds,
             loss: figures.counts.lost.saturating_sub(before.counts.lost) as f64 / settled.max(1.0),
-            is_full: ended.full_stops > ended.stops / 2 && !gives_way,
+            is_full: ended.full_stops > ended.stops / 2,
         })
     }
 }

@@ -22,7 +22,7 @@ use super::{
     validation::{Purpose, has_same_hosts, is_same},
 };
 use crate::{multiplexer::PathId, session::message::PortRequest};
-use arctic_core::model::{LocalPort, Mono, Path, PathHealth};
+use arctic_core::model::{GivingWay, LocalPort, Mono, Path, PathHealth};
 use candidates::Candidates;
 use meter::Meter;
 use schedule::Schedule;
@@ -124,8 +124,10 @@ impl Paths {
 
     fn may_try_ports(&self, cx: &Context<'_>, known: &Validated) -> bool {
         let is_ending = cx.facts.is_leaving || self.peer.is_leaving;
+        let gives_way = matches!(cx.multiplexer.giving_way(cx.now), Some(GivingWay::Sending | GivingWay::Both));
         let is_direct = known.slots.is_some();
-        self.is_busy && !is_ending && is_direct && known.is_active() && !known.duty.is_metered && known.works(cx.now)
+        let is_suitable = is_direct && known.is_active() && !known.duty.is_metered && known.works(cx.now);
+        self.is_busy && !is_ending && !gives_way && is_suitable
     }
 
     fn wait_for_trial(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm, at: usize) {
