@@ -303,7 +303,7 @@ fn the_library_exports_items_by_name_and_no_whole_module() {
     };
     let mut modules: Vec<String> = sources("src/crates").into_iter().flat_map(declared).collect();
     // These are also the names of exported functions.
-    modules.retain(|name| !["congestion", "lock", "recent", "sites"].contains(&name.as_str()));
+    modules.retain(|name| !["congestion", "explain", "lock", "recent", "sites"].contains(&name.as_str()));
     for file in ["src/lib.rs", "src/license.rs"] {
         let text = fs::read_to_string(root().join(file)).unwrap();
         for export in text.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()) {

@@ -153,7 +153,10 @@ fn add_nat(lab: &mut Lab, internet: &Host, settings: &Settings, server: &Server)
 
 fn add_vxlan(host: &Host, server: &Server, peer: &Server) -> Result<()> {
     let ends = format!("local {} remote {}", server.own.ip(Family::V4), peer.public.ip(Family::V4));
-    let link = format!("link add {VXLAN_DEVICE} type vxlan id 1 {ends} dstport {} dev {}", port::VXLAN, server.uplink);
+    // A veth pair leaves the inner checksum unfinished, and on some kernels a NAT then spoils the outer one.
+    let checksum = if server.is_behind_nat() || peer.is_behind_nat() { "noudpcsum" } else { "udpcsum" };
+    let options = format!("{ends} {checksum} dstport {} dev {}", port::VXLAN, server.uplink);
+    let link = format!("link add {VXLAN_DEVICE} type vxlan id 1 {options}");
     Script::default().line(link).up(VXLAN_DEVICE, &[IN_VXLAN[server.side]]).run(host)
 }
 
