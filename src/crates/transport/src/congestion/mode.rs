@@ -115,6 +115,10 @@ impl Mode {
         if !cross_traffic.has_call && !cross_traffic.is_crowded && !is_background {
             let is_overloaded = bbr.is_bounded() || reading.standing_for > CROWDED_AFTER;
             self.finds_crowd = self.has_reading && cross_traffic.peers > 1 && !reading.is_app_limited && is_overloaded;
+            // BBR has seen only the rate below the ceiling of the class `background`.
+            if std::mem::take(&mut self.has_ceiling) && self.keeps_queue_short() && ceiling.get().is_none() {
+                bbr.start_afresh(now);
+            }
             self.leave_low_delay();
         } else if matches!(self.regime, Regime::Bbr) {
             self.regime =

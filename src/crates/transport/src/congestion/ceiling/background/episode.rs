@@ -39,10 +39,13 @@ const PROBE_LENGTH: Duration = Duration::from_millis(300);
 const PROBE_AFTER: Duration = Duration::from_millis(1000);
 /// A queue has no bucket of tokens to use up first, and a longer probe would make the neighbour back off several times.
 const SHORT_PROBE_LENGTH: Duration = Duration::from_millis(80);
-/// A probe also fails on a line that has become slower. Each failure thus lowers the line's rate by the loss beyond the first share,
-/// which a neighbour explains, and at least by the second.
+/// A probe also fails on a line that has become slower. Each failure thus lowers the line's rate by the loss beyond this share,
+/// which a neighbour explains.
 const PROBE_LOSS: f64 = 0.03;
-const PROBE_SLOWDOWN: f64 = 0.02;
+/// The least and the most by which it does. A short probe has few packets, so its loss says little. Behind a policer the loss
+/// counts twice, because the policer's burst lets the first half of the probe pass.
+const SHORT_PROBE_SLOWDOWN: (f64, f64) = (0.01, 0.04);
+const PROBE_SLOWDOWN: (f64, f64) = (0.02, 0.5);
 
 /// The line has become slower if the path delivers less than this share of its ceiling. Its rate is then multiplied by `SLOWDOWN`.
 const DELIVERED_MIN: f64 = 0.7;
@@ -66,6 +69,8 @@ pub(super) struct Episode {
     /// When a probe is due. Where none is needed, the others' transfer counts as finished then.
     check_at: Mono,
     probe: Option<Probe>,
+    /// The probes that must still pass before the episode may end.
+    probes_due: u32,
 }
 
 /// A step down to one of the two shares.
@@ -94,11 +99,12 @@ impl Episode {
             has_transfer: false,
             check_at: now + PROBE_AFTER,
             probe: None,
+            probes_due: 0,
         }
     }
 
     pub fn is_over(&self, now: Mono) -> bool {
-        now >= self.until && self.probe.is_none() && !self.has_transfer
+        now >= self.until && self.probe.is_none() && self.probes_due == 0 && !self.has_transfer
     }
 
     /// Returns the line's rate after the episode. If the last cut has ended the congestion, the path may have caused it itself.
@@ -156,6 +162,7 @@ impl Episode {
 
         if now >= self.check_at && (self.has_long_queue || is_counted) {
             self.has_transfer = false;
+            self.probes_due = 0;
         } else if now >= self.check_at {
             let length = if samples.has_short_queue() { SHORT_PROBE_LENGTH } else { PROBE_LENGTH };
             self.probe = Some(Probe { began_at: now, until: now + length, has_failed: false });
@@ -172,11 +179,14 @@ impl Episode {
         }
 
         if probe.has_failed {
-            self.capacity *= 1.0 - (samples.excess_loss(later_samples) - PROBE_LOSS).max(PROBE_SLOWDOWN);
+            let (weight, (least, most)) =
+                if samples.has_short_queue() { (1.0, SHORT_PROBE_SLOWDOWN) } else { (2.0, PROBE_SLOWDOWN) };
+            self.capacity *= 1.0 - (weight * (samples.excess_loss(later_samples) - PROBE_LOSS)).clamp(least, most);
             self.on_congestion(now);
             self.on_transfer(probe.began_at, samples);
         } else {
             self.has_transfer = false;
+            self.probes_due = self.probes_due.saturating_sub(1);
             self.check_at = now + PROBE_AFTER;
         }
     }
@@ -193,13 +203,13 @@ impl Episode {
 
         if self.has_long_queue {
             self.check_at = now + VISIBLE_TRANSFER_HOLD;
-            self.until = self.check_at;
         } else {
             let is_new = now < self.last_cut.at + FIRST_TRANSFER_HOLD;
             self.check_at = now + if is_new { FIRST_TRANSFER_HOLD } else { LATER_TRANSFER_HOLD };
             // The neighbour may just have backed off, so two probes must pass.
-            self.until = self.check_at + 2 * PROBE_AFTER;
+            self.probes_due = 2;
         }
+        self.until = self.check_at;
     }
 }
 
