@@ -28,6 +28,8 @@ const COVERS_MAX: f64 = 8.0;
 /// The loss rate for downloads is that of up to this many packets, or of as many as have this many losses.
 const LASTING_PACKETS: f64 = 32_768.0;
 const LASTING_LOST: f64 = 32.0;
+/// That rate counts only from this many packets in an RTT. A rare loss costs a smaller window less than its parity would.
+const RARE_LOSS_WINDOW: f64 = 256.0;
 /// The loss rate is that of about this many packets, and is updated after each `LATEST_PACKETS`.
 const LOSS_MEMORY: f64 = 1024.0;
 const LATEST_PACKETS: f64 = 128.0;
@@ -235,7 +237,8 @@ impl Protector {
                 let loss = if fears {
                     self.loss.max(ASSUMED_LOSS)
                 } else {
-                    self.loss.max(self.lasting.rate()).min(random_loss.unwrap_or(1.0))
+                    let rare = if window >= RARE_LOSS_WINDOW { self.lasting.rate() } else { 0.0 };
+                    self.loss.max(rare).min(random_loss.unwrap_or(1.0))
                 };
                 if pays(loss) || (has_room && path.room.is_none()) { loss } else { 0.0 }
             }
