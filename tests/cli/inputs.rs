@@ -123,7 +123,8 @@ fn a_route_is_deleted_by_its_network() {
     }
     let elsewhere = station.run("routes delete 10.8.0.0/16 --yes").fails(1, "Error: route not found");
     elsewhere.says("--service t2l --route 8");
-    station.run("routes delete 2 --yes").fails(2, "`2` is not a network").says("--service SERVICE --route 2");
+    let remedy = "To select a route by its id, pass --service SERVICE --route 2";
+    station.run("routes delete 2 --yes").fails(2, &format!("Error: `2` is not a network. {remedy}"));
     station.run(&format!("routes delete {net} --via london --yes")).fails(1, "Error: route not found");
 
     let second = json!({"id":"svc_2","name":"fast","source_peer_id":LONDON,"target_peer_id":TOKYO,
