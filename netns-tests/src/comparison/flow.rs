@@ -87,6 +87,8 @@ impl<'a> Flow<'a> {
         let request = Request { kind, server: SocketAddr::new(to.ip(family), port), name, source_port, padding_bytes };
         let client = Client::open(network.host_of(from), request)?;
 
+        // A process that another thread has just forked may still hold the last socket with this port.
+        client.socket.set_reuse_address(kind == Kind::Tcp)?;
         // The gateway's own programs leave the choice of their address to the kernel.
         let source = if from == GATEWAY_WAN { family.any() } else { from.ip(family) };
         client.socket.bind(&SocketAddr::new(source, source_port).into()).with_context(|| format!("binding {probe}"))?;
