@@ -46,6 +46,13 @@ fn tcp_as_packets_has_none_of_the_differences_of_the_proxy() {
 }
 
 #[test]
+fn tcp_as_packets_outlasts_an_icmp_error_whose_fwmark_a_firewall_saves_and_a_client_can_keep_its_port() {
+    require!(PRODUCT);
+    let comparison = Comparison::run(77_010, Scope::Probes);
+    assert!(comparison.passed(), "{comparison}");
+}
+
+#[test]
 fn replies_to_a_flow_from_the_tunnel_are_carried_although_postrouting_overwrites_its_mark() {
     require!(PRODUCT);
     let comparison = Comparison::run(3_884_033_116, Scope::Probes);

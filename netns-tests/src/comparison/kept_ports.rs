@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use super::client::Kind::Tcp;
 use super::client::Persistence::DespiteDrops;
 use super::flow::{Flow, Outcome};
+use super::generator::Settings;
 use super::known::Situation::Ordinary;
 use super::pair::{Pair, Twins, in_parallel};
 use super::plan::*;
@@ -19,38 +20,56 @@ pub fn run(pair: &mut Pair) -> Result<()> {
     let route_via =
         |router: Address| plain.change_routes(|f| format!("replace {} via {}", settings.routed(f), router.ip(f)));
 
-    let flows = connect(pair, "while its route exists")?;
-    reset_and_reconnect(pair, flows)?;
+    across(pair, "while its route exists", |_| Ok(()))?;
 
     // A route that fails closed stays closed during a pause.
     if !settings.fails_closed {
         let operator = arctic.operator(&arctic.gateway)?;
-        let flows = connect(pair, "during a pause")?;
-        route_via(PROVIDER)?;
-        operator.ok(&["down"])?;
-        wait_until_answered_by(pair, "provider")?;
-        reset_and_reconnect(pair, flows)?;
+        across(pair, "during a pause", |pair| {
+            route_via(PROVIDER)?;
+            operator.ok(&["down"])?;
+            wait_until_answered_by(pair, "provider")
+        })?;
 
         route_via(FAR_TUNNEL)?;
         operator.ok(&["up", "--no-invite"])?;
         wait_for_tunnel(pair)?;
     }
 
-    let flows = connect(pair, "after the deletion of its service")?;
-    route_via(PROVIDER)?;
-    arctic.change_service(&["services", "delete", "--yes"])?;
-    wait_until_answered_by(pair, "provider")?;
-    reset_and_reconnect(pair, flows)
+    across(pair, "after the deletion of its service", |pair| {
+        route_via(PROVIDER)?;
+        arctic.change_service(&["services", "delete", "--yes"])?;
+        wait_until_answered_by(pair, "provider")
+    })
 }
 
-fn connect<'a>(pair: &mut Pair<'a>, phase: &str) -> Result<Vec<Twins<'a>>> {
+/// Connects before a change, and again from the same ports after it.
+fn across(pair: &mut Pair, phase: &str, change: impl FnOnce(&mut Pair) -> Result<()>) -> Result<()> {
     pair.phase = phase.into();
     let mut flows = pair.flows(&probes(&[Tcp], &[LAPTOP, GATEWAY_WAN], SERVER, port::OPEN))?;
     pair.ask("the first connection of a client that keeps its port", Ordinary, &mut flows)?;
-    Ok(flows)
+
+    if hangs_without_route(pair.settings) {
+        reset(pair, &mut flows)?;
+        change(pair)?;
+    } else {
+        change(pair)?;
+        reset(pair, &mut flows)?;
+    }
+
+    let outcomes = in_parallel(flows, |[plain, arctic]| Ok((plain.probe, [reconnect(plain)?, reconnect(arctic)?])))?;
+    for (probe, outcomes) in outcomes {
+        pair.record("a client that keeps its port", Ordinary, probe, &outcomes);
+    }
+    Ok(())
 }
 
-fn reset_and_reconnect(pair: &mut Pair, mut flows: Vec<Twins>) -> Result<()> {
+/// Returns whether a connection gets no reset once its route has gone, which docs/guide/limits.md lists for TCP as packets.
+fn hangs_without_route(settings: &Settings) -> bool {
+    settings.tcp_as_packets && (settings.src_valid_mark || (settings.bridges && settings.br_netfilter))
+}
+
+fn reset(pair: &Pair, flows: &mut [Twins]) -> Result<()> {
     let chain = "type filter hook input priority filter; tcp flags psh reject with tcp reset;";
     on_servers(pair, &format!("table inet reset_all {{ chain input {{ {chain} }}; }}"))?;
     in_parallel(flows.as_flattened_mut(), |flow| {
@@ -62,13 +81,7 @@ fn reset_and_reconnect(pair: &mut Pair, mut flows: Vec<Twins>) -> Result<()> {
         );
         Ok(())
     })?;
-    on_servers(pair, "delete table inet reset_all")?;
-
-    let outcomes = in_parallel(flows, |[plain, arctic]| Ok((plain.probe, [reconnect(plain)?, reconnect(arctic)?])))?;
-    for (probe, outcomes) in outcomes {
-        pair.record("a client that keeps its port", Ordinary, probe, &outcomes);
-    }
-    Ok(())
+    on_servers(pair, "delete table inet reset_all")
 }
 
 fn on_servers(pair: &Pair, commands: &str) -> Result<()> {

@@ -111,9 +111,10 @@ impl Ruleset {
             )
         };
         // Until now the segment has needed the tunnel bit, without which a reverse-path check would have dropped it.
+        // An ICMP error keeps that bit, because a firewall may save its fwmark and restore it to the flow's next packet.
         let give_service_mark = |sign| {
             let action = Action::SetMark { value: 0, mask: self.mask.tunnel_bit() };
-            rule([sign], [action], "give the segment the fwmark of its service")
+            rule([IS_TCP, sign], [action], "give the segment the fwmark of its service")
         };
         let carry = |kind: Match| {
             [

@@ -119,7 +119,11 @@ impl Ruleset {
 
     fn arriving_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {
         // The listener resets a connection that was carried as packets, once no route takes it.
-        let last = rules![self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener"))];
+        let reopened = "let the agent forget a connection that was carried as packets and whose ports no route takes";
+        let last = rules![
+            (self.has_tcp_packets() && self.can_log).then(|| Self::forget_reopened(vec![AS_PACKETS], reopened)),
+            self.has_tcp_packets().then(|| goto([AS_PACKETS], "to_listener")),
+        ];
         let routes = Routes { ruleset: self, last: last.clone() };
         let take = |capture: &_, family| self.take_tcp(capture, family, "routed_tcp");
 
