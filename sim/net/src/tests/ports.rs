@@ -58,6 +58,28 @@ fn a_session_that_begins_on_a_narrow_link_leaves_it() {
     assert!(transfer.run(seconds(3)).mbps > 9.0, "{:#?}", transfer.world.history);
 }
 
+#[test]
+fn no_trial_begins_while_a_measurement_holds_the_ports_and_both_ends_know_of_one() {
+    let mut transfer = case(FlowRule::Alike, Cargo::Stream).start(1);
+    let mut trials_within = |time: Duration, is_held: bool| {
+        let mut are_seen = [false; 2];
+        for _ in 0..time.as_millis() / 250 {
+            let now = transfer.world.now;
+            for host in [SITE, HUB] {
+                let peer = transfer.world.peer(host, 1 - host);
+                are_seen[host] |= peer.is_trying_ports(now);
+                if is_held {
+                    peer.hold_ports(now);
+                }
+            }
+            transfer.run(ms(250));
+        }
+        are_seen
+    };
+    assert_eq!(trials_within(seconds(10), true), [false; 2]);
+    assert_eq!(trials_within(seconds(10), false), [true; 2]);
+}
+
 // accepts: 118-1
 #[test]
 fn a_call_finds_a_shorter_route_without_losing_a_packet() {

@@ -159,6 +159,14 @@ impl Protocols {
             == Some(true)
     }
 
+    pub fn hold_ports(&self, peer: PeerId) {
+        self.sessions.driver(peer).inspect(|driver| driver.hold_ports());
+    }
+
+    pub fn is_trying_ports(&self, peer: PeerId) -> bool {
+        self.sessions.driver(peer).is_some_and(|driver| driver.is_trying_ports())
+    }
+
     pub fn gives_way(&self, peer: PeerId) -> bool {
         self.sessions.report(peer).is_some_and(|report| report.giving_way.is_some())
     }

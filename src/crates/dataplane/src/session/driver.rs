@@ -148,6 +148,14 @@ impl Driver {
         self.adjust(Peer::watch);
     }
 
+    pub fn hold_ports(&self) {
+        self.adjust(Peer::hold_ports);
+    }
+
+    pub fn is_trying_ports(&self) -> bool {
+        self.with_peer(|peer| peer.is_trying_ports(self.now()))
+    }
+
     /// Like [`Self::adjust`], for work on the streams of one session.
     pub(super) fn with_streams<T>(&self, session: Handle, work: impl FnOnce(&mut State) -> T) -> T {
         let (result, is_due) = self.with_state(|state| {

@@ -32,6 +32,8 @@ pub(super) struct Facts {
     pub kept_until: Mono,
     /// Until when a caller is waiting for the peer, so that the paths are searched for and tested more often.
     pub watched_until: Mono,
+    /// Until when a measurement needs the paths to stay on their ports.
+    pub ports_held_until: Mono,
     pub is_leaving: bool,
     pub rng: Rng,
     pub events: VecDeque<Event>,

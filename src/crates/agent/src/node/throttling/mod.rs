@@ -110,10 +110,15 @@ impl ThrottleWatcher {
             return detector.handle_interruption();
         };
         let Some(mut comparison) = detector.handle_sample(self.clock.mono(), delivered.into(), allowed) else { return };
-        let outcome = self.compare(engine, peer, &mut comparison).await.unwrap_or_else(|e| {
-            tracing::debug!(%peer, error = %e, "cannot compare tcp with kcp");
-            Outcome::Failed
-        });
+        let outcome = match self.perf.holding_ports(peer, self.compare(engine, peer, &mut comparison)).await {
+            Ok(outcome) => outcome,
+            // The peer may have begun to try a port before it learned of the comparison.
+            Err(e) if e.kind() == io::ErrorKind::Interrupted => return detector.handle_interruption(),
+            Err(e) => {
+                tracing::debug!(%peer, error = %e, "cannot compare tcp with kcp");
+                Outcome::Failed
+            }
+        };
         tracing::debug!(%peer, ?outcome, suspected = ?comparison.suspected, "compared tcp with kcp");
         detector.handle_outcome(self.clock.mono(), comparison.suspected, outcome);
     }
@@ -158,8 +163,7 @@ impl ThrottleWatcher {
                 if self.perf.is_measuring() {
                     return Err(io::Error::other("another throughput measurement has started"));
                 }
-                let delivered = engine.delivered(peer, to_target);
-                let delivered = delivered.ok_or_else(|| io::Error::other("the kcp session has ended"))?;
+                let delivered = engine.delivered(peer, to_target).ok_or(io::ErrorKind::Interrupted)?;
                 let (at, kcp, tcp_flows) = (self.clock.mono(), delivered.kcp, delivered.tcp);
                 if let Some(progress) = comparison.handle_sample(Sample { at, kcp, tcp_flows, tcp_test: tcp_test() }) {
                     return Ok(progress);

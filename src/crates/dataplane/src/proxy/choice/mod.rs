@@ -90,10 +90,12 @@ impl Chooser {
     }
 
     /// Returns the bytes that each transport has delivered in one direction. Returns `None` while the transports must not be
-    /// compared, because UDP does not work, or because test data over TCP would harm a call or others on the line.
+    /// compared, because UDP does not work or is trying another port, or because test data over TCP would harm a call or others
+    /// on the line.
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
         let is_shared = self.protocols.keeps_queue_short(peer) || self.protocols.gives_way(peer);
-        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked && !is_shared)?;
+        let is_comparable = !is_shared && !self.protocols.is_trying_ports(peer);
+        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked && is_comparable)?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),

@@ -31,6 +31,7 @@ use std::{
 
 /// How long one call of [`Peer::watch`] lasts.
 const WATCHED_FOR: Duration = Duration::from_secs(1);
+const PORTS_HELD_FOR: Duration = Duration::from_secs(2);
 const REMEMBERED_MAX: usize = 8;
 const CONGESTION_EXPERIENCED: u8 = 3;
 
@@ -72,6 +73,7 @@ impl Peer {
             is_wanted: false,
             kept_until: now,
             watched_until: now,
+            ports_held_until: now,
             is_leaving: false,
             rng,
             events: VecDeque::new(),
@@ -137,6 +139,16 @@ impl Peer {
         if std::mem::replace(&mut self.facts.watched_until, now + WATCHED_FOR) <= now {
             self.tell_paths(Paths::review_soon);
         }
+    }
+
+    /// Begins no trial of another port in the next two seconds, because that would change the rate during a measurement.
+    pub fn hold_ports(&mut self, now: Mono) {
+        self.facts.ports_held_until = now + PORTS_HELD_FOR;
+    }
+
+    /// Returns whether either end is trying another port.
+    pub fn is_trying_ports(&self, now: Mono) -> bool {
+        self.sessions.last().is_some_and(|session| session.paths.is_trying_ports(now))
     }
 
     /// Keeps a session open for a while.

@@ -33,7 +33,7 @@ use arctic_core::{
 use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream};
 use arrivals::Arrivals;
 use serde::Serialize;
-use std::{io, sync::Arc, time::Duration};
+use std::{io, pin::pin, sync::Arc, time::Duration};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split},
     sync::{Mutex, OwnedMutexGuard},
@@ -52,6 +52,8 @@ const CREDIT: Duration = Duration::from_millis(20);
 /// The most test data that is written at once, expressed as the time needed to send it. On a slow transfer, a whole block would
 /// fill the congestion window of `kcp`, and the requests of real flows would wait for a round trip.
 const PIECE: Duration = Duration::from_millis(20);
+/// How often a measurement renews its hold on the session's ports.
+const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 const IDLE_PROBES: usize = 5;
 /// The pause between two RTT probes of `arctic perf`.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -272,11 +274,23 @@ impl PerfRunner {
         let this = self.clone();
         tokio::spawn(async move {
             let longest = Duration::from_millis(Perf::START_MS) + Duration::from_secs(asked.seconds.into());
-            let served = timeout(longest + 2 * SILENCE_MAX, this.take_part(from, &asked, switched)).await;
+            let taking_part = this.holding_ports(from, this.take_part(from, &asked, switched));
+            let served = timeout(longest + 2 * SILENCE_MAX, taking_part).await;
             tracing::debug!(%from, ?served, "finished a throughput measurement for a peer");
             drop(guard);
         });
         Ok(())
+    }
+
+    /// Runs a measurement, and meanwhile keeps the session from trying other ports. A policer gives each new flow a burst.
+    pub(in crate::node) async fn holding_ports<T>(&self, peer: PeerId, measurement: impl Future<Output = T>) -> T {
+        let mut measurement = pin!(measurement);
+        loop {
+            self.engines.questions().inspect(|engine| engine.hold_ports(peer));
+            if let Ok(result) = timeout(HOLD_INTERVAL, &mut measurement).await {
+                return result;
+            }
+        }
     }
 
     async fn take_part(&self, peer: PeerId, asked: &Perf, switched: Switched) -> io::Result<()> {

@@ -29,11 +29,14 @@ pub(super) struct Candidates {
 
 impl Candidates {
     pub fn new(now: Mono, own: Path, round_trip: Duration) -> Self {
-        // The peer's flow appears after one round trip, and its last response takes another.
-        let ends_at = now + 2 * round_trip + (CHALLENGES + 1) * CHALLENGE_INTERVAL;
-        let mut candidates = Self { flows: vec![], challenge_at: now, ends_at };
+        let mut candidates = Self { flows: vec![], challenge_at: now, ends_at: now + Self::length(round_trip) };
         candidates.add(own);
         candidates
+    }
+
+    /// Returns how long the search takes. The peer's flow appears after one round trip, and its last response takes another.
+    pub fn length(round_trip: Duration) -> Duration {
+        2 * round_trip + (CHALLENGES + 1) * CHALLENGE_INTERVAL
     }
 
     pub fn add(&mut self, path: Path) {

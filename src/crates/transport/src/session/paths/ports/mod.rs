@@ -95,6 +95,14 @@ impl Validated {
         self.ports.requested_at.zip(self.alternative_since).is_some_and(|(requested, since)| since < requested + within)
     }
 
+    fn is_in_trial(&self, now: Mono) -> bool {
+        let seeks =
+            |requested| now < requested + Candidates::length(self.figures.round_trip) + 2 * self.figures.round_trip;
+        !matches!(self.ports.step, Step::Waiting)
+            || self.ports.requested_at.is_some_and(seeks)
+            || self.differs_by_trial()
+    }
+
     pub(super) fn port_request(&self) -> Option<PortRequest> {
         (self.ports.requests > 0).then_some(PortRequest { path: self.id, number: self.ports.requests })
     }
@@ -122,6 +130,10 @@ impl Paths {
         }
     }
 
+    pub fn is_trying_ports(&self, now: Mono) -> bool {
+        self.all.iter().any(|known| known.is_in_trial(now))
+    }
+
     fn may_try_ports(&self, cx: &Context<'_>, known: &Validated) -> bool {
         let is_ending = cx.facts.is_leaving || self.peer.is_leaving;
         let gives_way = matches!(cx.multiplexer.giving_way(cx.now), Some(GivingWay::Sending | GivingWay::Both));
@@ -131,7 +143,7 @@ impl Paths {
     }
 
     fn wait_for_trial(&mut self, cx: &mut Context<'_>, alarm: &mut Alarm, at: usize) {
-        let may_try = self.may_try_ports(cx, &self.all[at]);
+        let may_try = self.may_try_ports(cx, &self.all[at]) && cx.now >= cx.facts.ports_held_until;
         let Validated { path, figures, ports, .. } = &mut self.all[at];
         if !may_try {
             ports.meter = Meter::default();
