@@ -112,9 +112,11 @@ impl Wording<'_> {
             "A faster line or a second uplink would help"
         };
 
-        // Only `auto` looks for a limit with test data, and only while it uses `kcp`.
+        // Only `auto` looks for a limit with test data, and its test may not have ended yet.
         match self.carrier {
-            FlowCarrier::Kcp if self.is_auto() => format!(" {remedy}."),
+            FlowCarrier::Kcp if self.is_auto() => format!(
+                " {remedy}, unless the network limits UDP or each flow. `auto` looks for such a limit during a long transfer."
+            ),
             FlowCarrier::Kcp => {
                 format!(" {remedy}, unless the network limits UDP or each flow.{}", self.on_trying_tcp())
             }
@@ -172,7 +174,10 @@ impl Wording<'_> {
         if self.service.is_some_and(|service| service.avoid_metered) {
             return " The service cannot try tcp, because it avoids metered uplinks.".to_owned();
         }
-        format!(" To give each new connection a TCP flow of its own, run `{} --transport tcp`.", self.update_command())
+        format!(
+            " To let new connections use TCP where that is faster, run `{} --transport auto`.",
+            self.update_command()
+        )
     }
 
     fn is_auto(&self) -> bool {
