@@ -26,6 +26,7 @@ use crate::{
     protocols::Protocols,
     session::{Batch, Sessions},
     shaper::Shaper,
+    snapshots::Snapshots,
     stats::Refusal,
     syn_queue::SynQueue,
 };
@@ -274,14 +275,14 @@ impl Tunnel {
         let device = Arc::new(sessions.platform.create_device().map_err(TunnelError::Device)?);
         *self.device.write().unwrap_or_else(PoisonError::into_inner) = Some(device.clone());
         let (mut forwarding, mut check_timer) = (sessions.forwarding.clone(), interval(CHECK_INTERVAL));
-        lock(&self.packets).follow(forwarding.borrow_and_update().clone());
+        let mut is_configured = self.follow(&mut forwarding);
         check_timer.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let (mut frame, mut packet) = (vec![0; FRAME_MAX_BYTES], vec![0; PACKET_MAX_BYTES]);
         let mut bursts = Bursts::new(self.findings.clone(), sessions.sockets.mark);
         loop {
             tokio::select! {
                 biased;
-                Ok(()) = forwarding.changed() => lock(&self.packets).follow(forwarding.borrow_and_update().clone()),
+                Ok(()) = forwarding.changed() => is_configured = self.follow(&mut forwarding),
                 _ = check_timer.tick() => {
                     self.proxy.firewall.attach(&device, &forwarding.borrow());
                     if device.joins_datagrams() && sessions.platform.has_tcp_proxy() {
@@ -299,7 +300,12 @@ impl Tunnel {
                     let waiting = iter::once(first).chain(iter::from_fn(|| admitted.try_recv().ok()));
                     waiting.take(BATCH_PACKETS).for_each(|queued| lock(&self.packets).hand_on(out, queued));
                 }),
-                ready = device.readable() => ready.map_err(TunnelError::DeviceGone)?,
+                ready = device.readable(), if is_configured => ready.map_err(TunnelError::DeviceGone)?,
+            }
+            // After a reload, the old rules fill the device at once. Without the services, TCP as packets would be taken for
+            // the proxy's, which resets it.
+            if !is_configured {
+                continue;
             }
             let has_more =
                 self.with_output(&device, |out| self.read_device(&device, out, &mut bursts, &mut frame, &mut packet));
@@ -308,6 +314,14 @@ impl Tunnel {
                 yield_now().await;
             }
         }
+    }
+
+    /// Applies the latest configuration, and returns whether the agent has supplied one yet.
+    fn follow(&self, forwarding: &mut Snapshots) -> bool {
+        let latest = forwarding.borrow_and_update().clone();
+        let is_configured = latest.revision > 0 || !latest.services.is_empty();
+        lock(&self.packets).follow(latest);
+        is_configured
     }
 
     /// Handles one batch of packets from the device, and returns whether there may be more.
