@@ -214,6 +214,7 @@ impl Engine {
         let firewall = Firewall::new(lifecycle.clone(), config.findings.clone(), has_tunnel, config.own_mark);
         arctic_host::env::offer_delivery_prober(&config.usage, Arc::<Firewall>::downgrade(&firewall));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
+        arctic_host::env::offer_port_holder(&config.usage, Arc::<Protocols>::downgrade(&source.protocols));
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
         let is_reload = predecessors.exist;

@@ -95,10 +95,6 @@ impl Questions for Queries {
         self.source.upgrade().inspect(|source| source.protocols.watch(peer));
     }
 
-    fn hold_ports(&self, peer: PeerId) {
-        self.source.upgrade().inspect(|source| source.protocols.hold_ports(peer));
-    }
-
     fn keep_session(&self, peer: PeerId) {
         self.source.upgrade().inspect(|source| source.protocols.sessions.keep(peer));
     }

@@ -84,6 +84,12 @@ pub(crate) struct Protocols {
     released: std::sync::OnceLock<Arc<arctic_compat::Released>>,
 }
 
+impl arctic_host::env::PortHolder for Protocols {
+    fn hold_ports(&self, peer: PeerId) {
+        self.sessions.driver(peer).inspect(|driver| driver.hold_ports());
+    }
+}
+
 impl Protocols {
     pub fn new(sessions: Arc<Sessions>) -> Self {
         Self {
@@ -157,10 +163,6 @@ impl Protocols {
     pub fn keeps_queue_short(&self, peer: PeerId) -> bool {
         self.sessions.driver(peer).and_then(|driver| driver.with_session(|session| session.keeps_queue_short()))
             == Some(true)
-    }
-
-    pub fn hold_ports(&self, peer: PeerId) {
-        self.sessions.driver(peer).inspect(|driver| driver.hold_ports());
     }
 
     pub fn is_trying_ports(&self, peer: PeerId) -> bool {

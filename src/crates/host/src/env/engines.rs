@@ -424,9 +424,6 @@ pub trait Questions: Send + Sync + 'static {
     }
     /// Makes the session with a peer probe its paths for the next second, even if it has no traffic of its own to send.
     fn watch_paths(&self, _peer: PeerId) {}
-    /// Keeps the session with a peer from trying other ports for the next two seconds.
-    #[doc(hidden)]
-    fn hold_ports(&self, _peer: PeerId) {}
     /// Keeps the session with a peer open for another minute.
     #[doc(hidden)]
     fn keep_session(&self, _peer: PeerId) {}

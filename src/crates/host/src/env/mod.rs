@@ -7,6 +7,7 @@ mod engines;
 mod firewall;
 mod handshakes;
 mod net;
+mod ports;
 mod usage;
 mod waits;
 
@@ -19,6 +20,7 @@ pub use engines::{
 pub use firewall::{DeliveryProber, delivery_prober, offer_delivery_prober};
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
+pub use ports::{PortHolder, offer_port_holder, port_holder};
 pub use usage::{UsageMeter, UsageSource, inline_status};
 pub use waits::{ObservedFlow, WaitObserver, offer_wait_observer, wait_observer};
 

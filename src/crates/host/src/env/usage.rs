@@ -24,6 +24,7 @@ pub struct UsageMeter {
     next_id: AtomicU64,
     has_had_source: watch::Sender<bool>,
     pub(super) delivery_prober: Mutex<Option<Weak<dyn super::DeliveryProber>>>,
+    pub(super) port_holder: Mutex<Option<Weak<dyn super::PortHolder>>>,
     pub(super) wait_observer: Mutex<Option<Weak<dyn WaitObserver>>>,
     inline_status: watch::Sender<InlineStatus>,
 }

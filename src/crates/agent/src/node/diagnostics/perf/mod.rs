@@ -30,7 +30,7 @@ use arctic_core::{
         perf::{Arrived, BLOCK_BYTES, PERF_PATH, Perf, Sent},
     },
 };
-use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream};
+use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream, UsageMeter, port_holder};
 use arrivals::Arrivals;
 use serde::Serialize;
 use std::{io, pin::pin, sync::Arc, time::Duration};
@@ -223,6 +223,7 @@ pub struct PerfRunner {
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
     health: Arc<HealthView>,
+    usage: Arc<UsageMeter>,
     /// The lock that is held during a throughput measurement, so that only one runs at a time.
     measuring: Arc<Mutex<()>>,
 }
@@ -237,6 +238,7 @@ impl PerfRunner {
             engines: shared.engines.clone(),
             reachability: reachability.clone(),
             health: health.clone(),
+            usage: shared.usage.clone(),
             measuring: Arc::default(),
         })
     }
@@ -286,7 +288,7 @@ impl PerfRunner {
     pub(in crate::node) async fn holding_ports<T>(&self, peer: PeerId, measurement: impl Future<Output = T>) -> T {
         let mut measurement = pin!(measurement);
         loop {
-            self.engines.questions().inspect(|engine| engine.hold_ports(peer));
+            port_holder(&self.usage).inspect(|holder| holder.hold_ports(peer));
             if let Ok(result) = timeout(HOLD_INTERVAL, &mut measurement).await {
                 return result;
             }
