@@ -178,7 +178,7 @@ mod slow {
             wait_until_carried_by("tcp");
 
             let black_hole = "table inet hole { chain input { type filter hook input priority 0; policy accept; \
-                iifname to-tokyo meta l4proto tcp drop; }; }";
+                iifname wan-tokyo meta l4proto tcp drop; }; }";
             london.sh(&format!("nft '{black_hole}'")).unwrap();
             wait_until_carried_by("kcp");
 
