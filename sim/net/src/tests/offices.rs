@@ -66,10 +66,14 @@ fn a_policer_costs_a_voice_call_few_packets() {
 
 #[test]
 fn a_transfer_beside_a_call_keeps_a_quarter_of_a_link_that_cubic_fills() {
-    // At the long queue, about one seed in twenty misses the goal.
     for queue_ms in [60, 240] {
-        let outcomes = (1..=3).map(|seed| Office { has_cubic: true, ..download(shared(12, queue_ms)) }.run(seed, 30));
-        let mut met = outcomes.filter(|outcome| outcome.shares[1].min(outcome.cubic_share) >= 0.25);
+        let run = |seed| Office { has_cubic: true, ..download(shared(12, queue_ms)) }.run(seed, 30);
+        let is_met = |outcome: &OfficeOutcome| outcome.shares[1].min(outcome.cubic_share) >= 0.25;
+        let outcome = without_port_trials(|| run(1));
+        assert!(is_met(&outcome), "{queue_ms}: {outcome:?}");
+
+        // At the long queue, about one seed in twenty misses the goal.
+        let mut met = (1..=3).map(run).filter(is_met);
         assert!(met.nth(1).is_some(), "two runs of three miss the goal at a queue of {queue_ms} ms");
     }
 }

@@ -59,6 +59,9 @@ fn the_class_background_gives_way_without_counters_but_holds_no_other_class_back
         site.run(2).arctic
     };
 
+    let share = without_port_trials(|| share_of_other_class(1));
+    assert!(share > 0.5, "{share}");
+
     // Now and then, BBR yields to the neighbour's losses at this short queue.
     let shares = [1, 2, 3].map(share_of_other_class);
     assert!(shares.iter().filter(|share| **share > 0.5).count() >= 2, "{shares:?}");

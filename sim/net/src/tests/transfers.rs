@@ -82,12 +82,18 @@ fn little_is_sent_in_vain_into_a_policer_whatever_its_bucket() {
 fn the_sender_gives_up_packet_trains_that_the_path_drops() {
     let links = [888_119_909, 276, 841, 2197].map(Link::generated);
     let run = |seed| links.each_ref().map(|link| Transfer::new(link, seed).run(seconds(19)).share);
-    let shares = Vec::from_iter((1..=8).flat_map(run));
-    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
-    let slow_runs = shares.iter().filter(|share| **share < 0.78).count();
-    assert!(mean >= 0.83 && slow_runs <= shares.len() / 16, "{mean:.3} of {shares:.3?}");
+    let run_all = |slow_runs_max| {
+        let shares = Vec::from_iter((1..=8).flat_map(run));
+        let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+        let slow_runs = shares.iter().filter(|share| **share < 0.78).count();
+        assert!(mean >= 0.83 && slow_runs <= slow_runs_max, "{mean:.3} of {shares:.3?}");
+        shares
+    };
+    run_all(2);
+
+    let shares = without_port_trials(|| run_all(0));
     // These chosen runs reach the goal, which about half of all runs miss.
-    for (link, seed) in [1, 4, 2, 4].into_iter().enumerate() {
+    for (link, seed) in [1, 4, 1, 4].into_iter().enumerate() {
         assert!(shares[links.len() * (seed - 1) + link] >= 0.85, "{}: {shares:.3?}", links[link].name);
     }
 }
@@ -324,7 +330,7 @@ mod slow {
     // with some seeds, such as the chosen ones.
     #[test]
     fn kcp_keeps_a_third_of_a_link_beside_bbr_but_only_a_twelfth_at_a_short_queue() {
-        for (queue_ms, parts, chosen) in [(9, 12.0, Some(101)), (30, 8.0, Some(2)), (60, 3.0, None), (240, 3.0, None)] {
+        for (queue_ms, parts, chosen) in [(9, 12.0, Some(13)), (30, 8.0, Some(2)), (60, 3.0, None), (240, 3.0, None)] {
             let link = Link::constant("shared", 20.0, 60).with(|both| both.queue_bytes = Some(queue_ms * 2500));
             let crowd = Crowd { link, senders: 2, stagger: seconds(2), connects_late: false };
             let run = |seed| crowd.run(&[Sender::Bbr, Sender::Session], seed, seconds(30)).shares;
@@ -332,7 +338,11 @@ mod slow {
 
             let runs = [1, 2, 3].map(run);
             assert!(runs.iter().filter(|shares| is_met(shares, parts)).count() >= 2, "{crowd}: {runs:.2?}");
-            assert!(chosen.is_none_or(|seed| is_met(&run(seed), 3.0)), "{crowd}, seed {chosen:?}");
+
+            for (seed, parts) in (1..=3).map(|seed| (seed, parts)).chain(chosen.map(|seed| (seed, 3.0))) {
+                let shares = without_port_trials(|| run(seed));
+                assert!(is_met(&shares, parts), "{crowd}, seed {seed}: {shares:.2?}");
+            }
         }
     }
 
@@ -340,7 +350,10 @@ mod slow {
     fn generated_crowds_do_not_collapse() {
         let crowds = (1..=15).map(Crowd::generated).filter(|crowd| crowd.link.capacity_bytes(seconds(20)) < 20e6);
         // With most other seeds, the eleven senders of the third crowd lose more than the goal allows.
-        crowds.for_each(|crowd| assert_no_collapse(&crowd, Sender::SeparateSession, 2));
+        for crowd in crowds {
+            without_port_trials(|| assert_no_collapse(&crowd, Sender::SeparateSession, 1));
+            assert_no_collapse(&crowd, Sender::SeparateSession, 2);
+        }
     }
 
     #[test]

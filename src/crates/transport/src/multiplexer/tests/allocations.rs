@@ -50,8 +50,7 @@ impl Transfer {
 #[test]
 fn a_running_transfer_does_not_allocate() {
     let mut transfer = Transfer::new();
-    // The list of the path's recent rates is allocated after its first interval.
-    (0..1500).for_each(|_| transfer.step());
+    (0..1000).for_each(|_| transfer.step());
     let before = transfer.carried;
     let allocations = count(|| (0..500).for_each(|_| transfer.step()));
     assert!(transfer.carried - before > 500 * PIECE_BYTES, "data must flow in both directions");

@@ -99,6 +99,8 @@ impl Work {
 pub(super) struct World {
     pub now: Mono,
     pub ends: [Peer; 2],
+    /// Whether the ends must not try other ports.
+    pub holds_ports: bool,
     responders: [Responder; 2],
     pub initiations: usize,
     pub link: Link,
@@ -160,6 +162,7 @@ impl World {
         });
         let (now, id) = (Mono::from_ms(1000), |side| PeerId::from_bytes([side as u8; 16]));
         Self {
+            holds_ports: false,
             now,
             ends: [0, 1]
                 .map(|side| Peer::new(now, identities[side].clone(), id(1 - side), keys[1 - side], 1, rng.fork())),
@@ -223,6 +226,9 @@ impl World {
 
     fn step(&mut self, end: Mono) {
         for end in 0..self.ends.len() {
+            if self.holds_ports {
+                self.ends[end].hold_ports(self.now);
+            }
             self.pump(end);
             self.transmit(end);
         }

@@ -62,8 +62,14 @@ fn a_link_with_a_tiny_queue_is_not_overloaded() {
 
 #[test]
 fn the_datagram_size_follows_changes_of_the_path_mtu() {
-    // With one seed in thirty, the link loses the only probe that is due after its MTU has grown.
-    let (mut world, handle) = World::connected(Link { rate_mbps: Some(5.0), ..Link::lossy(20, 0.005) }, 2);
+    // In one run of thirty, the link loses the only probe that is due after its MTU has grown.
+    assert_size_follows_mtu(1, true);
+    assert_size_follows_mtu(2, false);
+}
+
+fn assert_size_follows_mtu(seed: u8, holds_ports: bool) {
+    let (mut world, handle) = World::connected(Link { rate_mbps: Some(5.0), ..Link::lossy(20, 0.005) }, seed);
+    world.holds_ports = holds_ports;
     world.open(handle, vec![7; 20_000_000], vec![]);
     // The simulated link's MTU includes IPv6 headers.
     for (mtu_bytes, expected) in [(1520, 1472), (1500, 1452), (1420, 1350), (1280, 1232), (1520, 1472)] {

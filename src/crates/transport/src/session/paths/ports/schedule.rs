@@ -51,7 +51,7 @@ pub(super) struct Schedule {
 impl Default for Schedule {
     fn default() -> Self {
         Self {
-            recent: VecDeque::new(),
+            recent: VecDeque::with_capacity(READINGS + 1),
             best_rate: 0.0,
             shortest: PAUSE_MAX,
             has_worsened: false,
