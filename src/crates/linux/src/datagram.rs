@@ -23,8 +23,9 @@ use tokio::{
     task::coop::consume_budget,
 };
 
-/// The maximum size of one datagram or one GSO/GRO batch of datagrams, in bytes.
-const GSO_MAX_BYTES: usize = 65_535;
+/// The size of one receive buffer. A GRO batch has up to 64 KiB. With buffers of exactly that size, single datagrams would all
+/// compete for the same few sets of the processor's cache.
+const BUFFER_BYTES: usize = (64 << 10) + 1600;
 
 pub struct Datagrams {
     socket: Arc<UdpSocket>,
@@ -95,7 +96,7 @@ impl Datagrams {
     pub fn receive(&self, buffers: &mut Buffers) -> io::Result<()> {
         buffers.filled = 0;
         let mut receive = || {
-            let mut slices = buffers.bytes.as_chunks_mut::<GSO_MAX_BYTES>().0.iter_mut().map(|b| IoSliceMut::new(b));
+            let mut slices = buffers.bytes.as_chunks_mut::<BUFFER_BYTES>().0.iter_mut().map(|b| IoSliceMut::new(b));
             let mut slices: [IoSliceMut<'_>; BATCH_SIZE] =
                 std::array::from_fn(|_| slices.next().unwrap_or_else(|| IoSliceMut::new(&mut [])));
             buffers.filled = self.state.recv(UdpSockRef::from(&self.socket), &mut slices, &mut buffers.metas)?;
@@ -267,6 +268,8 @@ fn register<S: AsRawFd + Borrow<UdpSocket>>(socket: S, interest: Interest) -> io
 fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
     let state = UdpSocketState::new(UdpSockRef::from(socket))?;
     sockets::allow_fragments(socket, true)?;
+    // The library asks for timestamps. While any socket does, Linux reads the clock for every packet of the host.
+    sockets::disable_timestamps(socket)?;
     Ok(state)
 }
 
@@ -293,7 +296,7 @@ pub struct Buffers {
 
 impl Default for Buffers {
     fn default() -> Self {
-        let bytes = vec![0; BATCH_SIZE * GSO_MAX_BYTES].into();
+        let bytes = vec![0; BATCH_SIZE * BUFFER_BYTES].into();
         Self { bytes, metas: [RecvMeta::default(); BATCH_SIZE], filled: 0 }
     }
 }
@@ -310,12 +313,27 @@ impl Buffers {
 
     /// Returns each datagram with its addresses, its interface and its ECN bits.
     pub fn marked_arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
-        let filled = self.metas[..self.filled].iter().zip(self.bytes.as_chunks_mut::<GSO_MAX_BYTES>().0);
+        let filled = self.metas[..self.filled].iter().zip(self.bytes.as_chunks_mut::<BUFFER_BYTES>().0);
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());
             let way = Way { remote, local: meta.dst_ip.map(|ip| ip.to_canonical()) };
             let (interface, ecn) = (meta.interface_index, meta.ecn.map_or(0, |ecn| ecn as u8));
             buffer[..meta.len].chunks_mut(meta.stride.max(1)).map(move |datagram| (way, interface, ecn, datagram))
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    // accepts: 118-5
+    #[test]
+    fn a_socket_does_not_make_the_host_take_timestamps() {
+        let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
+        prepare(&socket).unwrap();
+        let ([is_on], _): ([u32; 1], _) =
+            sockets::read_option(&socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS).unwrap();
+        assert_eq!(is_on, 0);
     }
 }

@@ -203,6 +203,11 @@ pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket
     Ok(socket)
 }
 
+/// Makes the socket report no arrival times.
+pub(crate) fn disable_timestamps(socket: &UdpSocket) -> io::Result<()> {
+    set_option(socket, libc::SOL_SOCKET, libc::SO_TIMESTAMPNS, 0)
+}
+
 /// Sets whether datagrams larger than the path MTU are fragmented, by routers for IPv4 and by this host for IPv6. If
 /// not, they are dropped.
 pub fn allow_fragments(socket: &UdpSocket, allowed: bool) -> io::Result<()> {
