@@ -2,8 +2,8 @@
 //!
 //! BBR takes the highest recent sample, which suits a link whose rate varies. On a constant link that sample is too
 //! high: a host that was kept from running catches up with its ACKs, and they look like a burst of bandwidth. A sender
-//! that believes them keeps a standing queue. Such peaks are short and uneven, whereas the link's own rate is a *ceiling*
-//! that many rounds reach and none exceeds for long. If there is a ceiling, it is the estimate.
+//! that believes them keeps a standing queue. Such peaks are short and uneven, whereas the link's own rate is a *plateau*
+//! that many rounds reach and none exceeds for long. If there is a plateau, it is the estimate.
 
 use super::Ack;
 use arctic_core::model::Mono;
@@ -16,9 +16,9 @@ const LIFETIME_RTTS: u32 = 16;
 const LIFETIME_ROUNDS: u64 = 3;
 /// The sustained rate is the lowest sample among the packets that were sent within this share of the base RTT.
 const SUSTAINED_RTT_SHARE: f64 = 0.25;
-/// The highest sustained rate is a ceiling if `CEILING_ROUNDS` of the last `RECENT_ROUNDS` sustained this share of it.
-const CEILING_SHARE: f64 = 0.95;
-const CEILING_ROUNDS: usize = 4;
+/// The highest sustained rate is a plateau if `PLATEAU_ROUNDS` of the last `RECENT_ROUNDS` sustained this share of it.
+const PLATEAU_SHARE: f64 = 0.95;
+const PLATEAU_ROUNDS: usize = 4;
 const RECENT_ROUNDS: usize = 16;
 
 /// The path's rate in bytes per second, which is BBR's `max_bw`.
@@ -74,9 +74,9 @@ impl MaxBandwidth {
                 filter.add(Sample { round: self.round, at: ack.now, rate }, base_rtt);
             }
         }
-        let ceiling = self.recent_rounds.into_iter().fold(self.sustained.get(), f64::max);
-        let reached = self.recent_rounds.iter().filter(|rate| **rate > CEILING_SHARE * ceiling).count();
-        self.estimate = if reached >= CEILING_ROUNDS { ceiling.min(self.peak.get()) } else { self.peak.get() };
+        let plateau = self.recent_rounds.into_iter().fold(self.sustained.get(), f64::max);
+        let reached = self.recent_rounds.iter().filter(|rate| **rate > PLATEAU_SHARE * plateau).count();
+        self.estimate = if reached >= PLATEAU_ROUNDS { plateau.min(self.peak.get()) } else { self.peak.get() };
     }
 }
 
