@@ -1,5 +1,5 @@
-//! What `up --inline` costs two servers: their own downloads and their agents' memory, compared with `up --host-to-host`, and
-//! a packet for another address, compared with conntrack alone.
+//! What `up --inline` gains and costs two servers. A download is compared with plain routing, downloads and the agents' memory
+//! with `up --host-to-host`, and a packet for another address with conntrack alone.
 //!
 //! ```text
 //! london - router =WAN= router - tokyo
@@ -13,6 +13,7 @@ use netns_tests::agent::{Agent, AgentSettings, Cli};
 use netns_tests::bulk;
 use netns_tests::deadline::{DEADLINE, poll};
 use netns_tests::lab::{Lab, resident_kib};
+use netns_tests::service::TcpService;
 use netns_tests::topology::{CLIENT, LONDON_LAN, Profile, SERVER, TwoSites};
 use netns_tests::vendor::default_license;
 use netns_tests::world::BULK_PORT;
@@ -29,6 +30,8 @@ use crate::verdicts::Verdicts;
 pub const NAME: &str = "inline";
 const RTT: Duration = Duration::from_millis(150);
 const SMALL_BYTES: u64 = 5_000_000;
+/// Plain routing takes about half a minute for this.
+const MEDIUM_BYTES: u64 = 10_000_000;
 const LARGE_BYTES: u64 = 100_000_000;
 /// One loss near its end can lengthen a small download by a third, so a run takes the median of several.
 const SMALL_DOWNLOADS_PER_RUN: usize = 5;
@@ -61,10 +64,12 @@ pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
         [Servers::start("--inline", profile, link.seed)?, Servers::start("--host-to-host", profile, link.seed)?];
     let bystander = compare_bystanders(&pairs[0].sites, plan)?;
     let [small, large] = compare_downloads(&pairs, plan)?;
+    let gain = compare_with_plain_routing(&pairs[0].sites, &build_sites(profile, link.seed)?, plan)?;
     let mut memory = Compared::default();
     memory.add([pairs[0].memory_mib()?, pairs[1].memory_mib()?]);
 
     let rows = [
+        ("ms for 10 MB", "plain routing", gain, 1.0),
         ("ms for 5 MB, less one RTT if inline", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
         ("ms for 100 MB, less one RTT if inline", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
         ("ns for a packet of another address", "conntrack alone", bystander, BYSTANDER_RATIO_MAX),
@@ -81,23 +86,51 @@ pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
 /// Returns the times of the small and of the large download. An inline client's `connect` waits for the server, as by plain
 /// routing, so that RTT is subtracted.
 fn compare_downloads(pairs: &[Servers; 2], plan: &Plan) -> Result<[Compared; 2]> {
-    let _servers = pairs
-        .iter()
-        .map(|pair| bulk::server(&pair.sites.server, (Ipv4Addr::UNSPECIFIED, BULK_PORT).into()))
-        .collect::<Result<Vec<_>>>()?;
+    let _servers = [serve_downloads(&pairs[0].sites)?, serve_downloads(&pairs[1].sites)?];
     // The first download lets the sessions measure the path.
-    pairs.iter().try_for_each(|pair| pair.download_ms(LARGE_BYTES / 4, 1).map(drop))?;
+    pairs.iter().try_for_each(|pair| download_ms(&pair.sites, LARGE_BYTES / 4, 1).map(drop))?;
 
     let [mut small, mut large] = <[Compared; 2]>::default();
     for _ in 0..plan.runs {
         for (compared, bytes, downloads) in
             [(&mut small, SMALL_BYTES, SMALL_DOWNLOADS_PER_RUN), (&mut large, LARGE_BYTES, 1)]
         {
-            let inline = pairs[0].download_ms(bytes, downloads)? - RTT.as_millis() as f64;
-            compared.add([inline, pairs[1].download_ms(bytes, downloads)?]);
+            let inline = download_ms(&pairs[0].sites, bytes, downloads)? - RTT.as_millis() as f64;
+            compared.add([inline, download_ms(&pairs[1].sites, bytes, downloads)?]);
         }
     }
     Ok([small, large])
+}
+
+fn compare_with_plain_routing(inline: &TwoSites, plain: &TwoSites, plan: &Plan) -> Result<Compared> {
+    let _servers = [serve_downloads(inline)?, serve_downloads(plain)?];
+    let mut compared = Compared::default();
+    for _ in 0..plan.runs {
+        compared.add([download_ms(inline, MEDIUM_BYTES, 1)?, download_ms(plain, MEDIUM_BYTES, 1)?]);
+    }
+    Ok(compared)
+}
+
+fn build_sites(profile: Profile, seed: u64) -> Result<TwoSites> {
+    let sites = TwoSites::build(Lab::new("bench")?, profile, seed)?;
+    // A socket that has begun with BBR keeps pacing after it has switched to CUBIC, which no stock host does.
+    sites.server.sysctl("net/ipv4/tcp_congestion_control", "reno")?;
+    Ok(sites)
+}
+
+fn serve_downloads(sites: &TwoSites) -> Result<TcpService> {
+    bulk::server(&sites.server, (Ipv4Addr::UNSPECIFIED, BULK_PORT).into())
+}
+
+/// Returns the median time of so many downloads by london.
+fn download_ms(sites: &TwoSites, bytes: u64, downloads: usize) -> Result<f64> {
+    let mut times = Runs::default();
+    for _ in 0..downloads {
+        let started = Instant::now();
+        bulk::download_whole(&sites.client, SocketAddr::new(SERVER, BULK_PORT), "cubic", bytes)?;
+        times.add(started.elapsed().as_secs_f64() * 1000.0);
+    }
+    Ok(times.median())
 }
 
 fn compare_bystanders(inline: &TwoSites, plan: &Plan) -> Result<Compared> {
@@ -126,9 +159,7 @@ struct Servers {
 
 impl Servers {
     fn start(flag: &str, profile: Profile, seed: u64) -> Result<Servers> {
-        let sites = TwoSites::build(Lab::new("bench")?, profile, seed)?;
-        // A socket that has begun with BBR keeps pacing after it has switched to CUBIC, which no stock host does.
-        sites.server.sysctl("net/ipv4/tcp_congestion_control", "reno")?;
+        let sites = build_sites(profile, seed)?;
         let scratch = sites.lab.scratch();
         let start = |host, name| Agent::start(host, AgentSettings::new(scratch, name));
         let agents = [start(&sites.client, "london")?, start(&sites.server, "tokyo")?];
@@ -144,17 +175,6 @@ impl Servers {
         wait_until_routed(&london, SERVER)?;
         wait_until_routed(&tokyo, CLIENT)?;
         Ok(Servers { agents, sites })
-    }
-
-    /// Returns the median time of so many downloads by london.
-    fn download_ms(&self, bytes: u64, downloads: usize) -> Result<f64> {
-        let mut times = Runs::default();
-        for _ in 0..downloads {
-            let started = Instant::now();
-            bulk::download_whole(&self.sites.client, SocketAddr::new(SERVER, BULK_PORT), "cubic", bytes)?;
-            times.add(started.elapsed().as_secs_f64() * 1000.0);
-        }
-        Ok(times.median())
     }
 
     /// Returns the mean resident memory of the two agents.
