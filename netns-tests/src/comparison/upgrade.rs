@@ -108,7 +108,7 @@ impl Cluster {
     }
 }
 
-/// Until then, the rules of the earlier process serve, with the fault that docs/guide/upgrade.md describes.
+/// Until then, the rules of the earlier process serve, with the fault that docs/guide/older-releases.md describes.
 fn wait_for_new_rules(agent: &Agent, earlier_starts: usize) -> Result<()> {
     poll(DEADLINE, || {
         let log = agent.log()?;
