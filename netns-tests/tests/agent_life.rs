@@ -116,7 +116,7 @@ fn an_agent_that_is_not_bootstrapped_keeps_base_tables() {
     let mut lab = Lab::new("base").unwrap();
     let host = lab.host("london").unwrap();
     let agent = Agent::start(&host, AgentSettings::new(lab.scratch(), "london")).unwrap();
-    let found = wait_for_table(&host, "chain prerouting").unwrap();
+    let found = wait_for_table(&host, "chain tcp_prerouting").unwrap();
     for text in ["hook prerouting", "hook postrouting", "ct state", "fib daddr type"] {
         assert!(found.contains(text), "{text}: {found}");
     }
@@ -137,7 +137,7 @@ fn a_data_port_in_use_is_reported_with_its_setting_until_it_is_free() {
     assert!(london.stop().unwrap().success());
     let port_holder = sites.london.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, DATA_PORT))).unwrap();
     let agent = Agent::start(&sites.london, settings(&sites, "london", &[])).unwrap();
-    wait_for_table(&sites.london, "chain prerouting").unwrap();
+    wait_for_table(&sites.london, "chain tcp_prerouting").unwrap();
     let ready = |host: &Host| http_get(host, SocketAddr::from(([127, 0, 0, 1], API_PORT)), "/readyz?verbose=true");
     wait("/readyz reports the port conflict", DEADLINE, || {
         let (status, body) = ready(&sites.london)?;
