@@ -1,4 +1,4 @@
-//! TCP test servers that run on plain threads: an echo, a source address mirror and an HTTP file server.
+//! TCP test servers that run on plain threads, and their clients: an echo, a source address mirror and an HTTP file server.
 
 use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -148,4 +148,19 @@ fn serve_file(stream: &TcpStream, files: &BTreeMap<String, Vec<u8>>) -> io::Resu
     let mut out = stream;
     out.write_all(head.as_bytes())?;
     out.write_all(body)
+}
+
+/// Writes a few bytes to one connection after another while `work` runs, and ignores failures. Many connections thus keep sending
+/// through a short outage, in which one would soon use up its congestion window.
+pub fn trickle_during<T: Send>(streams: &[TcpStream], work: impl FnOnce() -> T + Send) -> T {
+    streams.iter().for_each(|stream| stream.set_nodelay(true).expect("the socket is open"));
+    thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        for mut stream in streams.iter().cycle().take_while(|_| !worker.is_finished()) {
+            let _ = stream.write(b"secret");
+            // This pause limits the rate. Only the end of the work ends the loop.
+            thread::sleep(Duration::from_millis(1));
+        }
+        worker.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }

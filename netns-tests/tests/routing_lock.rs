@@ -8,17 +8,18 @@ use arctic_host::kernel::{Capture, Family, Kernel, RoutingLock, Ruleset, sample_
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::Host;
-use netns_tests::service::{TcpService, seen_from, seen_from_within};
+use netns_tests::service::{TcpService, seen_from, seen_from_within, trickle_during};
 use netns_tests::topology::{CLIENT, CLIENT_V6, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at};
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
 use socket2::{Domain, Protocol, Socket, Type};
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
 
 /// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
 const DELETE_POLICY_RULES: &str = "for f in -4 -6; do while ip $f rule del protocol 97 2>/dev/null; do :; done; done";
 const SSH_PORT: u16 = 22;
+const TALK_PORT: u16 = 7100;
 
 fn fail_closed(name: &str, london_rules: &str) -> World {
     let world = carrying(name, london_rules);
@@ -81,6 +82,27 @@ fn either_lock_alone_stops_a_fail_closed_route() {
     let state = kernel_state(&world.sites.london);
     assert!(!state.contains("proto 97") && !state.contains("arctic"), "{state}");
     assert_eq!(seen_from(&world.sites.client, at(SERVER, MIRROR_PORT)).unwrap(), CLIENT);
+}
+
+#[test]
+fn busy_connections_leak_nothing_while_the_agent_stops() {
+    require!(PRODUCT);
+    let world = fail_closed("stopping", "");
+    let plaintext = PlaintextCounter::watch(&world.sites.tokyo, "to-london");
+    let TwoSites { client, london, server, .. } = &world.sites;
+    let listener = server.run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, TALK_PORT))).unwrap();
+    let connect_ends = |(from, to): (&Host, IpAddr)| {
+        let near = from.run(|| TcpStream::connect(at(to, TALK_PORT))).unwrap();
+        [near, listener.accept().unwrap().0]
+    };
+    let ways = [client, london].into_iter().flat_map(|from| [(from, SERVER), (from, SERVER_V6)]);
+    let ends = Vec::from_iter(ways.cycle().take(16).flat_map(connect_ends));
+
+    // The proxy passes data on for a moment after the agent has deleted its conntrack entries.
+    trickle_during(&ends, || world.cluster.london.stop().unwrap());
+
+    assert_blocked(&world.sites);
+    assert_eq!(plaintext.packets(), 0);
 }
 
 #[test]

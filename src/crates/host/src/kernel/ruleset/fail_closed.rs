@@ -5,7 +5,7 @@
 
 use super::{
     Capture, Ruleset, dispatch,
-    draft::{Draft, accept, discard, goto, in_both_families, rule, rules},
+    draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
     exclusions::{FIRST_EPHEMERAL_PORT, FIRST_USER_PORT, NOT_TO_NFS, PLAIN_REPLIES, first_seen_from_below},
     marks::{from_loopback, to_loopback},
     priority,
@@ -20,7 +20,7 @@ use crate::kernel::{
 };
 use arctic_core::{
     model::{Ports, special_networks},
-    wire::ip::{ICMP, ICMP_V6},
+    wire::ip::{ICMP, ICMP_V6, TCP},
 };
 
 impl Ruleset {
@@ -63,8 +63,8 @@ impl Ruleset {
             |guard: &Capture| Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, ..guard.clone() };
         let reversed = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse));
         let senders = dispatch::conditions(table, "locked", &reversed);
-        let senders = rules![senders.into_iter().map(|locked| goto([locked], "locked_senders"))];
-        table.base("lock_senders", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_REVERSE_PATH, senders);
+        let arriving = rules![senders.iter().map(|locked| goto([locked.clone()], "locked_senders"))];
+        table.base("lock_senders", ChainKind::Filter, Hook::Prerouting, priority::BEFORE_REVERSE_PATH, arriving);
         let from_locked = self.arriving_from_locked(table, &reversed, shape);
         table.chain("locked_senders", from_locked);
         table.chain("lock_arriving", self.lock_arriving());
@@ -72,9 +72,14 @@ impl Ruleset {
         let guarded = dispatch::conditions(table, "guarded", &self.guards);
         let dispatch = |chain| rules![guarded.iter().map(|guarded| goto([guarded.clone()], chain))];
         // An unbound socket is routed before it has a source, so the routing lock stops it even for another source's route.
-        let output = rules![dispatch("lock_own"), goto([at_dead_end()], "lock_own")];
+        let output = rules![
+            jump([Match::Unconfirmed, Match::Protocol(TCP), Match::NotOpening], "lock_revived"),
+            dispatch("lock_own"),
+            goto([at_dead_end()], "lock_own"),
+        ];
         table.base("lock_received", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
         table.base("lock_sent", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
+        table.chain("lock_revived", self.lock_revived(senders));
         table.chain("lock_own", self.lock_own());
         let locked = self.locked(table, shape);
         table.chain("locked", locked);
@@ -113,6 +118,14 @@ impl Ruleset {
             discard(matches, "fail closed: do not let a server revive a connection that bypasses the route")
         };
         rules![[FIRST_USER_PORT, FIRST_EPHEMERAL_PORT].map(from_server), self.exempt([])]
+    }
+
+    /// The proxy's sockets can outlast their conntrack entries, as they do at a stop. Conntrack then takes the proxy for the client,
+    /// and the real client's segments would be exempt as replies. Another program may have overwritten the proxy's fwmark.
+    fn lock_revived(&self, locked_senders: Vec<Match>) -> Vec<Rule> {
+        let comment = "fail closed: do not take the client of a forgotten connection for its server";
+        let signs = [self.has_mark(self.mask.own())].into_iter().chain(locked_senders);
+        signs.map(|sign| rule([sign, Match::SourceNotLocal], self.carry(), comment)).collect()
     }
 
     fn lock_own(&self) -> Vec<Rule> {
