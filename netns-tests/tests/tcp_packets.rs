@@ -10,7 +10,7 @@ use anyhow::ensure;
 use netns_tests::agent::Agent;
 use netns_tests::company::{Company, Site, address};
 use netns_tests::lab::Host;
-use netns_tests::service::{TcpService, seen_from_within};
+use netns_tests::service::{TcpService, seen_from_within, trickle_during};
 use netns_tests::topology::{API_PORT, at};
 use netns_tests::world::{
     ATTEMPT, DEADLINE, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, connections, eventually, metric, wait,
@@ -290,6 +290,26 @@ fn signed_connections_with_kept_addresses_outlast_reloads_and_a_crash_beside_tho
     sites.branch.agent.kill().unwrap();
     let _restarted = Agent::start(&sites.branch.gateway, settings).unwrap();
     signed.iter().for_each(converse);
+}
+
+#[test]
+fn a_busy_connection_outlasts_reloads_of_its_source_peer() {
+    require!(PRODUCT);
+    let mut sites = Sites::with_packets("packets-busy", &[]);
+    let streams = [(); 32].map(|()| sites.connect());
+
+    let mut draining = vec![];
+    for _ in 0..3 {
+        draining.push(trickle_during(&streams, || {
+            let old = sites.branch.agent.reload().unwrap();
+            wait("the new process serves the API", DEADLINE, || sites.branch.cli.ok(&["services", "list"]).map(drop));
+            wait_for_packets(&sites.branch, address(1, 2), address(1, 1));
+            old
+        }));
+    }
+
+    streams.into_iter().for_each(|mut stream| echoes(&mut stream));
+    sites.assert_nothing_left_in_clear();
 }
 
 #[test]
