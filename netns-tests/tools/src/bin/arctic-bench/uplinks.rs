@@ -102,7 +102,9 @@ fn measure(links: &[Link], method: Method, run: impl Fn(&mut Download, &[Wan]) -
     }
     for host in [&sites.london, &sites.tokyo] {
         tune_tcp(host)?;
-        host.ip("mptcp limits set subflows 4").context("this kernel lacks Multipath TCP")?;
+        // Some kernels begin each network namespace with Multipath TCP off.
+        host.sysctl("net/mptcp/enabled", "1").context("this kernel lacks Multipath TCP")?;
+        host.ip("mptcp limits set subflows 4")?;
     }
     for (n, uplink) in (1..).zip(UPLINKS).take(links.len()) {
         sites.london.ip(&format!("mptcp endpoint add 192.168.{n}.2 dev {uplink} subflow"))?;
