@@ -494,6 +494,8 @@ fn the_figures_of_the_readme_are_those_of_the_benchmarks() {
             ["Plain routing", "Arctic", "Plain routing without loss"].map(|column| figure(name, column, 0));
         claims.push(format!("| {name} | {plain} s | {arctic} s | {ideal} s |"));
     }
+    let inline = benchmarks.lines().find_map(|row| row.strip_prefix("| 10 MB | ")?.strip_suffix(" |")).unwrap();
+    claims.push(format!("| 10 MB | {}** |", inline.replace("| ", "| **")));
     claims.retain(|claim| !readme.contains(claim));
     assert!(claims.is_empty(), "README.md does not say {claims:#?}");
 }
