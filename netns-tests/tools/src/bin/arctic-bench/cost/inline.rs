@@ -30,11 +30,13 @@ use crate::verdicts::Verdicts;
 pub const NAME: &str = "inline";
 const RTT: Duration = Duration::from_millis(150);
 const SMALL_BYTES: u64 = 5_000_000;
-/// Plain routing takes about half a minute for this.
+/// Plain routing takes up to a minute for this.
 const MEDIUM_BYTES: u64 = 10_000_000;
 const LARGE_BYTES: u64 = 100_000_000;
 /// One loss near its end can lengthen a small download by a third, so a run takes the median of several.
 const SMALL_DOWNLOADS_PER_RUN: usize = 5;
+/// This is far below 1, so that servers whose traffic stays on the wire miss it.
+const PLAIN_RATIO_MAX: f64 = 0.2;
 const DOWNLOAD_RATIO_MAX: f64 = 1.1;
 const BYSTANDER_RATIO_MAX: f64 = 1.25;
 const MEMORY_RATIO_MAX: f64 = 1.1;
@@ -69,7 +71,7 @@ pub fn compare(plan: &Plan, verdicts: &mut Verdicts) -> Result<()> {
     memory.add([pairs[0].memory_mib()?, pairs[1].memory_mib()?]);
 
     let rows = [
-        ("ms for 10 MB", "plain routing", gain, 1.0),
+        ("ms for 10 MB", "plain routing", gain, PLAIN_RATIO_MAX),
         ("ms for 5 MB, less one RTT if inline", "--host-to-host", small, DOWNLOAD_RATIO_MAX),
         ("ms for 100 MB, less one RTT if inline", "--host-to-host", large, DOWNLOAD_RATIO_MAX),
         ("ns for a packet of another address", "conntrack alone", bystander, BYSTANDER_RATIO_MAX),
