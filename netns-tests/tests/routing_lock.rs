@@ -4,17 +4,23 @@ use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
 use crate::support::{Namespace, in_namespace, sh};
 use anyhow::ensure;
 use arctic::os::LinuxKernel;
-use arctic_host::kernel::{Capture, Family, Kernel, RoutingLock, Ruleset, sample_rulesets};
+use arctic_core::wire::ip::{TCP, checksum};
+use arctic_host::kernel::{
+    Capture, Family, Kernel, MarkMask, RoutingLock, Ruleset, sample_rulesets, testing::gateways::source,
+};
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::{DatagramService, ask_udp};
-use netns_tests::lab::Host;
+use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within, trickle_during};
-use netns_tests::topology::{CLIENT, CLIENT_V6, LONDON_WAN, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at};
+use netns_tests::topology::{
+    CLIENT, CLIENT_V6, LONDON_LAN, LONDON_WAN, Profile, SERVER, SERVER_NET, SERVER_V6, TOKYO_WAN, TwoSites, at,
+};
 use netns_tests::world::{
     DEADLINE, DNS, ECHO_PORT, MIRROR_PORT, PRODUCT, SHORT, World, assert_carried, exit_towards, wait,
 };
 use socket2::{Domain, Protocol, Socket, Type};
-use std::net::{IpAddr, Ipv6Addr, TcpListener, TcpStream, UdpSocket};
+use std::net::{IpAddr, Ipv6Addr, SocketAddrV4, TcpListener, TcpStream, UdpSocket};
+use std::slice;
 
 /// Deletes Arctic's policy rules, as systemd-networkd does when it starts.
 const DELETE_POLICY_RULES: &str = "for f in -4 -6; do while ip $f rule del protocol 97 2>/dev/null; do :; done; done";
@@ -103,6 +109,62 @@ fn busy_connections_leak_nothing_while_the_agent_stops() {
 
     assert_blocked(&world.sites);
     assert_eq!(plaintext.packets(), 0);
+}
+
+/// Sends an ACK that belongs to no socket, with a fwmark.
+fn send_ack(host: &Host, from: SocketAddrV4, to: SocketAddrV4, mark: u32) {
+    const ACK_FIELDS: [u8; 16] = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0];
+    let mut segment = [&from.port().to_be_bytes()[..], &to.port().to_be_bytes(), &ACK_FIELDS].concat();
+    let pseudo_header = [from.ip().octets(), to.ip().octets(), [0, TCP, 0, segment.len() as u8]].concat();
+    let sum = checksum(&[&pseudo_header[..], &segment].concat());
+    segment[16..18].copy_from_slice(&sum.to_be_bytes());
+
+    let socket = host.run(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))).unwrap();
+    socket.set_ip_transparent_v4(true).unwrap();
+    socket.set_mark(mark).unwrap();
+    socket.bind(&from.into()).unwrap();
+    socket.send_to(&segment, &to.into()).unwrap();
+}
+
+/// This is the moment that the previous test provokes: conntrack sees the proxy's segment first, and then the client's.
+#[test]
+fn a_segment_of_the_proxy_does_not_make_its_clients_segments_replies() {
+    require!(PRODUCT);
+    let sites = TwoSites::build(Lab::new("revived").unwrap(), Profile::CLEAN, 1).unwrap();
+    let TwoSites { client, london, tokyo, .. } = &sites;
+    let plaintext = PlaintextCounter::watch(tokyo, "to-london");
+    let (IpAddr::V4(client_ip), IpAddr::V4(server_ip)) = (CLIENT, SERVER) else { unreachable!() };
+    let mut ports = TALK_PORT..;
+    let mut leaks = |guards: &[Capture], mark| {
+        let ruleset = Ruleset { guards: guards.to_vec(), has_labels: true, ..Ruleset::default() };
+        london.run(|| {
+            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+            runtime.block_on(async { LinuxKernel::open().unwrap().replace_tables(&ruleset).await.unwrap() });
+        });
+        let port = ports.next().unwrap();
+        let [near, far] = [client_ip, server_ip].map(|ip| SocketAddrV4::new(ip, port));
+        // The client's kernel would answer with a reset, which ends the entry.
+        nft(
+            client,
+            &format!("table ip quiet {{ chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}; }}"),
+        );
+
+        let before = plaintext.packets();
+        send_ack(london, far, near, mark);
+        send_ack(client, near, far, 0);
+        // The ping follows the segment, so the segment has been judged when the reply arrives.
+        client.sh(&format!("ping -c1 -W5 {LONDON_LAN}")).unwrap();
+        plaintext.packets() > before
+    };
+
+    let of_route = source(&[SERVER_NET]).captures.remove(0);
+    let of_interface = Capture { route: None, dest: None, interface: Some("to-client".into()), ..of_route.clone() };
+    assert!(leaks(&[], 0), "without a guard, the segment must arrive");
+    for guard in [of_route, of_interface] {
+        for mark in [MarkMask::default().own(), 0] {
+            assert!(!leaks(slice::from_ref(&guard), mark), "{guard:?} with the fwmark {mark:#x}");
+        }
+    }
 }
 
 #[test]

@@ -59,8 +59,6 @@ impl Ruleset {
             return;
         }
 
-        let reverse =
-            |guard: &Capture| Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, ..guard.clone() };
         let reversed = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_none()).map(reverse));
         let senders = dispatch::conditions(table, "locked", &reversed);
         let arriving = rules![senders.iter().map(|locked| goto([locked.clone()], "locked_senders"))];
@@ -79,7 +77,8 @@ impl Ruleset {
         ];
         table.base("lock_received", ChainKind::Filter, Hook::Prerouting, priority::AFTER_CAPTURE, dispatch("locked"));
         table.base("lock_sent", ChainKind::Route, Hook::Output, priority::AFTER_CAPTURE, output);
-        table.chain("lock_revived", self.lock_revived(senders));
+        let revived = self.lock_revived(table, senders);
+        table.chain("lock_revived", revived);
         table.chain("lock_own", self.lock_own());
         let locked = self.locked(table, shape);
         table.chain("locked", locked);
@@ -122,9 +121,12 @@ impl Ruleset {
 
     /// The proxy's sockets can outlast their conntrack entries, as they do at a stop. Conntrack then takes the proxy for the client,
     /// and the real client's segments would be exempt as replies. Another program may have overwritten the proxy's fwmark.
-    fn lock_revived(&self, locked_senders: Vec<Match>) -> Vec<Rule> {
+    fn lock_revived(&self, table: &mut Draft, locked_senders: Vec<Match>) -> Vec<Rule> {
+        let of_interfaces = Vec::from_iter(self.guards.iter().filter(|guard| guard.interface.is_some()).map(reverse));
+        let senders_to_interfaces = dispatch::conditions(table, "revived", &of_interfaces);
+
         let comment = "fail closed: do not take the client of a forgotten connection for its server";
-        let signs = [self.has_mark(self.mask.own())].into_iter().chain(locked_senders);
+        let signs = [self.has_mark(self.mask.own())].into_iter().chain(locked_senders).chain(senders_to_interfaces);
         signs.map(|sign| rule([sign, Match::SourceNotLocal], self.carry(), comment)).collect()
     }
 
@@ -205,6 +207,11 @@ impl Ruleset {
             "fail closed: lead exempt traffic past the routing lock",
         )
     }
+}
+
+/// Returns a route that matches the replies to a guard's packets, on any interface.
+fn reverse(guard: &Capture) -> Capture {
+    Capture { source: guard.dest, dest: guard.source, ports: Ports::ANY, interface: None, ..guard.clone() }
 }
 
 pub(super) fn at_dead_end() -> Match {
