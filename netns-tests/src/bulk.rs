@@ -22,7 +22,8 @@ use crate::deadline::DEADLINE;
 use crate::lab::Host;
 use crate::service::TcpService;
 
-const OVERLAP: Duration = Duration::from_millis(500);
+/// How long [`download_between`] goes on after its measurement.
+pub const OVERLAP: Duration = Duration::from_millis(500);
 const BLOCK_BYTES: usize = 256 * 1024;
 const PAGE_BYTES: usize = 4096;
 const MAX_LINE_BYTES: u64 = 200;
@@ -166,6 +167,28 @@ pub fn download_between(
         }
         let [Some((before, began)), Some((after, ended))] = reads else { bail!("nothing arrived before {from:?}") };
         Ok((after - before) as f64 * 8.0 / 1e6 / (ended - began).as_secs_f64())
+    })
+}
+
+/// Starts a download, and returns its throughput in Mbit/s in each of the first `seconds` after `start`.
+pub fn download_each_second(
+    client: &Host,
+    server: SocketAddr,
+    congestion: &str,
+    start: Instant,
+    seconds: u32,
+) -> Result<Vec<f64>> {
+    client.run(|| {
+        let mut stream = open(server, congestion)?;
+        writeln!(&stream, "send {congestion} 1 0")?;
+
+        let (mut buffer, mut rates) = (vec![0; BLOCK_BYTES], vec![0.0; seconds as usize]);
+        loop {
+            let read = stream.read(&mut buffer).context("reading the download")?;
+            ensure!(read > 0, "{server} closed the connection");
+            let Some(rate) = rates.get_mut(start.elapsed().as_secs() as usize) else { return Ok(rates) };
+            *rate += read as f64 * 8.0 / 1e6;
+        }
     })
 }
 

@@ -10,12 +10,11 @@ use crate::{
 };
 use arctic_core::model::TrafficClass;
 use site::Site;
-use std::{fmt, time::Duration};
+use std::{fmt, iter, time::Duration};
 
 /// The transfer has recovered once it has this share of its earlier rate.
 const RECOVERED: f64 = 0.85;
 const RECOVERY_GOAL_SECONDS: u64 = 6;
-const RECOVERY_MAX_SECONDS: u64 = 10;
 
 #[derive(Debug, Clone, PartialEq)]
 pub struct SharedLine {
@@ -39,6 +38,17 @@ pub struct SharedLineOutcome {
     /// The median time of a page, as a multiple of that on the idle line.
     pub page: f64,
     pub recovery_seconds: u64,
+}
+
+impl SharedLineOutcome {
+    pub const RECOVERY_MAX_SECONDS: u64 = 10;
+
+    /// Returns the number of the first second in which a transfer has recovered, or one more than the most that are measured.
+    pub fn recovery(rate_alone: f64, rates_each_second: impl Iterator<Item = f64>) -> u64 {
+        let mut seconds = (1..=Self::RECOVERY_MAX_SECONDS).zip(rates_each_second);
+        let recovered = seconds.find(|(_, rate)| *rate >= RECOVERED * rate_alone);
+        recovered.map_or(Self::RECOVERY_MAX_SECONDS + 1, |(second, _)| second)
+    }
 }
 
 impl SharedLine {
@@ -125,14 +135,14 @@ impl SharedLine {
         let shared = site.run(7);
 
         site.stop_neighbours();
-        let recovery = (1..=RECOVERY_MAX_SECONDS).find(|_| site.run(1).arctic >= RECOVERED * alone);
+        let recovery_seconds = SharedLineOutcome::recovery(alone, iter::repeat_with(|| site.run(1).arctic));
         SharedLineOutcome {
             alone,
             beside_pages,
             beside_transfer: shared.arctic,
             neighbour: shared.neighbours,
             page: page.div_duration_f64(idle_page),
-            recovery_seconds: recovery.unwrap_or(RECOVERY_MAX_SECONDS + 1),
+            recovery_seconds,
         }
     }
 

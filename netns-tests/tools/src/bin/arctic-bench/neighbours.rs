@@ -5,11 +5,12 @@
 //! ```
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::Range;
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::Result;
-use arctic_links::SharedLine;
+use arctic_links::{SharedLine, SharedLineOutcome};
 use netns_tests::bulk;
 use netns_tests::cluster::{Cluster, serve_with, wait_for_route};
 use netns_tests::lab::{Host, Lab};
@@ -34,6 +35,8 @@ const SECOND: Duration = Duration::from_secs(1);
 /// How long each download runs before it is measured, and for how long the neighbour's is measured.
 const SETTLED: Duration = Duration::from_secs(5);
 const WINDOW: Duration = Duration::from_secs(7);
+/// The far download's rate on the free line is that of these seconds, after which the neighbour's download starts.
+const SECONDS_ALONE: Range<usize> = 3..7;
 const NORMAL: &str = "normal";
 const BACKGROUND: &str = "background";
 
@@ -49,6 +52,8 @@ struct Figures {
     page: Duration,
     idle_page: Duration,
     neighbour_mbps: f64,
+    /// How long the far download needs to recover after the neighbour's has ended.
+    recovery_seconds: u64,
 }
 
 pub fn run(plan: &Plan, methods: Vec<Method>, verdicts: &mut Verdicts) {
@@ -66,7 +71,9 @@ pub fn run(plan: &Plan, methods: Vec<Method>, verdicts: &mut Verdicts) {
     println!(
         "These offices have their own lines. Each cell has the far download beside pages in Mbit/s, a page's time in ms,"
     );
-    println!("and the percentage of the line that a neighbour's download gets.\n");
+    println!(
+        "the percentage of the line that a neighbour's download gets, and the seconds until the far one has recovered.\n"
+    );
     table::print_head(&offices.each_ref().map(|office| office.line.name.as_str()));
     for download in downloads {
         let name = download.method.name() + if download.class == BACKGROUND { ", background" } else { "" };
@@ -101,8 +108,12 @@ fn judge(what: &str, office: &SharedLine, download: Download, figures: &Figures,
             Some(figures.mbps / line_mbps(office)),
             goals.beside_pages,
         );
+        let recovery = Some(figures.recovery_seconds as f64);
+        verdicts.at_most(format!("{what}, seconds until it has recovered"), recovery, goals.recovery_seconds as f64);
     }
-    format!("{:.1} · {} · {:.0}", figures.mbps, figures.page.as_millis(), 100.0 * neighbour)
+
+    let Figures { mbps, page, recovery_seconds, .. } = figures;
+    format!("{mbps:.1} · {} · {:.0} · {recovery_seconds}", page.as_millis(), 100.0 * neighbour)
 }
 
 fn measure(office: &SharedLine, Download { method, class }: Download) -> Result<Figures> {
@@ -155,17 +166,31 @@ fn run_traffic(client: &Host, method: Method) -> Result<Figures> {
     let from = Instant::now() + SETTLED;
     let (mbps, page) = together(|| far(from, from + SECOND * PAGES), || load_pages(client, from, PAGES))?;
 
-    let from = Instant::now() + 2 * SETTLED;
-    let neighbour = || {
-        // The head start is part of the measurement: the far download must have filled the line.
-        thread::sleep(SETTLED);
-        bulk::download_between(client, NEAR, "cubic", from, from + WINDOW)
-    };
-    let (_, neighbour_mbps) = together(|| far(from, from + WINDOW), neighbour)?;
-    Ok(Figures { mbps, page, idle_page, neighbour_mbps })
+    let (neighbour_mbps, recovery_seconds) = run_beside_download(client, method)?;
+    Ok(Figures { mbps, page, idle_page, neighbour_mbps, recovery_seconds })
 }
 
-fn together<T>(far: impl FnOnce() -> Result<f64> + Send, near: impl FnOnce() -> Result<T>) -> Result<(f64, T)> {
+/// Returns the rate of a neighbour's download, and the seconds that the far download needs to recover from it.
+fn run_beside_download(client: &Host, method: Method) -> Result<(f64, u64)> {
+    let head_start = SECOND * SECONDS_ALONE.end as u32;
+    let neighbour_ends = (head_start + SETTLED + WINDOW).as_secs();
+    let seconds = (neighbour_ends + SharedLineOutcome::RECOVERY_MAX_SECONDS) as u32;
+
+    let start = Instant::now();
+    let far = || bulk::download_each_second(client, method.server(BULK_PORT), method.congestion(), start, seconds);
+    let neighbour = || {
+        // The head start is part of the measurement: the far download must have filled the line.
+        thread::sleep(head_start);
+        let from = start + head_start + SETTLED - bulk::OVERLAP;
+        bulk::download_between(client, NEAR, "cubic", from, from + WINDOW)
+    };
+    let (rates, neighbour_mbps) = together(far, neighbour)?;
+
+    let alone = rates[SECONDS_ALONE].iter().sum::<f64>() / SECONDS_ALONE.len() as f64;
+    Ok((neighbour_mbps, SharedLineOutcome::recovery(alone, rates.into_iter().skip(neighbour_ends as usize))))
+}
+
+fn together<F: Send, N>(far: impl FnOnce() -> Result<F> + Send, near: impl FnOnce() -> Result<N>) -> Result<(F, N)> {
     thread::scope(|scope| {
         let far = scope.spawn(far);
         let near = near()?;
