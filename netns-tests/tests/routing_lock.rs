@@ -111,19 +111,30 @@ fn busy_connections_leak_nothing_while_the_agent_stops() {
     assert_eq!(plaintext.packets(), 0);
 }
 
-/// Sends an ACK that belongs to no socket, with a fwmark.
-fn send_ack(host: &Host, from: SocketAddrV4, to: SocketAddrV4, mark: u32) {
+/// What the firewall can tell about the socket of a segment.
+#[derive(Debug, Clone, Copy)]
+struct Sender {
+    mark: u32,
+    /// Whether it sees a transparent socket. It sees none once a proxy has closed its socket.
+    is_transparent: bool,
+}
+
+const UNKNOWN_SENDER: Sender = Sender { mark: 0, is_transparent: false };
+
+/// Sends an ACK that belongs to no connection.
+fn send_ack(host: &Host, sender: Sender, from: SocketAddrV4, to: SocketAddrV4) {
+    const IP_FIELDS: [u8; 12] = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, TCP, 0, 0];
     const ACK_FIELDS: [u8; 16] = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0];
+    let addresses = [from.ip().octets(), to.ip().octets()].concat();
     let mut segment = [&from.port().to_be_bytes()[..], &to.port().to_be_bytes(), &ACK_FIELDS].concat();
-    let pseudo_header = [from.ip().octets(), to.ip().octets(), [0, TCP, 0, segment.len() as u8]].concat();
-    let sum = checksum(&[&pseudo_header[..], &segment].concat());
+    let sum = checksum(&[&addresses[..], &[0, TCP, 0, segment.len() as u8], &segment].concat());
     segment[16..18].copy_from_slice(&sum.to_be_bytes());
 
     let socket = host.run(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))).unwrap();
-    socket.set_ip_transparent_v4(true).unwrap();
-    socket.set_mark(mark).unwrap();
-    socket.bind(&from.into()).unwrap();
-    socket.send_to(&segment, &to.into()).unwrap();
+    socket.set_header_included_v4(true).unwrap();
+    socket.set_ip_transparent_v4(sender.is_transparent).unwrap();
+    socket.set_mark(sender.mark).unwrap();
+    socket.send_to(&[&IP_FIELDS[..], &addresses, &segment].concat(), &to.into()).unwrap();
 }
 
 /// This is the moment that the previous test provokes: conntrack sees the proxy's segment first, and then the client's.
@@ -134,24 +145,23 @@ fn a_segment_of_the_proxy_does_not_make_its_clients_segments_replies() {
     let TwoSites { client, london, tokyo, .. } = &sites;
     let plaintext = PlaintextCounter::watch(tokyo, "to-london");
     let (IpAddr::V4(client_ip), IpAddr::V4(server_ip)) = (CLIENT, SERVER) else { unreachable!() };
-    let mut ports = TALK_PORT..;
-    let mut leaks = |guards: &[Capture], mark| {
+    // The client's kernel would answer with a reset, which ends the entry.
+    nft(client, "table ip quiet { chain in { type filter hook input priority 0; meta l4proto tcp drop; }; }");
+
+    let install = |guards: &[Capture]| {
         let ruleset = Ruleset { guards: guards.to_vec(), has_labels: true, ..Ruleset::default() };
         london.run(|| {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async { LinuxKernel::open().unwrap().replace_tables(&ruleset).await.unwrap() });
         });
+    };
+    let mut ports = TALK_PORT..;
+    let mut passes_as_reply = |sender| {
         let port = ports.next().unwrap();
         let [near, far] = [client_ip, server_ip].map(|ip| SocketAddrV4::new(ip, port));
-        // The client's kernel would answer with a reset, which ends the entry.
-        nft(
-            client,
-            &format!("table ip quiet {{ chain in {{ type filter hook input priority 0; tcp dport {port} drop; }}; }}"),
-        );
-
         let before = plaintext.packets();
-        send_ack(london, far, near, mark);
-        send_ack(client, near, far, 0);
+        send_ack(london, sender, far, near);
+        send_ack(client, UNKNOWN_SENDER, near, far);
         // The ping follows the segment, so the segment has been judged when the reply arrives.
         client.sh(&format!("ping -c1 -W5 {LONDON_LAN}")).unwrap();
         plaintext.packets() > before
@@ -159,10 +169,19 @@ fn a_segment_of_the_proxy_does_not_make_its_clients_segments_replies() {
 
     let of_route = source(&[SERVER_NET]).captures.remove(0);
     let of_interface = Capture { route: None, dest: None, interface: Some("to-client".into()), ..of_route.clone() };
-    assert!(leaks(&[], 0), "without a guard, the segment must arrive");
-    for guard in [of_route, of_interface] {
-        for mark in [MarkMask::default().own(), 0] {
-            assert!(!leaks(slice::from_ref(&guard), mark), "{guard:?} with the fwmark {mark:#x}");
+    let proxy = Sender { mark: MarkMask::default().own(), is_transparent: true };
+    let other_proxy = Sender { mark: 0, ..proxy };
+    for firewall in ["", "meta mark set 0;"] {
+        nft(
+            london,
+            &format!("table ip marks {{ chain out {{ type route hook output priority mangle; {firewall} }}; }}"),
+        );
+        for guard in [&of_route, &of_interface] {
+            install(slice::from_ref(guard));
+            for sender in [proxy, UNKNOWN_SENDER] {
+                assert!(!passes_as_reply(sender), "{sender:?} beside {firewall:?} and {guard:?}");
+            }
+            assert!(passes_as_reply(other_proxy), "another proxy is left alone beside {firewall:?} and {guard:?}");
         }
     }
 }

@@ -5,7 +5,7 @@
 
 use super::{
     Capture, Ruleset, dispatch,
-    draft::{Draft, accept, discard, goto, in_both_families, jump, rule, rules},
+    draft::{Draft, accept, discard, go_back, goto, in_both_families, jump, rule, rules},
     exclusions::{FIRST_EPHEMERAL_PORT, FIRST_USER_PORT, NOT_TO_NFS, PLAIN_REPLIES, first_seen_from_below},
     marks::{from_loopback, to_loopback},
     priority,
@@ -126,8 +126,13 @@ impl Ruleset {
         let senders_to_interfaces = dispatch::conditions(table, "revived", &of_interfaces);
 
         let comment = "fail closed: do not take the client of a forgotten connection for its server";
-        let signs = [self.has_mark(self.mask.own())].into_iter().chain(locked_senders).chain(senders_to_interfaces);
-        signs.map(|sign| rule([sign, Match::SourceNotLocal], self.carry(), comment)).collect()
+        let carry = |sign| rule([sign, Match::SourceNotLocal], self.carry(), comment);
+        rules![
+            [self.has_mark(self.mask.own()), self.has_own_socket()].map(carry),
+            go_back([Match::TransparentSocket], "skip a segment of another transparent proxy"),
+            // The rules cannot read a socket that its program has closed, so only the addresses are left to go by.
+            locked_senders.into_iter().chain(senders_to_interfaces).map(carry),
+        ]
     }
 
     fn lock_own(&self) -> Vec<Rule> {
