@@ -2,6 +2,9 @@
 //!
 //! A temporary table steers one SYN towards the tunnel, and leaves another to plain routing. It leads the ACK of an open connection to
 //! the input chains, as for the proxy. It counts and drops all three behind the firewall, so none leaves the host.
+//!
+//! The table of `arctic test` cannot serve here. It follows the capture rules, which a guest bypasses, and it ends its probe after
+//! source NAT, where a SYN for the uplink no longer has the client's address.
 
 use super::ClientNetwork;
 use crate::reconcile::samples::stranger;
