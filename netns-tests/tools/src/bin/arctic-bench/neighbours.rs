@@ -51,8 +51,14 @@ struct Figures {
     mbps: f64,
     page: Duration,
     idle_page: Duration,
+    contest: Contest,
+}
+
+/// What happens when a neighbour's download joins the far one, and ends again.
+struct Contest {
+    /// The rate of the far download before that.
+    alone_mbps: f64,
     neighbour_mbps: f64,
-    /// How long the far download needs to recover after the neighbour's has ended.
     recovery_seconds: u64,
 }
 
@@ -97,7 +103,8 @@ fn line_mbps(office: &SharedLine) -> f64 {
 
 /// Checks the goals of a download that should give way, and returns its cell of the table.
 fn judge(what: &str, office: &SharedLine, download: Download, figures: &Figures, verdicts: &mut Verdicts) -> String {
-    let neighbour = figures.neighbour_mbps / line_mbps(office);
+    let Contest { alone_mbps, neighbour_mbps, recovery_seconds } = figures.contest;
+    let neighbour = neighbour_mbps / line_mbps(office);
     if matches!(download.method, Method::Arctic("kcp" | "auto")) {
         let goals = if download.class == BACKGROUND { office.in_background().goals() } else { office.goals() };
         let page = figures.page.div_duration_f64(figures.idle_page);
@@ -108,12 +115,14 @@ fn judge(what: &str, office: &SharedLine, download: Download, figures: &Figures,
             Some(figures.mbps / line_mbps(office)),
             goals.beside_pages,
         );
-        let recovery = Some(figures.recovery_seconds as f64);
+        verdicts.at_least(format!("{what}, share alone"), Some(alone_mbps / line_mbps(office)), goals.alone);
+        let recovery = Some(recovery_seconds as f64);
         verdicts.at_most(format!("{what}, seconds until it has recovered"), recovery, goals.recovery_seconds as f64);
     }
 
-    let Figures { mbps, page, recovery_seconds, .. } = figures;
-    format!("{mbps:.1} · {} · {:.0} · {recovery_seconds}", page.as_millis(), 100.0 * neighbour)
+    let longest = SharedLineOutcome::RECOVERY_MAX_SECONDS;
+    let recovery = if recovery_seconds > longest { format!(">{longest}") } else { recovery_seconds.to_string() };
+    format!("{:.1} · {} · {:.0} · {recovery}", figures.mbps, figures.page.as_millis(), 100.0 * neighbour)
 }
 
 fn measure(office: &SharedLine, Download { method, class }: Download) -> Result<Figures> {
@@ -162,16 +171,16 @@ fn build(office: &SharedLine) -> Result<(TwoSites, Host, Wan)> {
 fn run_traffic(client: &Host, method: Method) -> Result<Figures> {
     let far = |from, until| bulk::download_between(client, method.server(BULK_PORT), method.congestion(), from, until);
     let idle_page = load_pages(client, Instant::now(), 3)?;
+    // This comes before the pages, so that the far download has not yet given way when its rate alone is measured.
+    let contest = run_contest(client, method)?;
 
     let from = Instant::now() + SETTLED;
     let (mbps, page) = together(|| far(from, from + SECOND * PAGES), || load_pages(client, from, PAGES))?;
 
-    let (neighbour_mbps, recovery_seconds) = run_beside_download(client, method)?;
-    Ok(Figures { mbps, page, idle_page, neighbour_mbps, recovery_seconds })
+    Ok(Figures { mbps, page, idle_page, contest })
 }
 
-/// Returns the rate of a neighbour's download, and the seconds that the far download needs to recover from it.
-fn run_beside_download(client: &Host, method: Method) -> Result<(f64, u64)> {
+fn run_contest(client: &Host, method: Method) -> Result<Contest> {
     let head_start = SECOND * SECONDS_ALONE.end as u32;
     let neighbour_ends = (head_start + SETTLED + WINDOW).as_secs();
     let seconds = (neighbour_ends + SharedLineOutcome::RECOVERY_MAX_SECONDS) as u32;
@@ -186,8 +195,9 @@ fn run_beside_download(client: &Host, method: Method) -> Result<(f64, u64)> {
     };
     let (rates, neighbour_mbps) = together(far, neighbour)?;
 
-    let alone = rates[SECONDS_ALONE].iter().sum::<f64>() / SECONDS_ALONE.len() as f64;
-    Ok((neighbour_mbps, SharedLineOutcome::recovery(alone, rates.into_iter().skip(neighbour_ends as usize))))
+    let alone_mbps = rates[SECONDS_ALONE].iter().sum::<f64>() / SECONDS_ALONE.len() as f64;
+    let recovery_seconds = SharedLineOutcome::recovery(alone_mbps, rates.into_iter().skip(neighbour_ends as usize));
+    Ok(Contest { alone_mbps, neighbour_mbps, recovery_seconds })
 }
 
 fn together<F: Send, N>(far: impl FnOnce() -> Result<F> + Send, near: impl FnOnce() -> Result<N>) -> Result<(F, N)> {
