@@ -553,6 +553,10 @@ fn join_host_to_host(way: &mut Way) {
         ensure!(way.shell("london").ok(&["sites", "list"])?.contains("routed"));
         Ok(())
     });
+    // tokyo refuses the traffic until it has learned of london's service.
+    wait("tokyo accepts london's traffic", DEADLINE, || {
+        way.shell("london").host().sh(&format!("ping -c1 -W1 {TOKYO}")).map(drop)
+    });
 }
 
 #[test]
