@@ -17,6 +17,14 @@ fn two_inline_servers_see_what_they_see_by_plain_routing() {
 mod slow {
     use super::*;
 
+    /// The kernel's `synproxy` dropped the IPv6 segments that the agent delivered.
+    #[test]
+    fn synproxy_works_in_both_families() {
+        require!(PRODUCT);
+        let pair = ServerPair::run(611_098_831, Subject::default());
+        assert!(pair.passed(), "{pair}");
+    }
+
     #[test]
     fn the_comparison_finds_how_a_tunnel_differs_from_the_wire() {
         require!(PRODUCT);

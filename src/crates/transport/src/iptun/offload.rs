@@ -4,7 +4,7 @@
 
 use super::gate::TunnelRefusal::{self, Malformed};
 use super::packet::Ecn;
-use arctic_core::wire::ip::{UDP, checksum, fold, sum_of};
+use arctic_core::wire::ip::{TCP, UDP, checksum, fold, sum_of};
 
 /// The size of the `virtio_net_hdr` that precedes the packet in each frame.
 pub const FRAME_HEADER_BYTES: usize = 10;
@@ -16,6 +16,9 @@ const UDP_SEGMENTS: u8 = 5;
 const UDP_HEADER_BYTES: usize = 8;
 /// The offset of the checksum in a UDP header.
 const UDP_CHECKSUM: u16 = 6;
+const TCP_HEADER_BYTES: usize = 20;
+/// The offset of the checksum in a TCP header.
+const TCP_CHECKSUM: usize = 16;
 const V4_HEADER_BYTES: usize = 20;
 const V6_HEADER_BYTES: usize = 40;
 /// The IPv4 flags and fragment offset of an unfragmented packet with Don't Fragment set.
@@ -183,6 +186,27 @@ impl Datagram {
     }
 }
 
+/// Tells the kernel that the checksum of a TCP segment over IPv6 is right, as a network card would. The `synproxy` statement of
+/// nftables drops such a segment otherwise, because it checks it as if it were IPv4.
+///
+/// A TUN device has no flag for a checked packet, but the kernel trusts a checksum that is left for it to complete.
+fn vouch_for_checksum(header: &mut [u8], packet: &mut [u8]) {
+    let Some((ip, segment)) = packet.split_first_chunk_mut::<V6_HEADER_BYTES>() else { return };
+    let is_whole = segment.len() >= TCP_HEADER_BYTES && ip[4..6] == (segment.len() as u16).to_be_bytes();
+    if ip[0] >> 4 != 6 || ip[6] != TCP || !is_whole {
+        return;
+    }
+    let pseudo_sum = fold(sum_of(&ip[8..], u32::from(TCP) + segment.len() as u32));
+    if fold(sum_of(segment, pseudo_sum.into())) != 0xffff {
+        return;
+    }
+
+    segment[TCP_CHECKSUM..][..2].copy_from_slice(&pseudo_sum.to_be_bytes());
+    header[0] = NEEDS_CHECKSUM;
+    header[6..8].copy_from_slice(&(V6_HEADER_BYTES as u16).to_ne_bytes());
+    header[8..10].copy_from_slice(&(TCP_CHECKSUM as u16).to_ne_bytes());
+}
+
 /// A frame to write to the TUN device.
 #[derive(Default)]
 struct Frame {
@@ -221,10 +245,11 @@ impl Frame {
         true
     }
 
-    /// Completes the headers of a coalesced frame and returns the bytes to write to the TUN device.
+    /// Completes the frame's headers and returns the bytes to write to the TUN device.
     fn sealed(&mut self) -> &[u8] {
+        let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
+        vouch_for_checksum(header, packet);
         if let Some(Joined { first: Datagram { udp, data_len, .. }, count: 2.., .. }) = self.joined {
-            let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
             set_lengths(packet, udp, 0);
             let sum = pseudo_sum(packet, udp);
             packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
@@ -331,6 +356,25 @@ mod tests {
             }
         });
         (frames, out)
+    }
+
+    #[test]
+    fn only_an_intact_tcp_segment_over_ipv6_spares_the_kernel_its_check() {
+        let mut intact = datagram(true, 1, 30, 1);
+        intact[6] = TCP;
+        intact[V6_HEADER_BYTES + TCP_CHECKSUM..][..2].fill(0);
+        let pseudo_header = [&intact[8..V6_HEADER_BYTES], &[0, TCP], &intact[4..6]].concat();
+        let sum = checksum(&[&pseudo_header, &intact[V6_HEADER_BYTES..]].concat());
+        intact[V6_HEADER_BYTES + TCP_CHECKSUM..][..2].copy_from_slice(&sum.to_be_bytes());
+        let mut damaged = intact.clone();
+        *damaged.last_mut().unwrap() ^= 1;
+
+        let packets = [intact, damaged];
+        let (mut batch, mut flags) = (GroBatch::default(), vec![]);
+        packets.iter().for_each(|packet| batch.push(packet, true));
+        batch.drain(|frame| flags.push(frame[0]));
+        assert_eq!(flags, [NEEDS_CHECKSUM, 0]);
+        assert_eq!(crossed(&packets).1, packets);
     }
 
     /// Zeroes the ID of an IPv4 packet with Don't Fragment set, because that ID has no meaning (RFC 6864 §4.1).
