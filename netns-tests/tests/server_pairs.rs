@@ -17,6 +17,14 @@ fn two_inline_servers_see_what_they_see_by_plain_routing() {
 mod slow {
     use super::*;
 
+    /// The server's firewall saves and restores the whole fwmark, and its SYN-ACK is lost after a stand-in has been tested.
+    #[test]
+    fn a_saved_fwmark_does_not_keep_a_connection_from_the_wire() {
+        require!(PRODUCT);
+        let pair = ServerPair::run(611_098_830, Subject::default());
+        assert!(pair.passed(), "{pair}");
+    }
+
     /// The kernel's `synproxy` dropped the IPv6 segments that the agent delivered.
     #[test]
     fn synproxy_works_in_both_families() {

@@ -1,9 +1,11 @@
 //! Examines and labels the conntrack entries of connections between inline servers.
 
-use super::{CHANGE, GET, HEADER_BYTES, LABELS, STATUS_NAT, TUPLE_ORIGINAL, Tuple, select_tcp, status};
+use super::{
+    CHANGE, GET, HEADER_BYTES, LABELS, MARK, MARK_MASK, STATUS_NAT, TUPLE_ORIGINAL, Tuple, select_tcp, status,
+};
 use crate::netlink::{NLM_F_ACK, Netlink, attribute};
 use arctic_core::model::Doubt;
-use arctic_host::kernel::{KernelError, Label};
+use arctic_host::kernel::{KernelError, Label, MarkMask};
 
 pub const PROXIED: [u8; 16] = Label::ShortCut.bitmap();
 pub const REOPENED: [u8; 16] = Label::ShortCutEnded.bitmap();
@@ -28,10 +30,16 @@ pub fn find_doubt(netlink: &Netlink, arriving: Tuple) -> Result<Option<Doubt>, K
     })
 }
 
-pub fn set_proxied(netlink: &Netlink, arriving: Tuple, is_proxied: bool) -> Result<(), KernelError> {
+pub fn set_proxied(netlink: &Netlink, mask: MarkMask, arriving: Tuple, is_proxied: bool) -> Result<(), KernelError> {
     netlink.change(CHANGE, 0, "labelling a tracked connection".to_owned(), |w| {
         select_tcp(w, TUPLE_ORIGINAL, arriving.source, arriving.dest);
         w.bytes(LABELS, &if is_proxied { PROXIED } else { [0; 16] });
         w.bytes(LABELS_MASK, &BOTH_LABELS);
+
+        // A firewall may have saved the fwmark that leads to a stand-in, and would go on giving it to the program's segments.
+        if !is_proxied {
+            w.be32(MARK, 0);
+            w.be32(MARK_MASK, mask.bits());
+        }
     })
 }

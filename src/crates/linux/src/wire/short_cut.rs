@@ -119,7 +119,7 @@ impl LinuxWire {
 
     /// Sets whether the segments that the local program sends go to the proxy's socket instead of the uplink.
     pub fn set_proxied(&self, arriving: Tuple, is_proxied: bool) -> Result<(), KernelError> {
-        short_cut::set_proxied(&lock(&self.examiner).conntrack, arriving, is_proxied)
+        short_cut::set_proxied(&lock(&self.examiner).conntrack, self.mask, arriving, is_proxied)
     }
 
     /// Returns the fwmark of the proxy's sockets, by which their segments arrive on the uplink.
