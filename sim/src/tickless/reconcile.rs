@@ -1,7 +1,7 @@
 //! Applies a simulated node's stored services to its `FakeKernel`, using the production ruleset compiler and planner.
 
 use super::{node::Node, world::World};
-use arctic_agent::reconcile::{Compiled, Desired, compile, shrunk};
+use arctic_agent::reconcile::{Compiled, Desired, compile, install_tables, shrunk};
 use arctic_cluster::membership::LedgerView;
 use arctic_host::kernel::{Kernel, PolicyRouting, Ruleset};
 use std::{
@@ -59,7 +59,7 @@ impl Node {
     }
 
     fn write_tables(&mut self, ruleset: Ruleset) {
-        if now(self.kernel.replace_tables(&ruleset)).is_ok() {
+        if now(Box::pin(install_tables(&self.kernel, &ruleset, &[]))).is_ok() {
             self.applied = Some(ruleset);
         }
     }

@@ -14,6 +14,12 @@ pub fn shrunk(old: &Ruleset, new: &Ruleset) -> Option<Ruleset> {
     Some(common(old, new)).filter(|kept| kept != old)
 }
 
+/// Writes the tables of `ruleset`, which also drop the traffic of `held_back` until they are next written.
+pub async fn install_tables(kernel: &dyn Kernel, ruleset: &Ruleset, held_back: &[Capture]) -> Result<(), KernelError> {
+    let guards = [&ruleset.guards, held_back].concat();
+    kernel.replace_tables(&Ruleset { guards, ..ruleset.clone() }).await
+}
+
 /// Returns the old firewall ruleset with only those capture rules that the new ruleset also has. A route that blocks its
 /// traffic in either ruleset does so here too, so that a less preferred route never gets that traffic.
 fn common(old: &Ruleset, new: &Ruleset) -> Ruleset {
@@ -159,15 +165,14 @@ impl Firewall {
         ports.map(|_| is_repair)
     }
 
-    /// Writes the tables of `ruleset`, which also drop the traffic of `held_back` until they are next written.
+    /// Installs the tables, and notes that they are applied.
     pub async fn write_tables(
         &mut self,
         kernel: &dyn Kernel,
         ruleset: &Ruleset,
         held_back: &[Capture],
     ) -> Result<(), KernelError> {
-        let guards = [&ruleset.guards, held_back].concat();
-        kernel.replace_tables(&Ruleset { guards, ..ruleset.clone() }).await?;
+        install_tables(kernel, ruleset, held_back).await?;
         if self.applied.as_ref() != Some(ruleset) {
             self.applied = Some(ruleset.clone());
             self.fingerprint = None;
