@@ -83,6 +83,7 @@ mod reports;
 mod routing_lock;
 mod rtnetlink;
 mod saved_ruleset;
+mod segments;
 mod server_pairs;
 mod settings;
 mod shared_entries;

@@ -4,18 +4,20 @@
 #![allow(clippy::disallowed_methods)]
 
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, TcpStream};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
 
+use crate::leaks::nft;
+use crate::segments::{Flag, RawSegment};
 use anyhow::ensure;
 use netns_tests::agent::Cli;
 use netns_tests::cluster::form;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
-use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, exit_towards, wait};
+use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, eventually, exit_towards, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -95,6 +97,43 @@ fn a_client_is_not_accepted_until_the_target_peer_is_back() {
         patient.into_iter().for_each(|ended| ended.join().unwrap().unwrap());
     });
     assert_delivered(&inbox, &SERVERS);
+}
+
+/// A client repeats its SYN in the same tick of the clock in which the kernel repeats its SYN-ACK, so two processors can pass
+/// these segments through the rules at once. A stream of repeated SYNs makes that meeting likely.
+#[test]
+fn a_repeated_syn_does_not_let_a_held_synack_pass() {
+    const CONNECTIONS: usize = 100;
+    const SYNS_OF_EACH: usize = 500;
+    require!(PRODUCT);
+    let world = World::new("repeats", Profile::CLEAN);
+    world.wait_until_carried(DEADLINE);
+    let (client, IpAddr::V4(client_ip), IpAddr::V4(server_ip)) = (&world.sites.client, CLIENT, SERVER) else {
+        unreachable!()
+    };
+    let syn = |from, to| {
+        RawSegment::new(client, SocketAddrV4::new(client_ip, from), SocketAddrV4::new(server_ip, to), Flag::Syn)
+            .unwrap()
+    };
+    // The client's kernel would answer a SYN-ACK with a reset.
+    let answers = "set answered { type inet_service; flags dynamic; }";
+    let chain =
+        "chain in { type filter hook input priority 0; tcp flags syn,ack / syn,ack add @answered { tcp dport } drop; }";
+    nft(client, &format!("table ip watch {{ {answers}; {chain}; }}"));
+    let answered = || client.sh("nft -j list set ip watch answered").unwrap();
+
+    syn(19_999, MIRROR_PORT).send().unwrap();
+    eventually("a SYN is answered while the target is up", DEADLINE, || answered().contains("19999"));
+    drop_input(&world.sites.tokyo, "");
+    wait_until_down(&world.cluster.operator);
+    client.sh("nft flush set ip watch answered").unwrap();
+
+    for port in (20_000..).take(CONNECTIONS) {
+        let syn = syn(port, ORDERS_PORT);
+        (0..SYNS_OF_EACH).for_each(|_| syn.send().unwrap());
+    }
+    let answered = answered();
+    assert!(!answered.contains("\"elem\""), "{answered}");
 }
 
 #[test]

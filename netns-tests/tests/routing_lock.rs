@@ -1,10 +1,10 @@
 //! Tests that each lock of a fail-closed route works alone, and that damaged rules leave nothing unencrypted (dataplane.md §7).
 
 use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
+use crate::segments::{Flag, RawSegment};
 use crate::support::{Namespace, in_namespace, sh};
 use anyhow::ensure;
 use arctic::os::LinuxKernel;
-use arctic_core::wire::ip::{TCP, checksum};
 use arctic_host::kernel::{
     Capture, Family, Kernel, MarkMask, RoutingLock, Ruleset, sample_rulesets, testing::gateways::source,
 };
@@ -123,18 +123,10 @@ const UNKNOWN_SENDER: Sender = Sender { mark: 0, is_transparent: false };
 
 /// Sends an ACK that belongs to no connection.
 fn send_ack(host: &Host, sender: Sender, from: SocketAddrV4, to: SocketAddrV4) {
-    const IP_FIELDS: [u8; 12] = [0x45, 0, 0, 0, 0, 0, 0, 0, 64, TCP, 0, 0];
-    const ACK_FIELDS: [u8; 16] = [0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 0xff, 0xff, 0, 0, 0, 0];
-    let addresses = [from.ip().octets(), to.ip().octets()].concat();
-    let mut segment = [&from.port().to_be_bytes()[..], &to.port().to_be_bytes(), &ACK_FIELDS].concat();
-    let sum = checksum(&[&addresses[..], &[0, TCP, 0, segment.len() as u8], &segment].concat());
-    segment[16..18].copy_from_slice(&sum.to_be_bytes());
-
-    let socket = host.run(|| Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::TCP))).unwrap();
-    socket.set_header_included_v4(true).unwrap();
-    socket.set_ip_transparent_v4(sender.is_transparent).unwrap();
-    socket.set_mark(sender.mark).unwrap();
-    socket.send_to(&[&IP_FIELDS[..], &addresses, &segment].concat(), &to.into()).unwrap();
+    let segment = RawSegment::new(host, from, to, Flag::Ack).unwrap();
+    segment.socket.set_ip_transparent_v4(sender.is_transparent).unwrap();
+    segment.socket.set_mark(sender.mark).unwrap();
+    segment.send().unwrap();
 }
 
 /// This is the moment that the previous test provokes: conntrack sees the proxy's segment first, and then the client's.

@@ -181,20 +181,23 @@ impl Ruleset {
         ]
     }
 
-    /// Returns the rules that copy the service's fwmark to the connection. They take one rule for each bit, because on older
-    /// kernels a rule cannot combine some bits of the fwmark with the other bits of the connection mark.
+    /// Returns the rules that copy the service's fwmark to the connection. They go bit by bit, because on older kernels a rule
+    /// cannot combine some bits of the fwmark with the other bits of the connection mark. A mark that is already right never
+    /// changes on the way, because another processor may be reading it to hold back a SYN-ACK.
     fn record_service(&self) -> Vec<Rule> {
         let bits = (0..u32::BITS - self.last_mark().leading_zeros()).map(|n| self.mask.service(1 << n));
-        let copy = |bit| {
-            let action = Action::MarkConnection { value: bit, mask: bit };
-            rule([Match::Mark { value: bit, mask: bit }], [action], "copy one bit of the fwmark to the connection")
+        let unused = bits.clone().fold(self.mask.bits(), |unused, bit| unused & !bit);
+        let copy = |value, bit| {
+            let action = Action::MarkConnection { value, mask: bit | unused };
+            rule([Match::Mark { value, mask: bit }], [action], "copy one bit of the fwmark to the connection")
         };
 
         rules![
             self.keep_as_packets(),
             accept([Match::Established, Match::NotOpening], "keep the service that the SYN has chosen"),
-            rule([], [self.mark_connection(0)], ""),
-            bits.map(copy),
+            bits.clone().map(|bit| copy(bit, bit)),
+            // The one bit of an only service is always set.
+            (self.last_mark() > 1).then(|| bits.map(|bit| copy(0, bit))),
             accept([], ""),
         ]
     }
@@ -231,11 +234,17 @@ impl Ruleset {
                 [self.has_mark(self.mask.own()), Match::Reply],
                 "let a reply of the proxy cross a bridge"
             )),
+            // The connection keeps its mark, without which a SYN-ACK would not be held back. If no route takes the SYN, the agent
+            // deletes the conntrack entry.
+            self.engine_answers.then(|| {
+                let is_repeated = [Match::Opening, self.is_remembered(), Match::Alive];
+                rule(is_repeated, [self.mark(0), Action::goto("capture")], "apply the routes to a repeated SYN")
+            }),
             // The mark may be that of an earlier connection with these ports, or of one whose helper has expected this one.
             rule(
                 [Match::Opening],
                 [self.mark(0), self.mark_connection(0), Action::goto("capture")],
-                "apply the routes to a repeated SYN",
+                "apply the routes to a SYN whose connection mark may be outdated",
             ),
             rule([Match::NotAlive], [self.accept_with_mark(0)], "use plain routing while the agent is not running"),
             discard([Match::Reply, is_marked, by_service], outside_replies),
