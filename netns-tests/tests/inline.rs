@@ -2,6 +2,7 @@
 
 use crate::two_servers::{IPV4, IPV6, NAMES, block, wait_until_each_sees_the_other};
 use anyhow::{Context, Result, ensure};
+use arctic_host::kernel::MarkMask;
 use netns_tests::deadline::{ATTEMPT, DEADLINE, eventually, poll, wait};
 use netns_tests::house::{Mirror, PORT, wait_for_source};
 use netns_tests::lab::Host;
@@ -286,6 +287,32 @@ fn addresses_are_followed_and_taken_only_where_their_peer_responds() {
     eventually("the address is withdrawn", DEADLINE, || !sites(&way, "london").contains("203.0.113.21"));
     way.internet().ip("address add 203.0.113.21/32 dev lo").unwrap();
     assert_is_reset(&stream);
+}
+
+/// The agents also try each other's addresses inside such a tunnel, whose outer packet then inherits their fwmark.
+#[test]
+fn a_tunnel_stays_carried_if_a_firewall_saves_the_agents_fwmark() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    for (own, other) in [(0, 1), (1, 0)] {
+        // With one source port, all that the tunnel carries shares a conntrack entry, as it does with GRE.
+        let ends = format!("local {} remote {} srcport 49152 49153 dstport 4789", IPV4[own], IPV4[other]);
+        let server = host(&way, NAMES[own]);
+        server.ip(&format!("link add vxlan0 up type vxlan id 1 {ends}")).unwrap();
+        server.ip(&format!("address add 10.99.0.{}/24 dev vxlan0", own + 1)).unwrap();
+    }
+    let london = host(&way, "london");
+    let restore = "chain restore { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }";
+    let save = "chain save { type filter hook postrouting priority mangle; ct mark set meta mark; }";
+    london.sh(&format!("nft 'table inet marks {{ {restore}; {save}; }}'")).unwrap();
+    block(&way, "th dport 4789");
+    let ping = || london.sh("ping -c1 -W5 10.99.0.2");
+    ping().unwrap();
+
+    let of_agent = london.run(|| Socket::new(Domain::IPV4, Type::DGRAM, None)).unwrap();
+    of_agent.set_mark(MarkMask::default().own()).unwrap();
+    of_agent.send_to(b"probe", &echo_address("10.99.0.2").into()).unwrap();
+    ping().unwrap();
 }
 
 // accepts: 116-5

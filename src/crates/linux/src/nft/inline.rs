@@ -164,6 +164,10 @@ impl Draft<'_> {
         Match::Mark { value: crate::wire::mark(self.mask), mask: self.mask.bits() }
     }
 
+    fn is_own(&self) -> Match {
+        Match::Mark { value: self.mask.own(), mask: self.mask.bits() }
+    }
+
     fn mark(&self) -> Action {
         Action::SetMark { value: crate::wire::mark(self.mask), mask: self.mask.bits() }
     }
@@ -176,6 +180,15 @@ impl Draft<'_> {
     fn forget_inner_mark(&self) -> (RuleBuilder, &'static str) {
         let rule = rule().when(self.is_marked()).unless_leaving_by_loopback().then(self.unmark());
         (rule, "judge a tunnel's outer packet by its own addresses")
+    }
+
+    /// A tunnel's outer packet inherits the mark of an agent's packet inside it. A firewall that saves and restores marks would
+    /// give that mark to all that the tunnel carries later, and so leave it on the wire.
+    fn forget_saved_own_mark(&self) -> (RuleBuilder, &'static str) {
+        let is_saved = Match::ConnectionMark { value: self.mask.own(), mask: self.mask.bits() };
+        let forget = Action::MarkConnection { value: 0, mask: self.mask.bits() };
+        let rule = rule().when(self.is_own()).when(Match::ProtocolIsNot(TCP)).when(is_saved).then(forget);
+        (rule, "keep the agent's fwmark from the later packets of a tunnel")
     }
 
     fn add_postrouting(&mut self) {
@@ -211,9 +224,11 @@ impl Draft<'_> {
             rules.push((renew, "renew the lease for the agent's capture probe"));
         }
 
+        // Only a table with the short cut may rely on conntrack.
+        rules.extend(self.plan.has_short_cut.then(|| self.forget_saved_own_mark()));
+
         // The ports identify the agent's packets even if a firewall has overwritten their mark.
-        let is_own = Match::Mark { value: self.mask.own(), mask: self.mask.bits() };
-        let mut exempt = vec![rule().when(is_own)];
+        let mut exempt = vec![rule().when(self.is_own())];
         for &(protocol, port) in &self.plan.own_ports {
             exempt.push(rule().when(Match::Protocol(protocol)).when(Match::SourcePort(port)));
         }
