@@ -554,9 +554,17 @@ fn join_host_to_host(way: &mut Way) {
         Ok(())
     });
     // tokyo refuses the traffic until it has learned of london's service.
-    wait("tokyo accepts london's traffic", DEADLINE, || {
-        way.shell("london").host().sh(&format!("ping -c1 -W1 {TOKYO}")).map(drop)
-    });
+    for host in ["london", "tokyo"] {
+        wait(&format!("{host} has applied london's service"), DEADLINE, || {
+            let services: Vec<Value> = way.shell(host).json(&["services", "list"])?;
+            let is_applied = |service: &Value| {
+                let is_routed = service["source_peer_name"] == "london" && service["route_count"] != 0;
+                is_routed && service["conditions"][0]["reason"] == "APPLIED"
+            };
+            ensure!(services.iter().any(is_applied), "{services:?}");
+            Ok(())
+        });
+    }
 }
 
 #[test]

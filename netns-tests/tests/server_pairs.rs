@@ -22,6 +22,7 @@ mod slow {
     fn a_saved_fwmark_does_not_keep_a_connection_from_the_wire() {
         require!(PRODUCT);
         let pair = ServerPair::run(611_098_830, Subject::default());
+        assert!(pair.is_configured_with("ct mark != 0 meta mark set ct mark"), "the seed must generate that firewall");
         assert!(pair.passed(), "{pair}");
     }
 
@@ -30,6 +31,7 @@ mod slow {
     fn synproxy_works_in_both_families() {
         require!(PRODUCT);
         let pair = ServerPair::run(611_098_831, Subject::default());
+        assert!(pair.is_configured_with("has_synproxy: true"), "the seed must generate `synproxy`");
         assert!(pair.passed(), "{pair}");
     }
 

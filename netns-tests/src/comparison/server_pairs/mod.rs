@@ -57,6 +57,11 @@ impl ServerPair {
         &self.findings.differences
     }
 
+    /// Returns whether the servers' settings or firewalls contain this text, so that a test can check what its seed generates.
+    pub fn is_configured_with(&self, text: &str) -> bool {
+        self.configuration.to_string().contains(text)
+    }
+
     /// Returns the names of what the seed has drawn.
     pub fn disturbances(&self) -> Vec<&'static str> {
         let Scenario { change, outage, recovers, .. } = self.scenario;
