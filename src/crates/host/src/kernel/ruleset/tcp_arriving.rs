@@ -237,7 +237,7 @@ impl Ruleset {
             // The connection keeps its mark, without which a SYN-ACK would not be held back. If no route takes the SYN, the agent
             // deletes the conntrack entry.
             self.engine_answers.then(|| {
-                let is_repeated = [Match::Opening, self.is_remembered(), Match::Alive];
+                let is_repeated = [Match::Opening, Match::Confirmed, self.is_remembered(), Match::Alive];
                 rule(is_repeated, [self.mark(0), Action::goto("capture")], "apply the routes to a repeated SYN")
             }),
             // The mark may be that of an earlier connection with these ports, or of one whose helper has expected this one.
