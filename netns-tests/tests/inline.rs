@@ -1,5 +1,6 @@
 //! Tests `up --inline` (sites.md §4) on the kernel. `two_servers` follows the guide, and `comparison` tries generated pairs.
 
+use crate::leaks::pass;
 use crate::two_servers::{IPV4, IPV6, NAMES, block, wait_until_each_sees_the_other};
 use anyhow::{Context, Result, ensure};
 use arctic_host::kernel::MarkMask;
@@ -13,7 +14,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
 use std::io::{ErrorKind, Read, Write};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::time::Duration;
 
 const ECHO_PORT: u16 = 7000;
 
@@ -289,6 +291,39 @@ fn addresses_are_followed_and_taken_only_where_their_peer_responds() {
     assert_is_reset(&stream);
 }
 
+fn save_and_restore_marks(host: &Host) {
+    let restore = "chain restore { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }";
+    let save = "chain save { type filter hook postrouting priority mangle; ct mark set meta mark; }";
+    host.sh(&format!("nft 'table inet marks {{ {restore}; {save}; }}'")).unwrap();
+}
+
+/// Conntrack reuses the entry of a connection that the server has reset, and with it the saved fwmark of the short cut.
+#[test]
+fn a_client_that_keeps_its_port_connects_again_if_a_firewall_saves_fwmarks() {
+    require!(PRODUCT);
+    let way = inline_pair();
+    let [london, tokyo] = NAMES.map(|name| host(&way, name));
+    [&london, &tokyo].into_iter().for_each(save_and_restore_marks);
+    let listener = tokyo.run(|| TcpListener::bind(echo_address(IPV4[1]))).unwrap();
+    let keep_port = |socket: &Socket| {
+        socket.set_reuse_address(true).unwrap();
+        socket.bind(&SocketAddr::new(IPV4[0].parse().unwrap(), 20_000).into()).unwrap();
+    };
+
+    for round in 0..3 {
+        let client = connect_with(&london, echo_address(IPV4[1]), keep_port).unwrap();
+        let (server, _) = listener.accept().unwrap();
+        pass(&client, &server).unwrap();
+        pass(&server, &client).unwrap();
+        if round == 0 {
+            assert_eq!(way_of(&way, &client).unwrap(), "proxy, because it changes nothing");
+        }
+
+        Socket::from(server).set_linger(Some(Duration::ZERO)).unwrap();
+        assert_is_reset(&client);
+    }
+}
+
 /// The agents also try each other's addresses inside such a tunnel, whose outer packet then inherits their fwmark.
 #[test]
 fn a_tunnel_stays_carried_if_a_firewall_saves_the_agents_fwmark() {
@@ -302,9 +337,7 @@ fn a_tunnel_stays_carried_if_a_firewall_saves_the_agents_fwmark() {
         server.ip(&format!("address add 10.99.0.{}/24 dev vxlan0", own + 1)).unwrap();
     }
     let london = host(&way, "london");
-    let restore = "chain restore { type route hook output priority mangle; ct mark != 0 meta mark set ct mark; }";
-    let save = "chain save { type filter hook postrouting priority mangle; ct mark set meta mark; }";
-    london.sh(&format!("nft 'table inet marks {{ {restore}; {save}; }}'")).unwrap();
+    save_and_restore_marks(&london);
     block(&way, "th dport 4789");
     let ping = || london.sh("ping -c1 -W5 10.99.0.2");
     ping().unwrap();

@@ -254,9 +254,11 @@ impl Draft<'_> {
     }
 
     fn add_proxied(&mut self) {
+        let forget = rule().when_labelled(REOPENED).when(self.is_marked()).then(self.unmark());
         let rules = vec![
             (rule().when(Match::ProtocolIsNot(TCP)).then(Action::Accept), "leave ICMP errors alone"),
             Self::note_reopening(),
+            (forget, "remove the old connection's fwmark, which a firewall has restored"),
             (rule().when_labelled(REOPENED).then(Action::Accept), "leave the new connection alone"),
             (rule().then(self.mark()), "route the segment through loopback"),
         ];
