@@ -24,7 +24,7 @@ use arctic_transport::{
     },
     iptun::{
         TunnelRefusal,
-        offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments},
+        offload::{FRAME_MAX_BYTES, GroBatch, GsoSegments, vouch_for_checksums},
         packet::{End, Header, Role},
     },
 };
@@ -194,6 +194,7 @@ impl Running {
             let mut out = Output { now, frames, joins, unflushed: Unflushed::default() };
             let result = work(&mut out);
 
+            vouch_for_checksums(out.frames);
             out.frames.drain(|frame| {
                 if let Err(e) = self.wire.write(frame) {
                     tracing::debug!("cannot make a frame of {} bytes arrive on its interface: {e}", frame.len());

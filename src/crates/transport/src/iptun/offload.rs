@@ -186,9 +186,15 @@ impl Datagram {
     }
 }
 
-/// Tells the kernel that the checksum of a TCP segment over IPv6 is right, as a network card would. The `synproxy` statement of
-/// nftables drops such a segment otherwise, because it checks it as if it were IPv4.
-///
+/// Tells the kernel which of the queued TCP segments over IPv6 have a correct checksum, as a network card would. On an uplink, the
+/// `synproxy` statement of nftables drops them otherwise, because it checks them as if they were IPv4.
+pub fn vouch_for_checksums(batch: &mut GroBatch) {
+    for frame in &mut batch.frames[..batch.used] {
+        let (header, packet) = frame.bytes.split_at_mut(FRAME_HEADER_BYTES);
+        vouch_for_checksum(header, packet);
+    }
+}
+
 /// A TUN device has no flag for a checked packet, but the kernel trusts a checksum that is left for it to complete.
 fn vouch_for_checksum(header: &mut [u8], packet: &mut [u8]) {
     let Some((ip, segment)) = packet.split_first_chunk_mut::<V6_HEADER_BYTES>() else { return };
@@ -245,11 +251,10 @@ impl Frame {
         true
     }
 
-    /// Completes the frame's headers and returns the bytes to write to the TUN device.
+    /// Completes the headers of a coalesced frame and returns the bytes to write to the TUN device.
     fn sealed(&mut self) -> &[u8] {
-        let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
-        vouch_for_checksum(header, packet);
         if let Some(Joined { first: Datagram { udp, data_len, .. }, count: 2.., .. }) = self.joined {
+            let (header, packet) = self.bytes.split_at_mut(FRAME_HEADER_BYTES);
             set_lengths(packet, udp, 0);
             let sum = pseudo_sum(packet, udp);
             packet[udp + 6..udp + 8].copy_from_slice(&sum.to_be_bytes());
@@ -370,11 +375,17 @@ mod tests {
         *damaged.last_mut().unwrap() ^= 1;
 
         let packets = [intact, damaged];
-        let (mut batch, mut flags) = (GroBatch::default(), vec![]);
+        let (mut batch, mut flags, mut completed) = (GroBatch::default(), vec![], vec![]);
         packets.iter().for_each(|packet| batch.push(packet, true));
-        batch.drain(|frame| flags.push(frame[0]));
+        vouch_for_checksums(&mut batch);
+        batch.drain(|frame| {
+            flags.push(frame[0]);
+            let (mut frame, mut packet) = (frame.to_vec(), vec![0; 1500]);
+            let len = GsoSegments::of(&mut frame).unwrap().next_into(&mut packet).unwrap();
+            completed.push(packet[..len].to_vec());
+        });
         assert_eq!(flags, [NEEDS_CHECKSUM, 0]);
-        assert_eq!(crossed(&packets).1, packets);
+        assert_eq!(completed, packets);
     }
 
     /// Zeroes the ID of an IPv4 packet with Don't Fragment set, because that ID has no meaning (RFC 6864 §4.1).
