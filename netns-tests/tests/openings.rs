@@ -17,7 +17,7 @@ use netns_tests::cluster::form;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::{CLIENT, Profile, SERVER, SERVER_DIRECT, SERVER_V6, ThreeSites, at};
-use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, eventually, exit_towards, wait};
+use netns_tests::world::{DEADLINE, MIRROR_PORT, PRODUCT, World, connections, eventually, exit_towards, wait};
 use rustix::process::Signal;
 
 /// The servers behind the services with the transports `tcp` and `kcp`.
@@ -128,10 +128,14 @@ fn a_repeated_syn_does_not_let_a_held_synack_pass() {
     wait_until_down(&world.cluster.operator);
     client.sh("nft flush set ip watch answered").unwrap();
 
+    let unanswered = || connections(&world.sites.london, "target_unreachable");
+    let before = unanswered();
     for port in (20_000..).take(CONNECTIONS) {
         let syn = syn(port, ORDERS_PORT);
         (0..SYNS_OF_EACH).for_each(|_| syn.send().unwrap());
     }
+
+    eventually("the agent has held back SYN-ACKs", DEADLINE, || unanswered() > before);
     let answered = answered();
     assert!(!answered.contains("\"elem\""), "{answered}");
 }
