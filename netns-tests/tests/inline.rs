@@ -324,24 +324,40 @@ fn a_client_that_keeps_its_port_connects_again_if_a_firewall_saves_fwmarks() {
     }
 }
 
-/// The agents also try each other's addresses inside such a tunnel, whose outer packet then inherits their fwmark.
 #[test]
 fn a_tunnel_stays_carried_if_a_firewall_saves_the_agents_fwmark() {
     require!(PRODUCT);
-    let way = inline_pair();
+    assert_tunnel_stays_carried(&inline_pair());
+}
+
+#[test]
+fn a_tunnel_stays_behind_a_fail_closed_route_if_a_firewall_saves_the_agents_fwmark() {
+    require!(PRODUCT);
+    let mut way = Way::two_servers(false).unwrap();
+    way.type_in("london", "arctic up --name london --host-to-host --fail-closed").unwrap();
+    way.type_in("tokyo", "arctic up --name tokyo --host-to-host --fail-closed --join INVITATION").unwrap();
+    wait_until_routed(&way);
+    wait_until_each_sees_the_other(&way, IPV4);
+    assert_tunnel_stays_carried(&way);
+}
+
+/// The agents also try each other's addresses inside a VXLAN tunnel, whose outer packet then inherits their fwmark.
+fn assert_tunnel_stays_carried(way: &Way) {
     for (own, other) in [(0, 1), (1, 0)] {
         // With one source port, all that the tunnel carries shares a conntrack entry, as it does with GRE.
         let ends = format!("local {} remote {} srcport 49152 49153 dstport 4789", IPV4[own], IPV4[other]);
-        let server = host(&way, NAMES[own]);
+        let server = host(way, NAMES[own]);
         server.ip(&format!("link add vxlan0 up type vxlan id 1 {ends}")).unwrap();
         server.ip(&format!("address add 10.99.0.{}/24 dev vxlan0", own + 1)).unwrap();
     }
-    let london = host(&way, "london");
+    let london = host(way, "london");
     save_and_restore_marks(&london);
-    block(&way, "th dport 4789");
-    let ping = || london.sh("ping -c1 -W5 10.99.0.2");
+    block(way, "th dport 4789");
+    let ping = || london.sh(&format!("ping -c1 -W{} 10.99.0.2", DEADLINE.as_secs()));
     ping().unwrap();
 
+    // The agent's packet opens a new entry, as it does after the tunnel has been idle.
+    london.sh("conntrack -D -p udp --dport 4789").unwrap();
     let of_agent = london.run(|| Socket::new(Domain::IPV4, Type::DGRAM, None)).unwrap();
     of_agent.set_mark(MarkMask::default().own()).unwrap();
     of_agent.send_to(b"probe", &echo_address("10.99.0.2").into()).unwrap();

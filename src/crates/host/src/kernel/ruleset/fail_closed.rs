@@ -51,7 +51,16 @@ impl Ruleset {
         let comment = "replace the fwmark of the proxy that another program has saved in the connection";
         let repair = (self.is_source() && !self.guards.is_empty())
             .then(|| rule(saved, [self.mark_connection(self.mask.carried())], comment));
-        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, rules![repair]);
+        let repairs = rules![repair, (!self.guards.is_empty()).then(|| self.forget_saved_own_mark())];
+        table.base("last_postrouting", ChainKind::Filter, Hook::Postrouting, priority::LAST, repairs);
+    }
+
+    /// A tunnel's outer packet inherits the fwmark of an agent's packet inside it. A firewall that saves and restores marks would
+    /// give that fwmark to all that the tunnel carries later, which would then pass both locks.
+    fn forget_saved_own_mark(&self) -> Rule {
+        let own = self.mask.own();
+        let is_saved = [self.has_mark(own), Match::ProtocolIsNot(TCP), self.has_connection_mark(own)];
+        rule(is_saved, [self.mark_connection(0)], "keep the agent's fwmark from the later packets of a tunnel")
     }
 
     pub(super) fn write_lock(&self, table: &mut Draft, shape: Shape) {
