@@ -112,8 +112,12 @@ impl<'a> Gateway<'a> {
         self.nft("delete table inet trouble").map(drop)
     }
 
+    /// Leaves out the tables that the agent writes only for the duration of a probe, and so does not restore.
     fn arctic_tables(&self) -> Result<BTreeSet<String>> {
-        Ok(self.nft("list tables")?.lines().filter(|table| table.contains("arctic")).map(str::to_owned).collect())
+        let is_lasting = |table: &&str| {
+            table.contains("arctic") && !["arctic_test", "arctic_probe"].iter().any(|name| table.contains(name))
+        };
+        Ok(self.nft("list tables")?.lines().filter(is_lasting).map(str::to_owned).collect())
     }
 
     fn add_rule(&self, chain: &str, kind: &str, rule: &str) -> Result<()> {
