@@ -68,8 +68,8 @@ fn keygen_writes_an_owner_only_private_key_and_a_public_key_named_by_its_id() {
     let (dir, public) = vendor();
     let secret_file = dir.path().join("keys/vendor.key");
     assert_eq!((mode(&secret_file), mode(Path::new(&public))), (0o600, 0o644));
-    let key: arctic::model::PublicKey = fs::read_to_string(&public).unwrap().trim_end().parse().unwrap();
-    let id = arctic::license::key_id(&key);
+    let key: arctic_core::model::PublicKey = fs::read_to_string(&public).unwrap().trim_end().parse().unwrap();
+    let id = arctic_cluster::license::key_id(&key);
     assert!(public.ends_with(&format!("/{id}.pub")));
     assert_eq!(fs::read_to_string(&public).unwrap().lines().count(), 1);
 }

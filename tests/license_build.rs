@@ -4,7 +4,7 @@
 #[path = "../build.rs"]
 mod build;
 
-use arctic::model::SigningKey;
+use arctic_core::model::SigningKey;
 
 fn read(content: &[u8]) -> Result<[u8; 32], String> {
     let file = tempfile::NamedTempFile::new().unwrap();

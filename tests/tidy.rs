@@ -1,8 +1,8 @@
 //! Checks rules of the project that neither the compiler nor Clippy can check.
 
-use arctic::model::{OF_AGENT, OF_HOST};
+use arctic_core::model::{OF_AGENT, OF_HOST};
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     fs,
     path::{Path, PathBuf},
 };
@@ -293,121 +293,6 @@ fn every_page_section_and_row_that_a_comment_cites_exists() {
         }
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-}
-
-#[test]
-fn the_library_exports_items_by_name_and_no_whole_module() {
-    let declared = |source: Source| {
-        let lines = source.product().lines().filter_map(|line| line.strip_prefix("pub mod "));
-        lines.map(|rest| rest.trim_end_matches([';', '{', ' ']).to_owned()).collect::<Vec<_>>()
-    };
-    let mut modules: Vec<String> = sources("src/crates").into_iter().flat_map(declared).collect();
-    // These are also the names of exported functions.
-    modules.retain(|name| !["congestion", "explain", "lock", "recent", "sites"].contains(&name.as_str()));
-    for file in ["src/lib.rs", "src/license.rs"] {
-        let text = fs::read_to_string(root().join(file)).unwrap();
-        for export in text.split("pub use ").skip(1).filter_map(|rest| rest.split(';').next()) {
-            for name in export.split(',').filter_map(|path| path.rsplit(['{', ':']).next()) {
-                let name = name.trim_matches(['}', ' ', '\n']);
-                assert!(
-                    !["*", "self"].contains(&name) && !modules.iter().any(|module| module == name),
-                    "{file}: {name}"
-                );
-            }
-        }
-    }
-}
-
-fn identifier(text: &str) -> &str {
-    text.split(|c: char| !c.is_alphanumeric() && !"_$".contains(c)).next().unwrap_or_default()
-}
-
-/// Returns the name of the type or public trait whose methods follow `line`, and whether it is a trait.
-fn owner_of_methods(line: &str) -> Option<(&str, bool)> {
-    if let Some(rest) = line.strip_prefix("pub trait ") {
-        return Some((identifier(rest), true));
-    }
-    let rest = line.strip_prefix("impl").filter(|rest| rest.starts_with([' ', '<']))?;
-    let mut depth = 0;
-    let after_generics = rest.trim_start_matches(|c| {
-        depth += i32::from(c == '<') - i32::from(c == '>');
-        depth > 0 || c == '>'
-    });
-    let path = after_generics.rsplit(" for ").next()?.trim_start().split(['<', ' ']).next()?;
-    // A macro of the store gives the same methods to `View` and `Tx`.
-    Some((if path == "$reader" { "View" } else { identifier(path.rsplit("::").next()?) }, false))
-}
-
-/// Returns each public method in formatted source text, after the name of its type or trait.
-fn public_methods(text: &str) -> Vec<(&str, &str)> {
-    let (mut found, mut owner, mut previous) = (vec![], None, "");
-    for line in text.lines() {
-        let code = line.trim_start();
-        let indent = line.len() - code.len();
-        match owner {
-            None => owner = owner_of_methods(code).filter(|_| !code.ends_with('}')).map(|owner| (owner, indent)),
-            Some((_, start)) if indent == start && code == "}" => owner = None,
-            Some(((name, is_trait), start)) if indent == start + 4 && !previous.contains("cfg(test)") => {
-                let Some((before, after)) = code.trim_start_matches("#[inline] ").split_once("fn ") else { continue };
-                let is_public = before.starts_with("pub ") || is_trait && ["", "async "].contains(&before);
-                found.extend(is_public.then(|| (name, identifier(after))));
-            }
-            Some(_) => {}
-        }
-        previous = code;
-    }
-    found
-}
-
-/// Returns the crate, the first module and the name of each item that the library exports from the product's crates.
-fn exported_items() -> Vec<[String; 3]> {
-    let (text, mut items) = (read("src/lib.rs") + &read("src/license.rs"), vec![]);
-    for export in text.split("pub use arctic_").skip(1).filter_map(|rest| rest.split(';').next()) {
-        let (path, names) = export.split_once("::{").or(export.rsplit_once("::")).unwrap();
-        let (of_crate, modules) = path.split_once("::").unwrap_or((path, ""));
-        let item = |name: &str| [of_crate, identifier(modules), identifier(name.trim_start())].map(str::to_owned);
-        items.extend(names.split(',').map(item));
-    }
-    items
-}
-
-#[test]
-fn no_exported_type_gains_a_public_method() {
-    let (exported, all, mut found) = (exported_items(), product(""), vec![]);
-    for source in &all {
-        let (of_crate, path) = source.name.split_once("/src/").unwrap_or_default();
-        let module = identifier(path);
-        let beside = Vec::from_iter(all.iter().filter(|s| s.name.starts_with(&format!("{of_crate}/src/{module}"))));
-        // Another module of the crate may have a private type of the same name.
-        let defines = |name: &str| {
-            let has = |text: &str, keyword| text.split(keyword).skip(1).any(|rest| identifier(rest) == name);
-            beside.iter().any(|s| ["struct ", "enum ", "trait "].into_iter().any(|keyword| has(&s.text, keyword)))
-        };
-        let is_exported = |name: &str| {
-            let mut from = exported.iter().filter(|item| item[0] == of_crate && item[2] == name).peekable();
-            from.peek().is_some() && (from.any(|item| item[1].is_empty() || item[1] == module) || !defines(name))
-        };
-        let mut methods = public_methods(source.text.split("\nmod tests {").next().unwrap_or_default());
-        let names = BTreeSet::from_iter(methods.iter().map(|(name, _)| *name));
-        let names = Vec::from_iter(names.into_iter().filter(|name| is_exported(name)));
-        methods.retain(|(name, _)| names.contains(name));
-        found.extend(methods.into_iter().map(|(name, method)| (format!("{of_crate}::{name}"), method.to_owned())));
-    }
-    for text in sources("src/released").into_iter().map(|source| source.text).chain([read("src/license.rs")]) {
-        let methods = public_methods(&text).into_iter();
-        found.extend(methods.map(|(name, method)| (format!("arctic::{name}"), method.to_owned())));
-    }
-    let list = read("tests/public_methods.txt");
-    let listed = BTreeMap::from_iter(list.lines().filter_map(|line| line.split_once(": ")));
-    assert!(found.contains(&("cluster::Gossip".into(), "new".into())), "the methods of exported types were not found");
-    found.retain(|(name, method)| !listed.get(&**name).is_some_and(|all| all.split(' ').any(|known| known == method)));
-    assert!(
-        found.is_empty(),
-        "these public methods of exported types are new, and a release would promise them for ever: {found:?}\n\
-         Make each one `pub(crate)`. If another crate needs it, make it a free function, or put it in a trait that \
-         src/lib.rs does not export. `#[doc(hidden)]` does not make it private. Change tests/public_methods.txt only \
-         when a type is renamed or becomes an adapter."
-    );
 }
 
 fn read(path: &str) -> String {

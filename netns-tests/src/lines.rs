@@ -84,7 +84,7 @@ pub fn of_document(name: &str, text: &str) -> Vec<Line> {
 /// Returns the examples that the real binary prints in the `--help` of every command.
 pub fn of_help(cli: &Cli) -> Result<Vec<Line>> {
     let mut lines = Vec::new();
-    walk(cli, &arctic::cli::command(), &[], &mut lines)?;
+    walk(cli, &arctic_cli::cli::command(), &[], &mut lines)?;
     Ok(lines)
 }
 

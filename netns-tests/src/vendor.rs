@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use anyhow::{Context, Result, ensure};
-use arctic::model::UnixTime;
+use arctic_core::model::UnixTime;
 
 use crate::agent::license_binary;
 

@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use arctic::model::PublicKey;
+use arctic_core::model::PublicKey;
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, arctic_binary, http_get, license_binary};
 use netns_tests::cluster::{Cluster, bootstrap_and_join, wait_for_route};
 use netns_tests::lab::{Host, Lab, contains};

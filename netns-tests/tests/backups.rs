@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use std::process::{Output, Stdio};
 use std::time::Duration;
 
-use arctic::env::{Clock, SystemClock};
+use arctic_host::env::{Clock, SystemClock};
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput};
 use netns_tests::clock;
 use netns_tests::cluster::up_and_join;

@@ -273,7 +273,7 @@ mod between_servers {
     }
 
     fn is_alias(address: IpAddr) -> bool {
-        arctic::kernel::alias_network(arctic::kernel::Family::of(address)).contains(&address)
+        arctic_host::kernel::alias_network(arctic_host::kernel::Family::of(address)).contains(&address)
     }
 
     fn check_masqueraded_guests(flags: &str) {

@@ -5,8 +5,8 @@ use std::net::{IpAddr, TcpStream};
 use std::time::Duration;
 
 use crate::support::{in_namespace, sh};
-use arctic::os::LinuxKernel;
 use arctic_host::kernel::{BarrierHook, Kernel, Sample, SamplePacket};
+use arctic_linux::LinuxKernel;
 use netns_tests::agent::Cli;
 use netns_tests::company::Company;
 use netns_tests::datagram::{DatagramService, ask_udp};

@@ -5,10 +5,10 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use crate::support::{engine_setup, in_namespace};
-use arctic::dataplane::{Engine, Refusal};
-use arctic::env::{RunningEngines, TunnelState};
-use arctic::model::{PeerId, SigningKey};
-use arctic::os::datagram::{Buffers, Datagrams, Way};
+use arctic_core::model::{PeerId, SigningKey};
+use arctic_dataplane::{Engine, Refusal};
+use arctic_host::env::{RunningEngines, TunnelState};
+use arctic_linux::datagram::{Buffers, Datagrams, Way};
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::Feature;
 use netns_tests::topology::{Profile, TwoSites};

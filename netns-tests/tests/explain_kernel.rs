@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 use netns_tests::api::Client;
 use netns_tests::observer::{self, Watched};
 use netns_tests::topology::{LONDON_WAN, TOKYO_WAN};

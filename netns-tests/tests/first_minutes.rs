@@ -183,7 +183,7 @@ fn a_failed_join_shows_in_status_and_does_not_fix_the_role() {
 
     assert_ne!(tokyo.run_line(&line, "tokyo").exit, 0);
     assert_refused(&tokyo.run_line("arctic status", ""), 6, "has not finished joining: cannot reach the peer");
-    let invitation: arctic::model::Invitation = line.split(' ').find_map(|word| word.parse().ok()).unwrap();
+    let invitation: arctic_core::model::Invitation = line.split(' ').find_map(|word| word.parse().ok()).unwrap();
     let inviter = invitation.endpoints[0].to_string();
     for command in ["arctic status", "arctic doctor"] {
         let printed = tokyo.run_line(command, "");

@@ -346,7 +346,7 @@ fn tcp_is_judged_and_carried_while_the_udp_port_is_taken() {
 fn syn(port: u16) -> Vec<u8> {
     let addresses = [10, 71, 1, 66, 10, 71, 2, 2];
     let mut tcp = [&port.to_be_bytes()[..], &[0, 81, 0, 0, 0, 1, 0, 0, 0, 0, 0x50, 2, 0xff, 0xff, 0, 0, 0, 0]].concat();
-    let sum = arctic::wire::ip::checksum(&[&addresses[..], &[0, 6, 0, 20], &tcp].concat());
+    let sum = arctic_core::wire::ip::checksum(&[&addresses[..], &[0, 6, 0, 20], &tcp].concat());
     tcp[16..18].copy_from_slice(&sum.to_be_bytes());
     [&[0x45, 0, 0, 40, 0, 0, 0x40, 0, 64, 6, 0, 0][..], &addresses, &tcp].concat()
 }

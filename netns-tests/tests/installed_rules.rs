@@ -1,7 +1,6 @@
 //! Tests how the nftables tables are written to the kernel and kept alive there.
 
 use crate::support::{Namespace, in_namespace, sh};
-use arctic::os::LinuxKernel;
 use arctic_host::kernel::{
     Kernel, RENEWING_PRIORITY,
     testing::{
@@ -9,6 +8,7 @@ use arctic_host::kernel::{
         text::nft_text,
     },
 };
+use arctic_linux::LinuxKernel;
 use std::{collections::BTreeSet, net::UdpSocket};
 
 /// Returns the chains as nft lists them, without the tests of a family or a protocol, which nft leaves out if others imply them.

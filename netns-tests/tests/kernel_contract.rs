@@ -1,8 +1,8 @@
 //! Runs the contract tests of `kernel::Kernel` against the real kernel. Each test has its own network namespace.
 
 use crate::support::{Namespace, in_namespace, sh};
-use arctic::os::{LinuxKernel, tun::Tun};
 use arctic_host::kernel::{HostSetting, Kernel, Mac, testing::contract};
+use arctic_linux::{LinuxKernel, tun::Tun};
 use netns_tests::agent::arctic_binary;
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 

@@ -5,9 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
 use crate::support::{in_namespace, sh};
-use arctic::model::{Rng, ServiceId, UnixTime};
-use arctic::os::LinuxKernel;
+use arctic_core::model::{Rng, ServiceId, UnixTime};
 use arctic_host::kernel::{Capture, Intercept, Kernel, Ruleset, Tunnel, testing::contract};
+use arctic_linux::LinuxKernel;
 use netns_tests::observer::{self, FlowKey, Watched};
 use netns_tests::probe::Feature;
 use netns_tests::world::PRODUCT;

@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use arctic::model::{PeerId, Refused, Rng, SigningKey, UnixTime};
-use arctic::store::{Author, Store, StoreError};
+use arctic_agent::store::{Author, Store, StoreError};
+use arctic_core::model::{PeerId, Refused, Rng, SigningKey, UnixTime};
 use netns_tests::disk::{Disk, DiskModel, Event, Failure, mark};
 use serde_json::json;
 

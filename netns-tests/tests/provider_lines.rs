@@ -5,10 +5,10 @@ use std::os::unix::{fs::PermissionsExt, net::UnixListener};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 
-use arctic::os::{LinuxKernel, tun::Tun};
 use arctic_host::kernel::{
     Capture, Cause, Family, Kernel, PolicyRouting, RoutingLock, Ruleset, Selector, Tunnel, sample_rulesets,
 };
+use arctic_linux::{LinuxKernel, tun::Tun};
 use netns_tests::agent::{Agent, AgentSettings, Cli, arctic_binary};
 use netns_tests::company::Company;
 use netns_tests::house::*;

@@ -3,15 +3,19 @@
 //! `scripts/bench --check drift` measures how long a repair takes.
 
 use crate::support::{in_namespace, sh};
-use arctic::{
-    env::SystemClock,
-    kernel::{BoxFuture, Intercept, Kernel, MarkMask, Owned},
-    model::{DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, UnixTime},
-    os::LinuxKernel,
+use arctic_agent::{
     reconcile::{Change, Desired, EngineState, Pace, Reconcile, Settings, Source, Status},
-    routing::PeerPath,
     store::StoreError,
 };
+use arctic_core::{
+    model::{DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, UnixTime},
+    routing::PeerPath,
+};
+use arctic_host::{
+    env::SystemClock,
+    kernel::{BoxFuture, Intercept, Kernel, MarkMask, Owned},
+};
+use arctic_linux::LinuxKernel;
 use netns_tests::world::DEADLINE;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;

@@ -4,10 +4,10 @@ use crate::leaks::{PlaintextCounter, carrying, connect, nft, pass};
 use crate::segments::{Flag, RawSegment};
 use crate::support::{Namespace, in_namespace, sh};
 use anyhow::ensure;
-use arctic::os::LinuxKernel;
 use arctic_host::kernel::{
     Capture, Family, Kernel, MarkMask, RoutingLock, Ruleset, sample_rulesets, testing::gateways::source,
 };
+use arctic_linux::LinuxKernel;
 use netns_tests::agent::{Agent, AgentSettings};
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab};

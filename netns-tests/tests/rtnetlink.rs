@@ -2,10 +2,10 @@
 //! handle by itself. Each test has its own network namespace.
 
 use crate::support::{Namespace, in_namespace, sh};
-use arctic::kernel::{
+use arctic_host::kernel::{
     DefaultRoute, Family, Hints, Interface, Kernel, Link, PolicyItem, PolicyRouting, PolicyRule, TABLE_CAPTURE,
 };
-use arctic::os::{LinuxKernel, sockets::local_addresses, tun::Tun};
+use arctic_linux::{LinuxKernel, sockets::local_addresses, tun::Tun};
 use std::{collections::BTreeSet, io::ErrorKind, time::Duration};
 
 const DEADLINE: Duration = Duration::from_secs(120);

@@ -6,13 +6,13 @@
 //! The folder `saved_ruleset` has what `nft list ruleset` printed beside each release, on a gateway with every kind of route.
 
 use crate::support::{Namespace, in_namespace, sh};
-use arctic::os::LinuxKernel;
 use arctic_core::{model::ServiceId, routing::PublicSource};
 use arctic_host::kernel::{
     Capture, Cause, DeliverySupport, Family, Kernel, MarkMask, Ruleset, Selector, Table, TcpEntry, Trace,
     testing::contract::{on_sample_host, sample_rulesets},
     testing::gateways::{failing_closed, server, source},
 };
+use arctic_linux::LinuxKernel;
 use std::{collections::BTreeSet, fs, path::Path};
 
 const DEFINITIONS: &str = include_str!("../../src/crates/host/src/kernel/program.rs");

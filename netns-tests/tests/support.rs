@@ -1,7 +1,7 @@
 //! Helpers that run closures and shell commands in network namespaces, each of which has its own thread.
 
-use arctic::env::EngineSetup;
-use arctic::model::{PeerId, SigningKey};
+use arctic_core::model::{PeerId, SigningKey};
+use arctic_host::env::EngineSetup;
 use rustix::thread::{UnshareFlags, gettid, unshare_unsafe};
 use std::sync::Arc;
 use std::{future::Future, process::Command, sync::mpsc, thread::JoinHandle};

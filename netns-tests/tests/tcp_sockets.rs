@@ -1,14 +1,11 @@
 //! Tests how the kernel's sockets of the `tcp` transport are configured (dataplane.md §2).
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::TcpStream;
 
 use netns_tests::bulk;
 use netns_tests::interfaces::sysctl;
-use netns_tests::lab::Lab;
-use netns_tests::service::TcpService;
-use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, TwoSites, at};
-use netns_tests::world::{BULK_PORT, DEADLINE, ECHO_PORT, PRODUCT, World, wait};
+use netns_tests::topology::{Profile, SERVER, SERVER_DIRECT, at};
+use netns_tests::world::{BULK_PORT, DEADLINE, PRODUCT, World, wait};
 
 use crate::kcp::{assert_echoes, open_echo_at};
 
@@ -98,26 +95,4 @@ fn sacks_are_delayed_while_a_service_exists_unless_the_operator_chose_a_delay() 
         operator.ok(&["services", "delete", service["id"].as_str().unwrap(), "--yes"]).unwrap();
     }
     wait_for(["1000000", "1000000"]);
-}
-
-#[test]
-#[allow(deprecated)]
-fn the_librarys_deprecated_repeater_still_sends_small_segments_twice() {
-    require!(PRODUCT);
-    let sites = TwoSites::build(Lab::new("repeater").unwrap(), Profile::CLEAN, 1).unwrap();
-    let echo = TcpService::echo(&sites.server, at(SERVER, ECHO_PORT)).unwrap();
-    // `dup` exempts its copies from connection tracking, so only the originals are marked and then dropped.
-    let mark = "type filter hook output priority 400; tcp flags psh ct state != untracked ip dscp set cs1;";
-    let lose = "type filter hook input priority 0; ip dscp cs1 drop;";
-    for (host, chain) in [(&sites.client, mark), (&sites.server, lose)] {
-        host.sh(&format!("nft 'table ip lossy {{ chain originals {{ {chain} }}; }}'")).unwrap();
-    }
-    sites.client.run(|| {
-        let (repeater, mut stream) =
-            (arctic::os::Repeater::new().unwrap(), TcpStream::connect(echo.address()).unwrap());
-        repeater.set(&stream, true).unwrap();
-        stream.set_read_timeout(Some(DEADLINE)).unwrap();
-        stream.write_all(&[7]).unwrap();
-        stream.read_exact(&mut [0]).unwrap();
-    });
 }

@@ -2,11 +2,9 @@
 //! own namespace.
 
 use crate::support::{Namespace, sh};
-use arctic::{
-    kernel::{Capture, Intercept, Kernel, LIVENESS_TIMEOUT, MarkMask, PolicyRouting, Ruleset},
-    model::{Rng, ServiceId, UnixTime},
-    os::LinuxKernel,
-};
+use arctic_core::model::{Rng, ServiceId, UnixTime};
+use arctic_host::kernel::{Capture, Intercept, Kernel, LIVENESS_TIMEOUT, MarkMask, PolicyRouting, Ruleset};
+use arctic_linux::LinuxKernel;
 use netns_tests::world::{DEADLINE, SHORT, eventually};
 use serde_json::Value;
 use socket2::{Domain, Protocol, SockAddr, Socket, Type};

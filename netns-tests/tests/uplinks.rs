@@ -438,7 +438,7 @@ fn replies_leave_by_the_uplink_on_which_a_connection_arrived() {
         [SAT, LTE].into_iter().for_each(|uplink| add(&world, &[uplink]));
         host(&world.sites, "exchange").route(own, router).unwrap();
         wans[0].cut();
-        for port in [8080, arctic::model::DataPorts::default().tproxy] {
+        for port in [8080, arctic_core::model::DataPorts::default().tproxy] {
             let address = at(own.parse::<IpAddr>().unwrap(), port);
             wait("the SYN-ACK arrives", DEADLINE, || {
                 Ok(world.sites.tokyo.run(|| TcpStream::connect_timeout(&address, SHORT).map(drop))?)

@@ -6,15 +6,19 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::thread::JoinHandle;
 
-use arctic::dataplane::Engine;
-use arctic::env::{RunningEngines, TunnelState};
-use arctic::kernel::{Capture, Intercept, Kernel, LIVENESS_REFRESH, PolicyRouting, Ruleset, Tunnel};
-use arctic::model::{
-    DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
-    X25519Public,
+use arctic_core::{
+    model::{
+        DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, Transport, UnixTime,
+        X25519Public,
+    },
+    routing::{ForwardedService, Forwarding, PeerPath},
 };
-use arctic::os::LinuxKernel;
-use arctic::routing::{ForwardedService, Forwarding, PeerPath};
+use arctic_dataplane::Engine;
+use arctic_host::{
+    env::{RunningEngines, TunnelState},
+    kernel::{Capture, Intercept, Kernel, LIVENESS_REFRESH, PolicyRouting, Ruleset, Tunnel},
+};
+use arctic_linux::LinuxKernel;
 use netns_tests::datagram::{DatagramService, ask_udp};
 use netns_tests::lab::{Host, Lab, Process};
 use netns_tests::probe::Feature;

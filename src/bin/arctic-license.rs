@@ -2,14 +2,12 @@
 //! hosts.
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use arctic::{
-    env::{Clock, SystemClock, system_seed},
-    license::{
-        Features, KNOWN_FEATURES, LICENSE_MAX_BYTES, LicenseDocument, Terms, TrustRoots, grace_ends_at, key_id,
-        read_only_ends_at, warning_begins_at,
-    },
-    model::{CustomerId, LicenseId, PublicKey, Rng, SigningKey, UnixTime, VERSION, decode},
+use arctic_cluster::license::{
+    Features, KNOWN_FEATURES, LICENSE_MAX_BYTES, LicenseDocument, Terms, TrustRoots, grace_ends_at, key_id,
+    read_only_ends_at, warning_begins_at,
 };
+use arctic_core::model::{CustomerId, LicenseId, PublicKey, Rng, SigningKey, UnixTime, VERSION, decode};
+use arctic_host::env::{Clock, SystemClock, system_seed};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use clap::{Args, Parser, Subcommand};
 use std::{

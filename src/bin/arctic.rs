@@ -1,11 +1,11 @@
 //! The `arctic` program: the CLI, and the agent behind `arctic agent run`.
 
 use anyhow::Context;
-use arctic::{license::TrustRoots, os::log};
 use arctic_cli::{
     cli::{self, AgentCommand, Command},
     daemon,
 };
+use arctic_host::log;
 use std::process::ExitCode;
 
 #[cfg(target_env = "musl")]
@@ -13,7 +13,7 @@ use std::process::ExitCode;
 static ALLOCATOR: arctic_linux::musl::Allocator = arctic_linux::musl::Allocator;
 
 fn main() -> ExitCode {
-    arctic::model::set_build(env!("ARCTIC_BUILD"));
+    arctic_core::model::set_build(env!("ARCTIC_BUILD"));
     let cli = match cli::parse(std::env::args_os()) {
         Ok(cli) => cli,
         Err(exit) => return exit,
@@ -26,7 +26,7 @@ fn main() -> ExitCode {
                 ExitCode::FAILURE
             }
         },
-        _ => cli::run(&cli, TrustRoots::embedded().into()),
+        _ => cli::run(&cli, arctic::embedded_trust_roots()),
     }
 }
 
@@ -37,7 +37,7 @@ fn run_agent(replaces: Option<u32>) -> anyhow::Result<()> {
     // other flows would wait too long.
     runtime.enable_all().event_interval(3);
     let runtime = runtime.build().context("cannot start the runtime")?;
-    let outcome = runtime.block_on(daemon::run(replaces, TrustRoots::embedded().into()));
+    let outcome = runtime.block_on(daemon::run(replaces, arctic::embedded_trust_roots()));
     drop(runtime);
     log::flush();
     Ok(outcome?)

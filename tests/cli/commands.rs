@@ -427,7 +427,7 @@ fn health_distinguishes_live_ready_and_not_ready() {
 
 #[test]
 fn version_lists_the_license_keys_that_the_build_embeds() {
-    let keys = arctic::license::TrustRoots::embedded().key_ids();
+    let keys = arctic::embedded_trust_roots().key_ids();
     let listed = Workstation::new().run("version -v --url http://127.0.0.1:1").ok().out;
     assert!(keys.iter().all(|id| listed.contains(id)) && listed.contains("Keys "), "{listed}");
     let object = Workstation::new().run("version -v -j --url http://127.0.0.1:1").ok().json();
@@ -438,13 +438,13 @@ fn version_lists_the_license_keys_that_the_build_embeds() {
 fn version_works_with_and_without_an_agent() {
     let (_agent, station) = lab();
     let ran = station.run("version").ok();
-    assert!(ran.out.starts_with(&format!("CLI    {}\nAgent  v9.9.9 (http://127.0.0.1:", arctic::model::VERSION)));
+    assert!(ran.out.starts_with(&format!("CLI    {}\nAgent  v9.9.9 (http://127.0.0.1:", arctic_core::model::VERSION)));
     assert!(ran.err.starts_with("Warning: version mismatch: the agent runs v9.9.9"));
     assert_eq!(station.run("version -j").ok().json()["agent"], "v9.9.9");
     let alone = Workstation::new().run("version --url http://127.0.0.1:1").ok();
     assert!(alone.out.contains("Agent  not reachable (cannot connect to agent at 127.0.0.1:1: connection refused)"));
     let alone = Workstation::new().run("version --url http://127.0.0.1:1 -j").ok().json();
-    assert_eq!((&alone["cli"], &alone["agent"]), (&json!(arctic::model::VERSION), &Value::Null));
+    assert_eq!((&alone["cli"], &alone["agent"]), (&json!(arctic_core::model::VERSION), &Value::Null));
 }
 
 #[test]

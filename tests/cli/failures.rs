@@ -159,7 +159,7 @@ fn a_typo_gets_a_suggestion_and_usage_errors_are_exit_2() {
     station.run("services delete").says("usage  arctic services delete");
     assert_eq!(station.run("").code, 2);
     assert_eq!(station.run("--help").ok().err, "");
-    assert_eq!(station.run("--version").ok().out, format!("arctic {}\n", arctic::model::VERSION));
+    assert_eq!(station.run("--version").ok().out, format!("arctic {}\n", arctic_core::model::VERSION));
 }
 
 #[test]

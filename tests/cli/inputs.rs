@@ -1,7 +1,7 @@
 //! Tests that the CLI handles values as people type and paste them.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SVC, SVC2, TOKYO, Workstation, whole};
-use arctic::model::{Invitation, Rng, SigningKey};
+use arctic_core::model::{Invitation, Rng, SigningKey};
 use serde_json::{Value, json};
 
 fn lab() -> (FakeAgent, Workstation) {

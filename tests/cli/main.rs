@@ -12,7 +12,6 @@ mod files;
 mod host;
 mod inputs;
 mod own_license;
-mod released;
 mod restricted;
 mod table;
 mod top;

@@ -1,11 +1,9 @@
 //! Tests `arctic license create`, which creates the key and license for a build without vendor keys.
 
 use crate::fake::{CLUSTER, Ran, Workstation, mode, ran};
-use arctic::{
-    license::{Features, LicenseDocument, OWN_RENEWAL_COMMAND, Terms, TrustRoots},
-    model::{CustomerId, LicenseId, SigningKey, UnixTime},
-    store::{Store, StoreError},
-};
+use arctic_agent::store::{Store, StoreError};
+use arctic_cluster::license::{Features, LicenseDocument, OWN_RENEWAL_COMMAND, Terms, TrustRoots};
+use arctic_core::model::{CustomerId, LicenseId, SigningKey, UnixTime};
 use serde_json::json;
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 

@@ -267,7 +267,7 @@ fn leaves(command: &clap::Command, path: &str, found: &mut BTreeSet<String>) {
 #[test]
 fn the_table_has_a_line_for_every_command() {
     let mut commands = BTreeSet::new();
-    leaves(&arctic::cli::command(), "", &mut commands);
+    leaves(&arctic_cli::cli::command(), "", &mut commands);
     // These commands act on the local host or on files and send no request to an agent. `top` needs a terminal.
     commands.retain(|c| !["agent ", "backup ", "license create", "top"].iter().any(|local| c.starts_with(local)));
     let begins = |command: &String| LINES.iter().any(|line| format!("{line} ").starts_with(&format!("{command} ")));
@@ -301,7 +301,7 @@ fn every_command_of_the_specification_exists() {
     let mut checked = 0;
     for row in table.lines().filter(|l| l.starts_with("| `")) {
         for path in paths_of(row.replace("\\|", "\u{1}").split(" | ").next().unwrap().replace('\u{1}', "|").as_str()) {
-            let mut command = arctic::cli::command();
+            let mut command = arctic_cli::cli::command();
             for word in path.split(' ') {
                 match command.find_subcommand(word) {
                     Some(inner) => command = inner.clone(),
@@ -440,7 +440,7 @@ mod slow {
             }
         }
         let station = Workstation::new();
-        check(&mut arctic::cli::command(), &[], &station);
+        check(&mut arctic_cli::cli::command(), &[], &station);
         let flag = station.run("services create --bandwith-limit 5");
         assert!(flag.err.contains("did you mean --bandwidth-limit?"), "{}", flag.err);
     }

@@ -1,7 +1,7 @@
 //! Tests `up` on an agent that is already a member of a cluster, `peers invite`, and `routes add --via`.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SVC, TOKYO, Workstation};
-use arctic::model::{Invitation, Rng, SigningKey};
+use arctic_core::model::{Invitation, Rng, SigningKey};
 use serde_json::{Value, json};
 
 fn lab() -> (FakeAgent, Workstation) {

@@ -1,7 +1,7 @@
 //! Tests the `update` commands, and the commands for credentials, config, cache, completion, help and events.
 
 use crate::fake::{CLUSTER, FakeAgent, LONDON, SECRET, SVC, TOKYO, Workstation, mode, ran, tokyo};
-use arctic::env::{Clock, SystemClock};
+use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
 use std::{
     io::{BufRead, BufReader, Read, Write},

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use arctic::model::Rng;
+use arctic_core::model::Rng;
 
 use super::drops::DROP;
 use super::plan::{

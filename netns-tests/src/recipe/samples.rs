@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use anyhow::{Context, Result, anyhow, bail, ensure};
-use arctic::model::{ClusterId, Endpoint, Invitation, PeerId, Policy, PolicyPeer, Rng, SigningKey, UnixTime};
+use arctic_core::model::{ClusterId, Endpoint, Invitation, PeerId, Policy, PolicyPeer, Rng, SigningKey, UnixTime};
 use clap::Command;
 use serde_json::Value;
 
@@ -73,7 +73,7 @@ impl Samples {
         for folder in ["src/crates", "docs/spec"] {
             read_all(&repository().join(folder), &mut known_names)?;
         }
-        Ok(Samples { cli, known_names, commands: arctic::cli::command(), lab })
+        Ok(Samples { cli, known_names, commands: arctic_cli::cli::command(), lab })
     }
 
     /// Returns what is wrong with the code blocks and code spans of a Markdown text.

@@ -27,7 +27,7 @@ pub fn machine() -> Result<String> {
         |key: &str| cpus.lines().find_map(|l| l.strip_prefix(key)?.split_once(':').map(|(_, name)| name.trim()));
     let kernel = std::fs::read_to_string("/proc/sys/kernel/osrelease")?;
     let cores = std::thread::available_parallelism()?;
-    let release = arctic::model::VERSION;
+    let release = arctic_core::model::VERSION;
     let kernel = kernel.trim().split('-').next().unwrap_or_default().to_owned();
     Ok(format!("arctic {release}; {cores} cores ({}), Linux {kernel}", named("model name").unwrap_or("unknown")))
 }

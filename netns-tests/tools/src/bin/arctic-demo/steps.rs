@@ -5,7 +5,6 @@ use std::path::Path;
 use std::time::Instant;
 
 use anyhow::{Result, ensure};
-use arctic::license::TrustRoots;
 use netns_tests::agent::Cli;
 use netns_tests::cluster;
 use netns_tests::content::{Content, digest};
@@ -30,7 +29,7 @@ pub fn run(world: &World) -> Result<()> {
 }
 
 pub fn create_license(operator: &Cli, license: &Path) -> Result<()> {
-    if TrustRoots::embedded().is_open() {
+    if arctic::embedded_trust_roots().is_open() {
         let [out, key] = [license, &license.with_extension("key")].map(|file| file.display().to_string());
         operator.ok(&["license", "create", "--name", "demo", "--out", &out, "--key-file", &key])?;
     } else {

@@ -333,3 +333,28 @@ fn an_export_restores_the_yielding_of_a_route_and_a_file_that_omits_it_changes_n
     let reopened = file(&SERVICE.replace("10.0.0.0/8", "0.0.0.0/0, yields: false"));
     assert_eq!(apply(&live, &reopened, false, None).services[0].routes[0].yields, Some(false));
 }
+
+#[test]
+fn a_saved_plan_keeps_its_format() {
+    let file = file_of(
+        "version: v1
+peers: [{ name: a, endpoints: [a], accept_routes: true, fail_closed: true }, { name: b, endpoints: [b] }]
+services:
+  - { name: s, source_peer: a, target_peer: b, class: background, routes: [{ dest_cidr: 10.0.0.0/8, class: realtime }] }
+policy: [deny from b]
+",
+    );
+    let contacts = [Contact::Unbootstrapped; 2];
+    let saved = serde_json::json!(SavedPlan::new("/".into(), &file, &Live::default(), &contacts, false));
+
+    let extras = serde_json::json!({
+        "classes": {"s": {"class": "background", "route_classes": {"0": "realtime"}}},
+        "sites": {"a": {"fail_closed": true}},
+        "cluster_policy": ["deny from b"],
+    });
+    assert_eq!(saved["extras"], extras);
+
+    let parsed = SavedPlan::parse(&saved.to_string()).unwrap();
+    assert_eq!(parsed.file, file);
+    assert_eq!(parsed.moved(&Live::default(), &[contacts[0], Contact::Unreachable]), ["b"]);
+}
