@@ -34,7 +34,7 @@ use arctic_core::{
         Scope::{Admin, CredentialsRead, CredentialsWrite, PeersRead, PeersWrite, ServicesRead, ServicesWrite},
     },
     wire::{
-        detour::{DATAGRAMS_PATH, HANDSHAKE_REVERSE_PATH, RELAY_PATH, REVERSE_PATH},
+        detour::{HANDSHAKE_REVERSE_PATH, RELAY_PATH},
         invitation::REDEEM_PATH,
         perf::PERF_PATH,
     },
@@ -233,13 +233,8 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/gossip/push", Gossip, Peer, gossip::push;
                 gossipPush "Push new or changed cluster records to this agent." [200 Json("Anything")]
                 body_max_bytes: GOSSIP_BODY_MAX_BYTES, codes: GOSSIP_CODES;
-            POST REVERSE_PATH, Gossip, Peer, gossip::reverse;
-                gossipReverse "Open a reverse connection, over which this agent sends its requests to the caller."
-                [101 Nothing] request: None;
             POST RELAY_PATH, Gossip, Peer, gossip::relay;
                 gossipRelay "Relay this connection to another peer." [101 Nothing] codes: &[PeerUnreachable];
-            POST DATAGRAMS_PATH, Gossip, Peer, gossip::datagrams;
-                gossipDatagrams "Upgrade this connection to carry data plane datagrams." [101 Nothing];
             POST PERF_PATH, Gossip, Peer, perf::serve_peer;
                 gossipPerf "Upgrade this connection to run a throughput test." [101 Nothing] codes: &[Conflict];
             POST arctic_cluster::gossip::Roster::PATH, Gossip, Peer, gossip::roster;

@@ -12,7 +12,7 @@ use arctic_core::{
     model::Refused,
     wire::{
         channel::{HEADER_TICKET, HEADER_UNCHANGED},
-        detour::{Datagrams, HEADER_FOR_CALL, HandshakeReverse, Relay},
+        detour::{HEADER_FOR_CALL, HandshakeReverse, Relay},
         gossip::Op,
         handshake::{MessageError, decode, heartbeat_answer_transcript},
         request::{HEADER_SIGNATURE, HEADER_TIMESTAMP},
@@ -63,14 +63,6 @@ pub(in crate::api) async fn push(r: Request) -> ApiResult {
     gossip(r, Op::Push).await
 }
 
-pub(in crate::api) async fn reverse(mut r: Request) -> ApiResult {
-    let from = r.peer()?;
-    r.node().reachability().check_released(from)?;
-    let (switched, answer) = switch(&mut r)?;
-    r.node().hold_reverse(from, switched);
-    Ok(answer)
-}
-
 pub(in crate::api) async fn handshake_reverse(mut r: Request) -> ApiResult {
     let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
@@ -86,14 +78,6 @@ pub(in crate::api) async fn relay(mut r: Request) -> ApiResult {
         true => r.node().relay_call(from, peer_id, switched).await?,
         false => r.node().relay(from, peer_id, switched).await?,
     }
-    Ok(answer)
-}
-
-pub(in crate::api) async fn datagrams(mut r: Request) -> ApiResult {
-    let from = r.peer()?;
-    let Datagrams { port } = decode(&r.body).map_err(malformed)?;
-    let (switched, answer) = switch(&mut r)?;
-    r.node().take_datagrams(from, port, switched)?;
     Ok(answer)
 }
 

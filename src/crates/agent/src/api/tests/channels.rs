@@ -5,8 +5,7 @@ use crate::node::{Need, PeerRequest};
 use arctic_core::{
     model::PeerId,
     wire::{
-        channel::{HEADER_TICKET, HEADER_UNCHANGED},
-        detour::{DATAGRAMS_PATH, REVERSE_PATH},
+        channel::HEADER_UNCHANGED,
         request::{HEADER_PEER, HEADER_TIMESTAMP},
     },
 };
@@ -71,15 +70,4 @@ async fn a_server_that_refuses_tls_at_a_peers_address_gets_no_plain_http() {
     };
     assert_eq!(refused.details, Some(json!({ "sent": false })), "{refused:?}");
     assert!(!first_bytes.is_empty() && first_bytes.iter().all(|byte| *byte == 22), "{first_bytes:?}");
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_peer_that_announces_the_session_gets_no_bridge_and_no_spare_connection() {
-    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
-    add(&a, &b).await;
-    for (path, body) in [(DATAGRAMS_PATH, r#"{"port":"kcp"}"#), (REVERSE_PATH, "")] {
-        let mut request = PeerRequest::post(path, body);
-        request.passed_on.push((HEADER_TICKET.parse().unwrap(), "0".repeat(32).parse().unwrap()));
-        assert_eq!(a.node.call_peer(b.id(), &request, None).await.unwrap().status, 409, "{path}");
-    }
 }

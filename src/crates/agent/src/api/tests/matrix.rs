@@ -92,10 +92,7 @@ const ACCESS_RULES: &[(&str, &[&str])] = &[
     ("peer", &["POST /v1/gossip/heartbeat", "POST /v1/gossip/reconcile", "POST /v1/gossip/push"]),
     ("peer", &["POST /v1/gossip/route-check"]),
     ("peer", &["POST /v1/gossip/lock", "POST /v1/gossip/applied", "POST /v1/gossip/flows", "POST /v1/gossip/watch"]),
-    (
-        "peer",
-        &["POST /v1/gossip/reverse", "POST /v1/gossip/relay", "POST /v1/gossip/datagrams", "POST /v1/gossip/perf"],
-    ),
+    ("peer", &["POST /v1/gossip/relay", "POST /v1/gossip/perf"]),
     ("anyone", &["GET /metrics/targets", "GET /metrics/peers/{id}"]),
     ("peer", &["POST /v1/gossip/roster", "POST /v1/gossip/report", "POST /v1/gossip/notifications"]),
     ("peers.read", &["GET /v1/cluster/hosts", "GET /v1/history"]),
