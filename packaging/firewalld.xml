@@ -5,5 +5,4 @@
   <port protocol="tcp" port="8080"/>
   <port protocol="udp" port="51840"/>
   <port protocol="tcp" port="61000"/>
-  <port protocol="udp" port="61000"/>
 </service>

@@ -258,7 +258,7 @@ fn problems_that_would_prevent_an_agent_from_starting_are_reported() {
         let listeners = [8080, 61000].map(|port| TcpListener::bind(any(port)).unwrap());
         (listeners, [61000, 51840].map(|port| UdpSocket::bind(any(port)).unwrap()))
     });
-    assert_eq!(failed_host_checks(&operator, &["env"], &[here]), ["port.api", "port.tproxy", "port.kcp", "port.iptun"]);
+    assert_eq!(failed_host_checks(&operator, &["env"], &[here]), ["port.api", "port.tproxy", "port.iptun"]);
     drop(taken);
 }
 

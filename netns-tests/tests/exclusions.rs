@@ -22,7 +22,6 @@ use netns_tests::world::{
 use socket2::{Domain, Socket, Type};
 
 const TCP_PORT: u16 = 61000;
-const KCP_PORT: u16 = 61000;
 const TUNNEL_PORT: u16 = 51840;
 /// An address of the test server, in a network that no route of any service covers.
 const UNROUTED: &str = "10.71.4.2";
@@ -321,7 +320,7 @@ fn assert_agent_ports_are_forbidden(world: &World) {
             assert!(is_denied(client, at(*address, port), None, DEADLINE), "{address} {port}");
             tried += 1;
         }
-        for port in [KCP_PORT, TUNNEL_PORT] {
+        for port in [TCP_PORT, TUNNEL_PORT] {
             assert!(ask_udp(client, at(*address, port), b"hello", Duration::from_millis(50)).is_err());
         }
     }

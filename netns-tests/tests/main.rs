@@ -107,5 +107,3 @@ mod untidy_sites;
 mod uplinks;
 mod usage;
 mod waits;
-#[cfg(feature = "compat")]
-mod wireguard_interop;

@@ -173,7 +173,7 @@ fn a_reload_with_settings_that_cannot_work_leaves_the_agent_running() {
     let empty = site.file("/empty").display().to_string();
     for (setting, reason) in [
         (("API_PORT", "9090"), "cannot bind tcp port 9090"),
-        (("KCP_PORT", "9090"), "cannot bind udp port 9090"),
+        (("IPTUN_PORT", "9090"), "cannot bind udp port 9090"),
         (("API_BIND", "10.70.0.9"), "API_BIND=10.70.0.9 is not an address of this host"),
         (("DATA_DIR", "/dev/null/data"), "cannot use data directory"),
         (("DATA_DIR", empty.as_str()), "contains no cluster data"),

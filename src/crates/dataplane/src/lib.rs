@@ -11,7 +11,6 @@
 //! | `diagnostics` | Probes peers and calls their API over the transports of services. | `Prober` |
 //! | `tunnel` | Carries all traffic other than TCP (dataplane.md §3). | `Tunnel` |
 //! | `firewall` | Asks the host's firewall about the TCP connections that a target peer opens (dataplane.md §7). | `Firewall` |
-//! | `protocols` | Chooses between the session and the protocols of released agents. | `Protocols` |
 //! | `session` | Drives the session with each peer, which carries `kcp` streams and IP packets. | `Sessions`, `Driver` |
 //! | `tcp` | The transport with one TLS connection for each stream (dataplane.md §2). | `Pools` |
 //! | `shaper` | Enforces bandwidth limits on streams and packets (dataplane.md §9). | `Shaper` |
@@ -27,8 +26,6 @@
 //!
 //! Every socket is reset when it is dropped, unless its stream ended cleanly. So no failure can make a truncated stream
 //! look complete.
-//!
-//! Code that exists only for agents of earlier releases is in the modules named `compat` and `released`.
 
 #![forbid(unsafe_code)]
 
@@ -43,7 +40,6 @@ mod inline;
 mod lifecycle;
 mod permits;
 mod platform;
-mod protocols;
 mod proxy;
 mod session;
 mod shaper;

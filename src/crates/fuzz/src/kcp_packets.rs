@@ -1,6 +1,6 @@
 //! Fuzzes a `kcp` session with decrypted packet payloads while an application uses the session.
 //!
-//! The `kcp_handshakes` target covers headers and encryption, so that an input here does not pay for a key exchange.
+//! The `session` target covers headers and encryption, so that an input here does not pay for a key exchange.
 
 use crate::{Target, steps};
 use arctic_core::model::Mono;

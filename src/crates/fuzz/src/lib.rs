@@ -9,7 +9,6 @@ pub mod channel_frames;
 pub mod dhcp;
 pub mod gossip;
 pub mod invitations;
-pub mod kcp_handshakes;
 pub mod kcp_packets;
 pub mod nftables;
 pub mod session;
@@ -17,9 +16,6 @@ mod steps;
 #[cfg(test)]
 mod tests;
 pub mod tls_records;
-pub mod traversal;
-pub mod tunnel_parity;
-pub mod wireguard;
 
 use arctic_core::model::{PeerId, Rng, SigningKey};
 use std::{env, fs, path::Path};

@@ -33,17 +33,4 @@ macro_rules! smoke_tests {
     )*};
 }
 
-smoke_tests!(
-    channel_frames,
-    dhcp,
-    gossip,
-    invitations,
-    kcp_handshakes,
-    kcp_packets,
-    nftables,
-    session,
-    tls_records,
-    traversal,
-    tunnel_parity,
-    wireguard
-);
+smoke_tests!(channel_frames, dhcp, gossip, invitations, kcp_packets, nftables, session, tls_records);

@@ -12,7 +12,7 @@ pub mod egress;
 pub mod ethtool;
 mod features;
 pub mod heap;
-mod host_sockets;
+pub mod host_sockets;
 mod ingress;
 mod interface;
 mod legacy_iptables;

@@ -23,7 +23,6 @@ use arctic_core::{
     },
     wire::{
         applied::{AppliedReply, AppliedRequest},
-        detour::DatagramPort,
         gossip::Op,
         handshake::SessionId,
         lock::LockReply,
@@ -206,23 +205,6 @@ impl Node {
 
     pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
         self.inner.reachability.relay(Purpose::Request, from, to, switched.into()).await
-    }
-
-    pub fn take_datagrams(
-        &self,
-        from: PeerId,
-        port: DatagramPort,
-        switched: impl Into<Switched>,
-    ) -> Result<(), Refused> {
-        // Skip the version check while an old process is draining, because its flows may still use the older protocols.
-        if self.inner.predecessors.still_running().is_empty() {
-            self.inner.reachability.check_released(from)?;
-        }
-        self.inner.reachability.take_datagrams(from, port, switched.into())
-    }
-
-    pub fn hold_reverse(&self, peer: PeerId, switched: impl Into<Switched>) {
-        self.inner.reachability.hold_reverse(peer, switched.into());
     }
 
     pub fn must_call_back(&self, peer: PeerId) -> bool {

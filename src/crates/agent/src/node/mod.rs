@@ -89,8 +89,6 @@ pub use process::{
 };
 #[cfg(test)]
 pub(crate) use reachability::link::Need;
-#[cfg(feature = "compat")]
-pub use reachability::released::PathMonitor;
 pub(crate) use reachability::{links::Inbound, switched::Prefixed};
 pub use reachability::{
     peer_client::{PeerAnswer, PeerRequest, RequestError, SWITCHED_PROTOCOL},

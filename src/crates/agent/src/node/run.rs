@@ -143,8 +143,6 @@ impl Node {
         drivers.spawn(cluster.upkeep.clone().drive_store(stop.clone()));
         drivers.spawn(cluster.decisions.clone().drive_vouchers(stop.clone()));
         drivers.spawn(cluster.sites.clone().drive_sites(stop.clone()));
-        #[cfg(feature = "compat")]
-        drivers.spawn(self.inner.reachability.clone().drive_reverse(stop.clone()));
         drivers.spawn(self.inner.throttling.clone().drive_throttling(stop.clone()));
         drivers.spawn(diagnostics.figures.clone().drive_figures(stop.clone()));
         drivers.spawn(diagnostics.doctor.clone().drive_gauges(stop.clone()));

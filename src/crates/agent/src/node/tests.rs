@@ -1,15 +1,9 @@
 //! Tests of a single agent on a scripted network.
 
-use super::{AddPeer, BootstrapRequest, Config, Node, PeerAnswer, PeerRequest};
+use super::{AddPeer, BootstrapRequest, Config, Node};
 use crate::store::{PeerRow, StoreError};
-use arctic_cluster::{
-    license::{Features, LicenseDocument, Terms, TrustRoots},
-    membership::Detour,
-};
-use arctic_core::{
-    model::{ClientId, Code, CustomerId, Endpoint, LicenseId, Mono, PeerId, Rng, ScopeSet, SigningKey, UnixTime},
-    wire::request::OnBehalf,
-};
+use arctic_cluster::license::{Features, LicenseDocument, Terms, TrustRoots};
+use arctic_core::model::{Code, CustomerId, Endpoint, LicenseId, Mono, PeerId, Rng, SigningKey, UnixTime};
 use arctic_host::{
     env::{BoxFuture, BoxListener, BoxStream, Clock, Engines, Env, Listener, Net},
     kernel::FakeKernel,
@@ -18,7 +12,7 @@ use serde_json::{Value, json};
 use std::{
     io,
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex},
+    sync::Arc,
     time::Duration,
 };
 use tempfile::TempDir;
@@ -182,30 +176,4 @@ async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_k
     };
     assert_eq!(dry_run("10.0.0.2").await, Err(Code::AlreadyExists));
     assert_eq!(dry_run("10.0.0.3").await, Ok(peer));
-}
-
-#[tokio::test(start_paused = true)]
-#[cfg_attr(not(feature = "compat"), ignore = "the peer is a released agent")]
-async fn a_stream_to_a_peer_on_an_indirect_path_does_not_try_its_endpoints() {
-    let called = Arc::new(Mutex::new(0));
-    let count = called.clone();
-    let net = ScriptedNet(move |_: &Endpoint| {
-        *count.lock().unwrap() += 1;
-        Box::pin(async { Err(io::ErrorKind::ConnectionRefused.into()) }) as BoxFuture<_>
-    });
-    let (node, _dir) = member_on(net).await;
-    let (now, mut rng) = (node.env().clock.unix(), Rng::from_seed([5; 32]));
-    let (peer, key) = (PeerId::mint(now, &mut rng), SigningKey::from_seed([5; 32]).public());
-    let row = PeerRow::trusted(peer, key, vec!["10.0.0.5".parse().unwrap()], now);
-    node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
-    let who = OnBehalf { client_id: ClientId::mint(now, &mut rng), scopes: ScopeSet::admin(), proxied: true };
-    let open =
-        async || node.open_stream(peer, &PeerRequest::get("/v1/events"), &who).await.map(|(PeerAnswer { .. }, _)| ());
-
-    node.inner.reachability.reached().handle_silence(peer, node.env().clock.mono());
-    node.inner.reachability.reached().handle_detour(peer, Some((Detour::Reverse, None)));
-    assert_eq!(open().await.unwrap_err().code, Code::PeerUnreachable);
-    assert_eq!(*called.lock().unwrap(), 0);
-    open().await.unwrap_err();
-    assert_eq!(*called.lock().unwrap(), 1, "the endpoint is tried once the indirect path has failed");
 }

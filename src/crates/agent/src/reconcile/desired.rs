@@ -61,10 +61,6 @@ pub struct Desired {
     pub masters: BTreeSet<(ServiceId, PeerId)>,
     /// The policy that limits what this host delivers, if it has one.
     pub policy: Option<Arc<Policy>>,
-    /// The peers whose release does not know policies.
-    pub earlier_peers: BTreeSet<PeerId>,
-    /// The peers whose release has no sessions.
-    pub released_peers: BTreeSet<PeerId>,
     pub limits: DeliveryLimits,
     pub classes: ClassTable,
     /// The direct routes of this host. They capture nothing, so `services` does not have them.
@@ -146,9 +142,6 @@ impl Desired {
             }
             let endpoints = row.all_endpoints();
             let Some(body) = row.body else { continue };
-            if !body.enforces_restrictions {
-                desired.earlier_peers.insert(row.peer_id);
-            }
             let path = PeerPath {
                 public_key: row.public_key,
                 x25519_key: body.x25519_key,
@@ -358,7 +351,6 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
     forwarding.own_networks.clone_from(&desired.own_networks);
     forwarding.policy.clone_from(&desired.policy);
-    forwarding.earlier_peers.clone_from(&desired.earlier_peers);
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);
     let targets = desired.local.map(|local| forwarding.targets_of(local)).unwrap_or_default();
     forwarding.unreachable = targets.into_iter().filter(is_down).collect();
@@ -377,7 +369,6 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     let inactive = guarded().filter(|s| !forwarding.services.contains_key(&s.id));
     let captures = with_blocking_routes(&forwarding, inactive, marks).unwrap_or(captures);
     let guards = guards(guarded());
-    forwarding.released_peers.clone_from(&desired.released_peers);
     forwarding.classes.clone_from(&desired.classes);
     Compiled {
         routes: RouteSet { mask, intercept, peers: peer_sockets(desired, &guards), captures, guards, own_networks },
@@ -542,8 +533,7 @@ fn peer_sockets(desired: &Desired, guards: &[Capture]) -> BTreeSet<PeerSocket> {
             let ports = path.data_ports;
             for ip in endpoint.ip().into_iter().chain(named) {
                 let tcp = [DEFAULT_API_PORT, endpoint.port(), ports.tproxy].map(|port| (TCP, port));
-                let udp = [ports.kcp, ports.iptun].map(|port| (UDP, port));
-                let all = tcp.into_iter().chain(udp);
+                let all = tcp.into_iter().chain([(UDP, ports.iptun)]);
                 sockets.extend(all.map(|(protocol, port)| PeerSocket { ip, protocol, port }));
             }
         }

@@ -1,7 +1,7 @@
 //! Reads the desired state of this host from the store.
 
 use super::{CaptureSetting, Desired, held, report::log, status::Reconciler};
-use crate::store::{Guards, Revision, Store, StoreError, has_session};
+use crate::store::{Guards, Revision, Store, StoreError};
 use arctic_cluster::{
     license::Entitlement,
     membership::{accepts_tcp_packets, site_record},
@@ -175,8 +175,6 @@ impl Source for StoreSource {
             desired.contested = v.is_contested()?;
             v.trusted_peers()
         })?;
-        let released = rows.iter().filter(|row| row.peer_id != local && row.body.is_some() && !has_session(row));
-        desired.released_peers = released.map(|row| row.peer_id).collect();
         Ok(desired.with_peers(rows))
     }
 

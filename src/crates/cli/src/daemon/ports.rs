@@ -2,7 +2,7 @@
 
 use arctic_agent::node::{Config, handover::agent_processes};
 use arctic_host::env::Net;
-use arctic_linux::{datagram::Datagrams, net::TokioNet, sockets};
+use arctic_linux::{datagram::Datagrams, host_sockets::parse_end, net::TokioNet, sockets};
 use std::{
     collections::BTreeSet,
     fs, io,
@@ -16,7 +16,6 @@ const LISTENING: &str = "0A";
 pub enum Port {
     Api,
     Tproxy,
-    Kcp,
     Iptun,
 }
 
@@ -30,13 +29,12 @@ pub enum Available {
 }
 
 impl Port {
-    pub const ALL: [Self; 4] = [Self::Api, Self::Tproxy, Self::Kcp, Self::Iptun];
+    pub const ALL: [Self; 3] = [Self::Api, Self::Tproxy, Self::Iptun];
 
     pub fn setting(self) -> &'static str {
         match self {
             Self::Api => "API_PORT",
             Self::Tproxy => "TPROXY_PORT",
-            Self::Kcp => "KCP_PORT",
             Self::Iptun => "IPTUN_PORT",
         }
     }
@@ -44,7 +42,7 @@ impl Port {
     pub fn protocol(self) -> &'static str {
         match self {
             Self::Api | Self::Tproxy => "tcp",
-            Self::Kcp | Self::Iptun => "udp",
+            Self::Iptun => "udp",
         }
     }
 
@@ -53,7 +51,6 @@ impl Port {
         match self {
             Self::Api => config.api_bind,
             Self::Tproxy => everywhere(config.data_ports.tproxy),
-            Self::Kcp => everywhere(config.data_ports.kcp),
             Self::Iptun => everywhere(config.data_ports.iptun),
         }
     }
@@ -64,7 +61,6 @@ impl Port {
         match self {
             Self::Api => TokioNet::new(None).listen(address).await.map(drop),
             Self::Tproxy => sockets::wan_listener(address.port(), 0).map(drop),
-            Self::Kcp => sockets::wan_datagrams(address.port(), 0).map(drop),
             Self::Iptun => Datagrams::bind(address.port(), 0).map(drop),
         }
     }
@@ -115,24 +111,11 @@ fn bound_sockets(protocol: &str) -> Vec<(SocketAddr, u64)> {
     let socket = |line: &str| {
         let fields: Vec<&str> = line.split_whitespace().collect();
         let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { return None };
-        let socket = (parse_address(local)?, inode.parse().ok()?);
+        let local = parse_end(local)?;
+        let socket = (SocketAddr::new(local.ip().to_canonical(), local.port()), inode.parse().ok()?);
         (protocol == "udp" || state == LISTENING).then_some(socket)
     };
     tables.iter().flat_map(|table| table.lines()).filter_map(socket).collect()
-}
-
-/// Parses an address from `/proc/net`, which the kernel prints as hexadecimal 32-bit words in host byte order.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (words, port) = text.split_once(':')?;
-    let mut bytes = Vec::new();
-    for start in (0..words.len()).step_by(8) {
-        bytes.extend(u32::from_str_radix(words.get(start..start + 8)?, 16).ok()?.to_ne_bytes());
-    }
-    let ip = match <[u8; 4]>::try_from(&bytes[..]) {
-        Ok(v4) => IpAddr::from(v4),
-        Err(_) => IpAddr::from(<[u8; 16]>::try_from(&bytes[..]).ok()?),
-    };
-    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
 }
 
 #[cfg(test)]

@@ -19,9 +19,10 @@ json_words! {
 pub struct DataPorts {
     /// The TCP port of the `tcp` transport, which uses TLS.
     pub tproxy: u16,
-    /// The UDP port of the `kcp` transport.
+    /// A UDP port on which nothing listens. It is sent because version 0.7.0 cannot parse the record without it.
+    #[serde(default)]
     pub kcp: u16,
-    /// The UDP port of the IP tunnel.
+    /// The UDP port of the sessions, which carry the `kcp` transport and the IP tunnel.
     pub iptun: u16,
 }
 

@@ -92,10 +92,6 @@ pub struct Forwarding {
     pub onward: Onward,
     /// The policy that limits what this host delivers, if it has one.
     pub policy: Option<Arc<Policy>>,
-    /// The peers of earlier releases, which do not know the refusal [`StreamRefusal::Policy`].
-    pub earlier_peers: BTreeSet<PeerId>,
-    /// The peers of version 0.2.0 and earlier, which have no session and speak the protocols of `arctic-compat`.
-    pub released_peers: BTreeSet<PeerId>,
     pub classes: ClassTable,
     /// The services that currently fail open. Their routes for everything are used only if no other route matches, as in the
     /// kernel.

@@ -1,20 +1,14 @@
-//! The requests that upgrade an HTTP connection to a reverse connection, a relayed connection or a datagram stream
-//! (cluster.md §12).
+//! The requests that upgrade an HTTP connection to a reverse connection or a relayed connection (cluster.md §12).
 
 use super::handshake::{Message, SessionId};
 use crate::model::PeerId;
 use serde::{Deserialize, Serialize};
 
-/// The HTTP path that turns a connection into a reverse connection, over which the receiving agent sends its own
-/// requests to the agent that opened the connection.
-pub const REVERSE_PATH: &str = "/v1/gossip/reverse";
 /// The HTTP path that opens a reverse connection before the two agents trust each other, so that the responder of a
 /// handshake can send its identity request to the initiator.
 pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
 /// The HTTP path that asks the receiving agent to relay the connection to another peer.
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
-/// The HTTP path that upgrades a connection to carry datagrams to and from the receiving agent's data plane.
-pub const DATAGRAMS_PATH: &str = "/v1/gossip/datagrams";
 /// An HTTP response header with which an agent tells the requesting peer that it cannot reach that peer's endpoints, and
 /// asks the peer to open reverse connections.
 pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
@@ -37,26 +31,10 @@ pub struct Relay {
     pub peer_id: PeerId,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum DatagramPort {
-    Iptun,
-    Kcp,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Datagrams {
-    pub port: DatagramPort,
-}
-
 impl Message for HandshakeReverse {
     const MAX_BYTES: usize = MESSAGE_MAX_BYTES;
 }
 
 impl Message for Relay {
-    const MAX_BYTES: usize = MESSAGE_MAX_BYTES;
-}
-
-impl Message for Datagrams {
     const MAX_BYTES: usize = MESSAGE_MAX_BYTES;
 }

@@ -3,7 +3,7 @@
 use super::compat;
 use crate::{
     call::Called,
-    protocols::Protocols,
+    session::Sessions,
     snapshots::Snapshots,
     stream::{self, Carrier, Received},
     tcp::{Pools, TlsStream},
@@ -32,7 +32,7 @@ pub(crate) struct Prober {
     pub local: PeerId,
     pub forwarding: Snapshots,
     pub pools: Arc<Pools>,
-    pub protocols: Arc<Protocols>,
+    pub sessions: Arc<Sessions>,
     pub tunnel: watch::Receiver<TunnelState>,
     /// How long a probe or an API request waits for a kcp session or the IP tunnel to reach the peer.
     pub connect_timeout: Duration,
@@ -54,7 +54,7 @@ impl Prober {
             None if !matches!(*self.tunnel.borrow(), TunnelState::Ready { .. }) => {
                 Err(EchoError::Off("the IP tunnel is not running"))
             }
-            None => self.protocols.echo_tunnel(peer, self.connect_timeout).await,
+            None => self.sessions.echo_tunnel(peer, self.connect_timeout).await,
         }
     }
 
@@ -62,7 +62,7 @@ impl Prober {
     /// does not count for kcp if it came inside TCP because UDP is blocked.
     pub async fn ping(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let echo = self.echo(peer, by).await?;
-        if by.is_some_and(|by| by != Transport::Tcp) && self.protocols.health(peer).is_some_and(|udp| udp.is_blocked) {
+        if by.is_some_and(|by| by != Transport::Tcp) && self.sessions.health(peer).is_some_and(|udp| udp.is_blocked) {
             return Err(EchoError::Silent("UDP is blocked, so kcp's datagrams travel over TCP".to_owned()));
         }
         Ok(echo)
@@ -79,13 +79,13 @@ impl Prober {
                 lead_to_api(carrier, Some(tcp)).await
             }
             Transport::Kcp | Transport::Auto => {
-                lead_to_api(self.protocols.open_any(peer, self.connect_timeout).await?, None).await
+                lead_to_api(self.sessions.open_for_probe(peer, self.connect_timeout).await?, None).await
             }
         }
     }
 
     async fn connect_tcp(&self, peer: PeerId, path: &PeerPath) -> Result<TlsStream, EchoError> {
-        if !self.protocols.sessions.platform.has_tcp_proxy() {
+        if !self.sessions.platform.has_tcp_proxy() {
             return Err(EchoError::Off("a simulated host has no `tcp` transport"));
         }
         let target = self
@@ -105,8 +105,8 @@ impl Prober {
     }
 
     async fn echo_kcp(&self, peer: PeerId, header: &[u8]) -> Result<Echo, EchoError> {
-        let mut stream = self.protocols.open_any(peer, self.connect_timeout).await?;
-        let counts = || self.protocols.packet_counts(peer).unwrap_or_default();
+        let mut stream = self.sessions.open_for_probe(peer, self.connect_timeout).await?;
+        let counts = || self.sessions.packet_counts(peer).unwrap_or_default();
         let before = {
             let mut counted = lock(&self.counted);
             counted.retain(|_, (at, _)| at.elapsed() < SERIES_GAP_MAX);
@@ -118,7 +118,7 @@ impl Prober {
         lock(&self.counted).insert(peer, (Instant::now(), after));
         let [sent, lost] = [(after.settled, before.settled), (after.lost, before.lost)]
             .map(|(after, before)| u32::try_from(after.saturating_sub(before)).unwrap_or(u32::MAX));
-        let (at, mtu) = self.protocols.path(peer).unzip();
+        let (at, mtu) = self.sessions.path(peer).unzip();
         Ok(Echo { round_trip, at, mtu, sent, lost })
     }
 }

@@ -11,7 +11,6 @@ use crate::{
     inline::Inline,
     lifecycle::{Control, Duty, Phase},
     platform::{Bound, Platform},
-    protocols::Protocols,
     proxy::{
         Admission, Chooser, Copier, Destinations, Exit, Intercept, ListenError, Moves, Outages, Reachability,
         ReturnRoutes, Source, SynAckGate, Targets, synack,
@@ -54,8 +53,8 @@ pub enum EngineError {
     Intercept { addr: SocketAddr, source: io::Error },
     #[error("port {port}/tcp for peer traffic cannot be bound; free it, or set TPROXY_PORT to another port")]
     Listen { port: u16, source: io::Error },
-    #[error("port {port}/udp for peer traffic cannot be bound; free it, or set KCP_PORT to another port")]
-    ListenKcp { port: u16, source: io::Error },
+    #[error("port {port}/udp for peer traffic cannot be bound; free it, or set IPTUN_PORT to another port")]
+    ListenUdp { port: u16, source: io::Error },
     #[error("cannot get random bytes for keys from the operating system: {0}")]
     Randomness(String),
     #[error("cannot read this host's memory size, which limits connection buffers; check that /proc is mounted")]
@@ -73,7 +72,7 @@ pub struct Engine {
     gate: Arc<SynAckGate>,
     prober: Arc<Prober>,
     stream_port: u16,
-    kcp_port: u16,
+    session_port: u16,
     intercept: Option<InterceptPorts>,
     answers_clients: bool,
     tunnel: watch::Receiver<TunnelState>,
@@ -98,26 +97,15 @@ impl Engine {
         let intercept = Intercept::listen(config.own_mark)
             .map_err(|ListenError { addr, source }| EngineError::Intercept { addr, source })?;
         let timing = Timing::default();
-        let predecessors = session::greet(&*config.retired, timing.greeting).await;
-        #[cfg(feature = "compat")]
-        let (predecessors, released) = {
-            let bound = crate::protocols::released::bind(&config, predecessors.released, timing.greeting).await;
-            let bound = bound.map_err(|source| EngineError::ListenKcp { port: config.ports.kcp, source })?;
-            (Predecessors { released: vec![], ..predecessors }, bound)
-        };
-        #[cfg(feature = "compat")]
-        let config =
-            EngineSetup { ports: arctic_core::model::DataPorts { kcp: released.port(), ..config.ports }, ..config };
+        let predecessors = session::greet((config.retired)(), timing.greeting).await;
         let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors, shows_dscp)?;
-        #[cfg(feature = "compat")]
-        engine.source.protocols.start_released(released, &config, seed()?);
         // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic together.
         let _ = engine.tunnel.clone().changed().await;
         Ok(engine)
     }
 
     /// Starts an engine without TProxy listeners, which needs no privileges. Flows are passed in with
-    /// [`Engine::carry_captured`]. It has no IP tunnel, so its sessions use the `kcp` port of both peers.
+    /// [`Engine::carry_captured`]. It has no IP tunnel.
     pub async fn start_unprivileged(
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
@@ -138,13 +126,13 @@ impl Engine {
         let wan = sockets::wan_listener(port, config.own_mark).map_err(listen)?;
         let stream_port = wan.local_addr().map_err(listen)?.port();
         report_congestion(&wan, &config.findings);
-        let uses_kcp_port = intercept.is_none();
-        let port = if uses_kcp_port { config.ports.kcp } else { config.ports.iptun };
-        let listen = move |source| EngineError::ListenKcp { port, source };
+        let port = config.ports.iptun;
+        let listen = move |source| EngineError::ListenUdp { port, source };
         let bind = if predecessors.exist { sockets::wan_datagrams_after } else { sockets::wan_datagrams };
         let (port, socket) = match bind(port, config.own_mark) {
             Ok(socket) => (socket.local_addr().map_err(listen)?.port(), Some(Bound::Linux(socket))),
-            Err(e) if uses_kcp_port => return Err(listen(e)),
+            // Without an IP tunnel, nothing would retry the bind.
+            Err(e) if intercept.is_none() => return Err(listen(e)),
             // Start without the socket, so that TCP is carried anyway. The IP tunnel retries the bind and reports the error.
             Err(_) => (port, None),
         };
@@ -184,10 +172,8 @@ impl Engine {
     ) -> Result<Engine, EngineError> {
         let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports, shows_dscp } =
             resources;
-        let uses_kcp_port = ports.is_none();
-        let kcp_port = if uses_kcp_port { port } else { config.ports.kcp };
         let mut own_ports = config.forbidden_ports.clone();
-        own_ports.extend([stream_port, kcp_port, port]);
+        own_ports.extend([stream_port, port]);
         own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
         let host =
             Arc::new(Host { id: config.local, platform: platform.clone(), own_mark: config.own_mark, own_ports });
@@ -206,7 +192,6 @@ impl Engine {
             instance: Instance(rng.bytes()),
             rng,
             port,
-            uses_kcp_port,
             shows_dscp,
         };
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
@@ -214,7 +199,7 @@ impl Engine {
         let firewall = Firewall::new(lifecycle.clone(), config.findings.clone(), has_tunnel, config.own_mark);
         arctic_host::env::offer_delivery_prober(&config.usage, Arc::<Firewall>::downgrade(&firewall));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
-        arctic_host::env::offer_port_holder(&config.usage, Arc::<Protocols>::downgrade(&source.protocols));
+        arctic_host::env::offer_port_holder(&config.usage, Arc::<Sessions>::downgrade(&source.sessions));
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
         let is_reload = predecessors.exist;
@@ -222,14 +207,14 @@ impl Engine {
         socket
             .map(|socket| sessions.listen(socket))
             .transpose()
-            .map_err(|source| EngineError::ListenKcp { port, source })?;
+            .map_err(|source| EngineError::ListenUdp { port, source })?;
         let tracking = Tracking::new(config, sessions.clone());
         // An unprivileged engine has no TProxy ports and cannot create a TUN device, so it runs no IP tunnel.
         let packets = ports.map(|_| {
             let for_proxy = ForProxy { syns: gate.syns.clone(), firewall: exit.firewall.clone() };
             Tunnel::start(
                 host,
-                source.protocols.clone(),
+                source.sessions.clone(),
                 source.shaper.clone(),
                 for_proxy,
                 tracking,
@@ -263,7 +248,7 @@ impl Engine {
             gate,
             prober,
             stream_port,
-            kcp_port,
+            session_port: port,
             intercept: ports,
             answers_clients: false,
             tunnel,
@@ -283,9 +268,9 @@ impl Engine {
         self.stream_port
     }
 
-    /// Returns the UDP port of the kcp transport.
-    pub fn kcp_port(&self) -> u16 {
-        self.kcp_port
+    /// Returns the main UDP port of the sessions.
+    pub fn session_port(&self) -> u16 {
+        self.session_port
     }
 
     pub fn counters(&self) -> &Counters {
@@ -323,25 +308,22 @@ impl Engine {
     /// have ended. `reached` tells whether the new process has connected to this old process. If not, flows over kcp
     /// are ended, because only the new process could forward their datagrams.
     pub async fn finished(&self, reached: bool) {
-        let (control, protocols) = (&self.control, &self.source.protocols);
+        let control = &self.control;
+        let sessions = &self.source.sessions;
         control.hand_over(Duty::Draining);
-        if reached && protocols.sessions.is_followed().await {
-            let holding = protocols.sessions.hold_for(&self.exit.connections);
-            protocols.leave();
+        if reached && sessions.is_followed().await {
+            let holding = sessions.hold_for(&self.exit.connections);
+            sessions.leave();
             tokio::select! {
                 biased;
                 () = control.lifecycle().reached(Phase::has_closed_sessions) => {}
-                () = protocols.sessions.abandoned() => {}
+                () = sessions.abandoned() => {}
                 () = self.emptied(holding) => {}
             }
-        } else if reached {
-            // A new process of an earlier release waits for the kcp port and then tries only once to bind the main UDP port, so
-            // free the main port first.
-            protocols.sessions.vacate().await;
         }
         control.hand_over(Duty::DrainingTcp);
         control.sessions_ended().await;
-        protocols.sessions.sockets.close().await;
+        sessions.sockets.close().await;
         control.flows_ended().await;
     }
 
@@ -355,7 +337,7 @@ impl Engine {
         }
         loop {
             self.control.flows_ended().await;
-            let _ = timeout(LEAVE_WITHIN, self.source.protocols.left()).await;
+            let _ = timeout(LEAVE_WITHIN, self.source.sessions.left()).await;
             if !self.control.has_flows() {
                 return;
             }
@@ -418,7 +400,6 @@ fn assemble(
     let identity = Identity::new(&config.key, snapshots()).map_err(EngineError::Identity)?;
     let counters = sessions.counters.clone();
     let shaper = Arc::new(Shaper::new(local, snapshots(), lifecycle()));
-    let protocols = Arc::new(Protocols::new(sessions.clone()));
     let copier =
         Arc::new(Copier::new(sessions.budget.clone(), counters.clone(), config.findings.clone(), timing, lifecycle()));
     let connections = Arc::new(Connections::new(host.own_mark, config.usage.clone()));
@@ -447,12 +428,12 @@ fn assemble(
         local,
         forwarding: snapshots(),
         pools: pools.clone(),
-        protocols: protocols.clone(),
+        sessions: sessions.clone(),
         tunnel,
         connect_timeout: timing.peer_connect,
         counted: Default::default(),
     });
-    let chooser = Arc::new(Chooser::new(snapshots(), protocols.clone()));
+    let chooser = Arc::new(Chooser::new(snapshots(), sessions.clone()));
     let source = Source {
         local,
         forwarding: snapshots(),
@@ -462,7 +443,7 @@ fn assemble(
         counters,
         shaper,
         pools,
-        protocols,
+        sessions: sessions.clone(),
         chooser,
         copier,
         destinations: Destinations::default(),
@@ -484,7 +465,7 @@ fn seed() -> Result<[u8; 32], EngineError> {
 async fn maintain(source: Arc<Source>) {
     let Source { forwarding, lifecycle, counters, shaper, pools, chooser, targets, outages, moves, .. } = &*source;
     let follow = |snapshot: Arc<Forwarding>| {
-        if source.protocols.sessions.platform.has_tcp_proxy() {
+        if source.sessions.platform.has_tcp_proxy() {
             pools.follow(&snapshot);
         }
         outages.follow(Instant::now(), &snapshot);

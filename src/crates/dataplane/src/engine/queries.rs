@@ -51,7 +51,7 @@ impl Questions for Queries {
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         let Some(source) = self.source.upgrade() else { return vec![] };
         let tcp = source.pools.existing(peer).and_then(|target| target.last_good());
-        let kcp = source.protocols.path(peer);
+        let kcp = source.sessions.path(peer);
         [tcp.map(|at| (Transport::Tcp, at)), kcp.map(|(at, _)| (Transport::Kcp, at))].into_iter().flatten().collect()
     }
 
@@ -81,28 +81,28 @@ impl Questions for Queries {
     }
 
     fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
-        self.source.upgrade().map(|source| source.protocols.reports()).unwrap_or_default()
+        self.source.upgrade().map(|source| source.sessions.reports()).unwrap_or_default()
     }
 
     fn session(&self, peer: PeerId) -> Option<SessionReport> {
-        let sessions = self.source.upgrade()?.protocols.sessions.clone();
+        let sessions = self.source.upgrade()?.sessions.clone();
         let report = sessions.report(peer)?;
         let treatments = sessions.driver(peer).and_then(|driver| driver.with_session(|s| s.treatments(sessions.now())));
         Some(SessionReport { treatments: treatments.unwrap_or_default(), ..report })
     }
 
     fn watch_paths(&self, peer: PeerId) {
-        self.source.upgrade().inspect(|source| source.protocols.watch(peer));
+        self.source.upgrade().inspect(|source| source.sessions.watch(peer));
     }
 
     fn keep_session(&self, peer: PeerId) {
-        self.source.upgrade().inspect(|source| source.protocols.sessions.keep(peer));
+        self.source.upgrade().inspect(|source| source.sessions.keep(peer));
     }
 
     fn on_upkeep_changed(&self) {
         let Some(source) = self.source.upgrade() else { return };
-        source.protocols.sessions.update_peers();
-        if source.protocols.sessions.platform.has_tcp_proxy() {
+        source.sessions.update_peers();
+        if source.sessions.platform.has_tcp_proxy() {
             let snapshot = source.forwarding.borrow().clone();
             source.pools.follow(&snapshot);
         }
@@ -117,7 +117,7 @@ impl Questions for Queries {
     }
 
     fn on_detours_changed(&self, peer: PeerId) {
-        self.source.upgrade().inspect(|source| source.protocols.sessions.locate(peer));
+        self.source.upgrade().inspect(|source| source.sessions.locate(peer));
     }
 
     fn on_relay_changed(&self, peer: PeerId) {
@@ -125,16 +125,12 @@ impl Questions for Queries {
     }
 
     fn set_host_uplinks(&self, uplinks: HostUplinks) {
-        self.source.upgrade().inspect(|source| source.protocols.set_uplinks(uplinks));
-    }
-
-    fn ending(&self) -> u64 {
-        self.source.upgrade().map_or(0, |source| source.protocols.ending() as u64)
+        self.source.upgrade().inspect(|source| source.sessions.set_uplinks(uplinks));
     }
 
     fn take_next(&self, stream: BoxStream) {
         if let Some(source) = self.source.upgrade() {
-            source.protocols.sessions.accept_successor(stream);
+            source.sessions.accept_successor(stream);
         }
     }
 
@@ -143,15 +139,15 @@ impl Questions for Queries {
     }
 
     fn tunnel_mtu(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>> {
-        Box::pin(async move { self.prober().ok()?.protocols.tunnel_mtu(peer).await })
+        Box::pin(async move { self.prober().ok()?.sessions.tunnel_mtu(peer).await })
     }
 
     fn tunnel_loss(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
-        Box::pin(async move { self.prober().ok()?.protocols.tunnel_loss(peer).await })
+        Box::pin(async move { self.prober().ok()?.sessions.tunnel_loss(peer).await })
     }
 
     fn test_call(&self, peer: PeerId, is_direct: bool) -> BoxFuture<'_, Result<watch::Receiver<Vec<Trip>>, EchoError>> {
-        Box::pin(async move { self.prober()?.protocols.sessions.start_test_call(peer, is_direct).await })
+        Box::pin(async move { self.prober()?.sessions.start_test_call(peer, is_direct).await })
     }
 
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {
@@ -160,7 +156,7 @@ impl Questions for Queries {
 
     fn dial(&self, client: SocketAddr, dest: SocketAddr) -> BoxFuture<'_, Option<Dialled>> {
         Box::pin(async move {
-            let source = self.source.upgrade().filter(|source| source.protocols.sessions.platform.has_tcp_proxy())?;
+            let source = self.source.upgrade().filter(|source| source.sessions.platform.has_tcp_proxy())?;
             let asked_at = Instant::now();
             let refused = source.try_out(client, dest).await?.err();
             let refused = refused.map(|(refusal, detail)| NotOpened {

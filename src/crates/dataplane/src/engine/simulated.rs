@@ -22,7 +22,7 @@ pub async fn start(
     rng: Rng,
 ) -> Result<Engine, EngineError> {
     let timing = Timing::default();
-    let predecessors = session::greet(&*config.retired, timing.greeting).await;
+    let predecessors = session::greet((config.retired)(), timing.greeting).await;
     let resources = Resources {
         shows_dscp: true,
         platform: Platform::Simulated(host.clone()),

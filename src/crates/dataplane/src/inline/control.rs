@@ -61,15 +61,15 @@ struct Step {
 }
 
 pub(super) fn own_ports(config: &EngineSetup) -> BTreeSet<(u8, u16)> {
-    let udp = [config.ports.kcp, config.ports.iptun];
-    let tcp = config.forbidden_ports.iter().filter(|port| !udp.contains(port)).chain([&config.ports.tproxy]);
-    tcp.map(|port| (TCP, *port)).chain(udp.map(|port| (UDP, port))).collect()
+    let udp = config.ports.iptun;
+    let tcp = config.forbidden_ports.iter().filter(|port| **port != udp).chain([&config.ports.tproxy]);
+    tcp.map(|port| (TCP, *port)).chain([(UDP, udp)]).collect()
 }
 
 fn ports_of(path: &PeerPath) -> impl Iterator<Item = (u8, u16)> + '_ {
     let ports = path.data_ports;
     let api = path.endpoints.iter().map(|endpoint| (TCP, endpoint.port()));
-    api.chain([(TCP, ports.tproxy), (UDP, ports.kcp), (UDP, ports.iptun)])
+    api.chain([(TCP, ports.tproxy), (UDP, ports.iptun)])
 }
 
 impl Control {

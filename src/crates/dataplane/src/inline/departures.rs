@@ -52,7 +52,7 @@ impl Departures {
     }
 
     fn is_silent(&self, peer: PeerId) -> bool {
-        let sessions = &self.source.protocols.sessions;
+        let sessions = &self.source.sessions;
         // A draining process sends no challenges, so its session would not notice.
         if self.source.lifecycle.phase().is_retired() {
             sessions.watch(peer);
@@ -106,7 +106,7 @@ impl Departures {
     }
 
     async fn connect(&self, api: SocketAddr) -> io::Result<()> {
-        let mark = self.source.protocols.sessions.sockets.mark;
+        let mark = self.source.sessions.sockets.mark;
         timeout(CONNECT_TIMEOUT, sockets::connect_wan(api, mark)).await?.map(drop)
     }
 }

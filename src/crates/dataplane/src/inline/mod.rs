@@ -13,7 +13,6 @@ mod short_cut;
 use crate::{
     lifecycle::Phase,
     platform::OpenedWire,
-    protocols::Protocols,
     proxy::{ShortCuts, Source},
     session::{Batch, Sessions},
     snapshots,
@@ -95,8 +94,8 @@ impl Inline {
     }
 
     async fn serve(self: Arc<Self>, mut rng: Rng, mut is_reload: bool) {
-        let Source { lifecycle, forwarding, protocols, .. } = &*self.source;
-        let platform = &protocols.sessions.platform;
+        let Source { lifecycle, forwarding, sessions, .. } = &*self.source;
+        let platform = &sessions.platform;
         let first_snapshot = snapshots::until(forwarding, |f| f.revision > 0 || !f.peers.is_empty());
         if lifecycle.run_until(Phase::is_retired, first_snapshot).await.is_some()
             && forwarding.borrow().inline.own.is_none()
@@ -109,7 +108,7 @@ impl Inline {
             .await
             .is_some()
         {
-            match platform.open_wire(protocols.sessions.sockets.mark) {
+            match platform.open_wire(sessions.sockets.mark) {
                 Ok(wire) => self.run(wire, rng.fork(), std::mem::take(&mut is_reload)).await,
                 Err(e) => {
                     let cause = format!("inline traffic takes plain routing: cannot open a netlink socket: {e}");
@@ -172,12 +171,8 @@ impl Inline {
 }
 
 impl Running {
-    fn protocols(&self) -> &Protocols {
-        &self.source.protocols
-    }
-
     fn sessions(&self) -> &Arc<Sessions> {
-        &self.source.protocols.sessions
+        &self.source.sessions
     }
 
     async fn keep_applied(&self, mut planned: watch::Receiver<Option<WirePlan>>) {

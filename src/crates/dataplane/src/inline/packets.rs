@@ -6,7 +6,11 @@ use super::{
     short_cut::Segment,
 };
 use crate::{
-    protocols::Unflushed, proxy::short_cuts::Next, session::Batch, shaper::FlowId, stats::Refusal, tunnel::treatment_of,
+    proxy::short_cuts::Next,
+    session::{Batch, Unflushed},
+    shaper::FlowId,
+    stats::Refusal,
+    tunnel::treatment_of,
 };
 use arctic_core::{
     model::{CollectMap, Doubt, Mono, PeerId, lock},
@@ -202,7 +206,7 @@ impl Running {
             });
             (result, out.unflushed)
         });
-        self.protocols().flush(&mut unflushed);
+        self.sessions().flush(&mut unflushed);
         result
     }
 
@@ -228,12 +232,10 @@ impl Running {
     }
 
     pub(super) fn deliver(self: &Arc<Self>, peer: PeerId, batch: &mut Batch<Received>) {
-        // An earlier release may pad the packets of the IP tunnel.
-        let is_released = self.source.forwarding.borrow().released_peers.contains(&peer);
         self.with_output(|out| {
             batch.retain(|received, bytes| {
                 match received.header {
-                    Some(header) if bytes.len() == header.len + 1 && !is_released => {
+                    Some(header) if bytes.len() == header.len + 1 => {
                         self.take_from_peer(out, peer, bytes, header, received.is_repaired);
                     }
                     None if Report::is_one(bytes) => self.handle_report(peer, bytes),
@@ -334,7 +336,7 @@ impl Running {
         }
 
         let treatment = treatment_of(forwarding, placed.service, placed.to_target, bytes, &header);
-        if let Err(reason) = self.protocols().queue_packet(&mut out.unflushed, out.now, peer, bytes, &header, treatment)
+        if let Err(reason) = self.sessions().queue_packet(&mut out.unflushed, out.now, peer, bytes, &header, treatment)
         {
             self.drop_placed(reason, peer, placed);
         }
@@ -349,7 +351,7 @@ impl Running {
 
         // Parity and the drops from a session's queue belong to no single service.
         for (&id, peer) in &forwarding.inline.peers {
-            let counts = self.protocols().take_datagram_counts(id).unwrap_or_default();
+            let counts = self.sessions().take_datagram_counts(id).unwrap_or_default();
             self.source.counters.service(peer.outgoing).tunnel_parity_bytes.fetch_add(counts.parity_bytes, Relaxed);
             let placed = Placed { service: peer.outgoing, to_target: true };
             (0..counts.dropped).for_each(|_| self.drop_placed(TunnelRefusal::Unreachable, id, placed));

@@ -195,8 +195,8 @@ impl Attempt<'_> {
             Connect::Session(limit) => {
                 let stream = self
                     .source
-                    .protocols
-                    .open(self.peer, limit)
+                    .sessions
+                    .open_stream(self.peer, limit)
                     .await
                     .map_err(|(refusal, why)| refused(refusal, why))?;
                 return Ok(Some((Leg::Kcp, Stream::Kcp(stream))));
@@ -238,7 +238,7 @@ impl Attempt<'_> {
             // A killed process resets its TCP connections, but its kcp sessions just fall silent. So the stream is stale if the
             // session is silent, or if the TCP pool already leads to another process.
             let by_tcp = instead.as_ref().and_then(|pool| pool.instance());
-            let is_silent = self.source.protocols.health(self.peer).is_some_and(|udp| udp.is_silent);
+            let is_silent = self.source.sessions.health(self.peer).is_some_and(|udp| udp.is_silent);
             if is_silent || (by_tcp.is_some() && by_tcp != instance) {
                 return true;
             }

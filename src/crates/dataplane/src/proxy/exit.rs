@@ -374,11 +374,7 @@ impl Exit {
                 drop(delivery);
                 flow_span(header.source, header.dest)
                     .in_scope(|| self.report(peer, &header, carrier.transport(), refusal));
-                // Earlier releases do not know `Policy` and would retry as if the connection had broken, so they get
-                // `OutsideRoutes`.
-                let is_unknown =
-                    refusal == StreamRefusal::Policy && self.forwarding.borrow().earlier_peers.contains(&peer);
-                return self.refuse(carrier, if is_unknown { StreamRefusal::OutsideRoutes } else { refusal }).await;
+                return self.refuse(carrier, refusal).await;
             }
         };
         if self.forwarding.borrow().avoids_metered(service) {

@@ -6,11 +6,7 @@ use arctic_core::model::{LocalPort, Path, PathChange, PathHealth, PeerId, Way, l
 use arctic_core::wire::{inline::is_plain_message, test_call::TestPacket};
 use arctic_linux::datagram::Buffers;
 use arctic_transport::session::{Addressee, Reject, Transmit, addressee};
-use std::{
-    net::SocketAddr,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 /// Path changes are logged at level `info` at most once per interval, after a burst of `LOG_BURST`. The rest go to `debug`.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -22,7 +18,7 @@ impl Sessions {
     /// If all are from one peer, this task decrypts them. Otherwise each goes to its peer's task, so that they run in parallel.
     pub(super) fn receive_batch(self: &Arc<Self>, port: LocalPort, buffers: &mut Buffers) -> u32 {
         let path = |Way { remote, local }, uplink| Path::Udp { uplink, local, port, remote };
-        let (mut count, mut first, mut is_mixed, mut has_foreign) = (0, None, false, false);
+        let (mut count, mut first, mut is_mixed) = (0, None, false);
         for (way, uplink, _, datagram) in buffers.marked_arrivals() {
             match addressee(datagram) {
                 Some(to) => (count, is_mixed) = (count + 1, is_mixed || *first.get_or_insert(to) != to),
@@ -30,7 +26,7 @@ impl Sessions {
                     self.receive_test_packet(Line::Direct { port, uplink, way }, datagram)
                 }
                 None if is_plain_message(datagram) => self.receive_plain(way, datagram),
-                None => has_foreign = true,
+                None => {}
             }
         }
         let own = buffers.marked_arrivals().filter(|(.., datagram)| addressee(datagram).is_some());
@@ -41,16 +37,6 @@ impl Sessions {
                 None => own.for_each(|((arrival, _), datagram)| self.reject(arrival, datagram, Reject::Index)),
             },
             _ => own.for_each(|((arrival, ecn), datagram)| self.receive(arrival, ecn, None, datagram)),
-        }
-        if has_foreign
-            && port == LocalPort::Main
-            && let Some(others) = self.other_protocols.get().and_then(Weak::upgrade)
-        {
-            let foreign = buffers
-                .datagrams_with_ecn()
-                .filter(|(.., datagram)| addressee(datagram).is_none() && !TestPacket::is_one(datagram))
-                .filter(|(.., datagram)| !is_plain_message(datagram));
-            foreign.for_each(|(way, ecn, datagram)| others.receive(way, ecn, datagram));
         }
         count
     }

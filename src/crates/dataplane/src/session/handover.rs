@@ -14,22 +14,17 @@ use crate::tcp::Connections;
 use arctic_core::model::{CollectMap, LocalPort, Path, PeerId, lock};
 use arctic_host::env::BoxStream;
 use arctic_transport::{Instance, session::Transmit};
-use std::{
-    convert::Infallible,
-    io,
-    net::IpAddr,
-    sync::{Arc, Weak},
-    time::Duration,
-};
+use std::{convert::Infallible, io, net::IpAddr, sync::Arc, time::Duration};
 use tokio::{
-    io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, split},
+    io::{AsyncRead, AsyncReadExt, AsyncWriteExt, BufReader, split},
     time::{sleep, timeout},
 };
 
-/// The old process's first bytes. Version 0.2.0 and earlier send 1 as the first byte, and hang up when they read this greeting.
+/// The old process's first bytes.
 const GREETING: [u8; 2] = [2, 0];
+/// The only purpose that is served. A successor of version 0.7.0 first opens a connection with the purpose 1, for protocols that
+/// this process does not run, and goes on when that connection is closed.
 const FOR_SESSIONS: u8 = 0;
-const FOR_RELEASED: u8 = 1;
 const READ_BYTES: usize = 64 << 10;
 /// How long the old process waits for the new one to start its engine, from when that process begins serving.
 const BEGINS_WITHIN: Duration = Duration::from_secs(10);
@@ -39,7 +34,7 @@ const ABANDONED_AFTER: Duration = Duration::from_secs(2);
 const HOLD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A reserved path that no real connection has. A one-byte datagram on it tells the old process on which uplinks the new one
-/// carries calls. Version 0.3.0 drops it as malformed.
+/// carries calls.
 const CALLS_PATH: Path = Path::Tcp { connection: u64::MAX };
 const CALLS_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -54,40 +49,30 @@ pub(crate) struct Predecessors {
     /// Whether any older process exists, even one that has not responded. Such a process still holds the UDP ports.
     pub exist: bool,
     pub sessions: Vec<(Instance, BoxStream)>,
-    /// One connection to each process for the protocols of released peers. It is closed if the process has not responded.
-    pub released: Vec<BoxStream>,
 }
 
-/// Connects to the older processes, once for each purpose.
-pub(crate) async fn greet(connect: impl Fn() -> Vec<BoxStream>, limit: Duration) -> Predecessors {
-    let mut found = Predecessors::default();
-    for purpose in [FOR_RELEASED, FOR_SESSIONS] {
-        for stream in connect() {
-            found.exist = true;
-            let mut stream = Box::new(BufReader::with_capacity(READ_BYTES, stream));
-            let greeted = async {
-                if stream.fill_buf().await?.first() != GREETING.first() {
-                    return Ok(None);
-                }
-                let [_, _, instance @ ..] = read_array::<10>(&mut stream).await?;
-                stream.write_u8(purpose).await?;
-                stream.flush().await.map(|()| Some(Instance(instance)))
-            };
-            match timeout(limit, greeted).await {
-                Ok(Ok(_)) if purpose == FOR_RELEASED => found.released.push(stream),
-                _ if purpose == FOR_RELEASED => {
-                    tracing::warn!(
-                        "a draining agent process did not respond, so its kcp flows with older peers will end"
-                    );
-                    found.released.push(Box::new(tokio::io::empty()));
-                }
-                Ok(Ok(Some(instance))) => found.sessions.push((instance, stream)),
-                Ok(Ok(None)) => {}
-                _ => tracing::warn!("a draining agent process did not respond, so its kcp flows will end"),
-            }
+/// Exchanges greetings on the connections to the older processes.
+pub(crate) async fn greet(streams: Vec<BoxStream>, limit: Duration) -> Predecessors {
+    let mut found = Predecessors { exist: !streams.is_empty(), sessions: Vec::new() };
+    for stream in streams {
+        let mut stream: BoxStream = Box::new(BufReader::with_capacity(READ_BYTES, stream));
+        match timeout(limit, answer_greeting(&mut stream)).await {
+            Ok(Ok(instance)) => found.sessions.push((instance, stream)),
+            _ => tracing::warn!("a draining agent process did not respond, so its kcp flows will end"),
         }
     }
     found
+}
+
+async fn answer_greeting(stream: &mut BoxStream) -> io::Result<Instance> {
+    if stream.read_u8().await? != GREETING[0] {
+        return Err(io::ErrorKind::InvalidData.into());
+    }
+    let [_, instance @ ..] = read_array::<9>(stream).await?;
+
+    stream.write_u8(FOR_SESSIONS).await?;
+    stream.flush().await?;
+    Ok(Instance(instance))
 }
 
 /// The other agent processes of this host.
@@ -96,8 +81,6 @@ pub(super) struct Processes {
     predecessors: Vec<(Instance, Arc<Outbox>)>,
     /// The newer processes. The last one owns the ports.
     successors: Vec<Arc<Outbox>>,
-    /// Whether a newer process has hung up on the greeting. It then runs an earlier release, and needs the UDP ports for itself.
-    was_turned_down: bool,
 }
 
 impl Processes {
@@ -185,12 +168,7 @@ impl Sessions {
     async fn serve_successor(&self, mut stream: BoxStream) -> io::Result<()> {
         stream.write_all(&[&GREETING[..], &self.instance.0].concat()).await?;
         stream.flush().await?;
-        let purpose = stream.read_u8().await.inspect_err(|_| {
-            lock(&self.processes).was_turned_down = true;
-            self.changed.notify_waiters();
-        });
-        if purpose? == FOR_RELEASED {
-            self.other_protocols.get().and_then(Weak::upgrade).inspect(|others| others.accept_successor(stream));
+        if stream.read_u8().await? != FOR_SESSIONS {
             return Ok(());
         }
         let ((reader, writer), outbox) =
@@ -222,11 +200,7 @@ impl Sessions {
 
     /// Waits for the new process to connect, and returns whether it did so in time.
     pub async fn is_followed(&self) -> bool {
-        let decided = until(&self.changed, || {
-            let processes = lock(&self.processes);
-            Some(!processes.successors.is_empty()).filter(|is_followed| *is_followed || processes.was_turned_down)
-        });
-        timeout(BEGINS_WITHIN, decided).await == Ok(true)
+        timeout(BEGINS_WITHIN, self.until_followed(true)).await.is_ok()
     }
 
     /// Waits until no newer process passes datagrams to this one any more.
@@ -234,15 +208,6 @@ impl Sessions {
         while timeout(ABANDONED_AFTER, self.until_followed(true)).await.is_ok() {
             self.until_followed(false).await;
         }
-    }
-
-    /// Closes all sessions and frees the main UDP port, before the engine releases its other ports.
-    pub async fn vacate(self: &Arc<Self>) {
-        for driver in self.drivers() {
-            driver.with_peer(|peer| peer.close());
-            driver.pass(self);
-        }
-        self.sockets.close().await;
     }
 
     /// Keeps the session with each peer open while there are TCP connections to it, from this call until the result is

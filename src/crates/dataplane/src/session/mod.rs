@@ -2,6 +2,7 @@
 //!
 //! | Module | Job |
 //! |---|---|
+//! | `traffic` | Opens streams and queues IP packets for the rest of the engine, and reports the state of UDP to a peer. |
 //! | `peers` | Keeps a driver for each trusted peer, and tells it what the host knows and wants. |
 //! | `driver` | The lock, the timer and the task of one peer. |
 //! | `stream` | A task's handle to one stream. |
@@ -30,6 +31,7 @@ mod remembered;
 mod stream;
 mod subflow;
 mod test_calls;
+mod traffic;
 mod udp;
 
 pub(crate) use batch::Batch;
@@ -39,6 +41,7 @@ pub(crate) use inside_tcp::path_header;
 pub(crate) use other_traffic::SpeedTest;
 pub(crate) use stream::KcpStream;
 pub(crate) use subflow::{Candidates, SubflowBytes, subflow_header};
+pub(crate) use traffic::{Treatment, UdpHealth, Unflushed};
 
 use crate::{
     host::has_aes,
@@ -49,7 +52,7 @@ use crate::{
     tcp::Pools,
 };
 use arctic_core::model::{CollectMap, Mono, PeerId, Rng, SessionReport, TokenBucket, UsageByPeer, Way};
-use arctic_host::env::{BoxStream, Detours, EgressWatch, EngineSetup, UsageMeter};
+use arctic_host::env::{Detours, EgressWatch, EngineSetup, UsageMeter};
 use arctic_transport::{
     Instance,
     budget::Budget,
@@ -79,12 +82,6 @@ pub(crate) struct Callees {
     pub pools: Weak<Pools>,
 }
 
-/// The protocols of released peers, which share the main UDP port and the reload's handover with the sessions.
-pub(crate) trait OtherProtocols: Send + Sync {
-    fn receive(&self, way: Way, ecn: u8, datagram: &[u8]);
-    fn accept_successor(&self, stream: BoxStream);
-}
-
 /// What the sessions need besides the [`EngineSetup`].
 pub(crate) struct Setup {
     pub platform: Platform,
@@ -96,8 +93,6 @@ pub(crate) struct Setup {
     /// The random generator. It must be cryptographically secure, because keys are derived from it.
     pub rng: Rng,
     pub port: u16,
-    /// Whether the peers listen on their `kcp` port, as engines without an IP tunnel do.
-    pub uses_kcp_port: bool,
     pub shows_dscp: bool,
 }
 
@@ -106,7 +101,6 @@ pub(crate) struct Sessions {
     identity: Arc<Identity>,
     pub instance: Instance,
     start: Instant,
-    uses_kcp_port: bool,
     pub platform: Platform,
     pub forwarding: Snapshots,
     pub lifecycle: Lifecycle,
@@ -116,7 +110,6 @@ pub(crate) struct Sessions {
     usage: Arc<UsageMeter>,
     pub budget: Arc<Budget>,
     pub callees: OnceLock<Callees>,
-    pub other_protocols: OnceLock<Weak<dyn OtherProtocols>>,
     responder: Mutex<Responder>,
     peers: RwLock<peers::Peers>,
     pub sockets: udp::Sockets,
@@ -133,18 +126,7 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
-        let Setup {
-            platform,
-            forwarding,
-            lifecycle,
-            counters,
-            budget,
-            instance,
-            mut rng,
-            port,
-            uses_kcp_port,
-            shows_dscp,
-        } = setup;
+        let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port, shows_dscp } = setup;
         let identity = Identity::new(
             config.key.x25519_secret(),
             has_aes(),
@@ -160,7 +142,6 @@ impl Sessions {
             identity,
             instance,
             start: Instant::now(),
-            uses_kcp_port,
             forwarding,
             lifecycle,
             counters,
@@ -169,7 +150,6 @@ impl Sessions {
             usage: config.usage.clone(),
             budget,
             callees: OnceLock::new(),
-            other_protocols: OnceLock::new(),
             sockets: udp::Sockets::new(port, config.own_mark),
             connections: inside_tcp::Connections::new(rng.u64()),
             test_calls: Mutex::new(test_calls::TestCalls::new(rng.fork())),

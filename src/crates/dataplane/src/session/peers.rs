@@ -104,11 +104,7 @@ impl Sessions {
 
     /// Returns a peer's record if this host may have a session with it.
     fn trusted<'a>(&self, snapshot: &'a Forwarding, peer: PeerId) -> Option<&'a PeerPath> {
-        snapshot.peers.get(&peer).filter(|_| peer != self.local && !snapshot.released_peers.contains(&peer))
-    }
-
-    fn port_of(&self, peer: &PeerPath) -> u16 {
-        if self.uses_kcp_port { peer.data_ports.kcp } else { peer.data_ports.iptun }
+        snapshot.peers.get(&peer).filter(|_| peer != self.local)
     }
 
     /// Brings the drivers in line with the latest snapshot and uplinks.
@@ -146,7 +142,7 @@ impl Sessions {
             return tracing::error!(peer = %id, "cannot open a session with the peer, because there are too many peers");
         };
         let mut peer = Peer::new(self.now(), self.identity.clone(), id, key, number, peers.rng.fork());
-        peer.remember(self.saved.take(key, self.port_of(path)));
+        peer.remember(self.saved.take(key));
         peer.set_predecessors(lock(&self.processes).predecessors());
         peer.set_uplinks(self.now(), &peers.uplinks);
         let driver = Arc::new(Driver::new(id, key, number, peer, self.start));
@@ -194,7 +190,7 @@ impl Sessions {
             if let Ok((id, path, found)) = resolved
                 && let Some(driver) = self.existing(id)
             {
-                let found = found.into_iter().map(|(ip, _)| SocketAddr::new(ip, self.port_of(&path)));
+                let found = found.into_iter().map(|(ip, _)| SocketAddr::new(ip, path.data_ports.iptun));
                 *lock(&driver.endpoints) =
                     addresses::distinct(found.filter(|at| !is_own(at) && !at.ip().is_unspecified()));
                 self.locate(id);
@@ -205,7 +201,7 @@ impl Sessions {
     /// Tells a peer's session its addresses and relays. Does nothing in a draining process, whose control plane is gone.
     pub fn locate(&self, id: PeerId) {
         let Some(driver) = self.existing(id).filter(|_| !self.lifecycle.phase().is_retired()) else { return };
-        let port = self.forwarding.borrow().peers.get(&id).map(|path| self.port_of(path));
+        let port = self.forwarding.borrow().peers.get(&id).map(|path| path.data_ports.iptun);
         let (neighbour, relays) = (self.detours.neighbour_address(id).zip(port), self.detours.relays(id));
         let mut addresses =
             addresses::distinct(neighbour.map(Into::into).into_iter().chain(lock(&driver.endpoints).clone()));

@@ -22,8 +22,6 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// The file's name. Released agents keep their paths in another file in the same directory, which is left in their format.
-const FILE_NAME: &str = "sessions.json";
 /// How often the rates are saved. If the agent is killed, newer ones are lost.
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// The shortest time between two checks for new addresses to save.
@@ -33,12 +31,12 @@ const SAVE_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Clone, Copy)]
 struct Now(Mono, UnixTime);
 
-/// One saved path. The file of released agents has the same form without `port` and `slot`, and its oldest form lacks `address`.
+/// One saved path.
 #[derive(Serialize, Deserialize)]
 struct Entry {
     peer: X25519Public,
-    address: Option<IpAddr>,
-    port: Option<u16>,
+    address: IpAddr,
+    port: u16,
     slot: Option<u8>,
     carried: Option<Carried>,
     /// When the rate expires.
@@ -57,8 +55,8 @@ impl Entry {
         let rate = rate.filter(|rate| mono < rate.expires);
         Self {
             peer: X25519Public(peer),
-            address: Some(remote.ip()),
-            port: Some(remote.port()),
+            address: remote.ip(),
+            port: remote.port(),
             slot,
             carried: rate.map(|saved| Carried { rate: saved.bytes_per_second, round_trip: saved.rtt }),
             expires_at: rate.map(|saved| wall.plus(saved.expires - mono)),
@@ -87,24 +85,20 @@ pub(super) struct Saved {
 }
 
 impl Saved {
-    /// Loads the saved paths. If there is no such file yet, as after an upgrade, reads the file of released agents instead.
-    pub fn load(released_file: Option<&Path>, now: UnixTime) -> Self {
-        let file = released_file.map(|released| released.with_file_name(FILE_NAME));
-        let entries = file.as_deref().into_iter().chain(released_file).find_map(read).unwrap_or_default();
+    pub fn load(file: Option<&Path>, now: UnixTime) -> Self {
+        let entries = file.and_then(read).unwrap_or_default();
         let loaded_at = Now(Mono::default(), now);
-        Self { file, loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
+        Self { file: file.map(Path::to_owned), loaded_at, entries: Mutex::new(entries), learned: Notify::new() }
     }
 
-    /// Removes and returns the saved paths to a peer. `port` is used for the entries that have none.
-    pub fn take(&self, peer: StaticKey, port: u16) -> Vec<Remembered> {
-        let remembered = |entry: Entry| {
-            let remote = (entry.address?, entry.port.unwrap_or(port)).into();
-            // Skip the loopback addresses that a released agent saved. They were its bridges to relayed peers, which no longer
-            // exist.
-            let is_bridge = entry.port.is_none() && entry.address?.is_loopback();
-            (!is_bridge).then(|| Remembered { slot: entry.slot, remote, rate: entry.rate(self.loaded_at) })
+    /// Removes and returns the saved paths to a peer.
+    pub fn take(&self, peer: StaticKey) -> Vec<Remembered> {
+        let remembered = |entry: Entry| Remembered {
+            slot: entry.slot,
+            remote: (entry.address, entry.port).into(),
+            rate: entry.rate(self.loaded_at),
         };
-        lock(&self.entries).extract_if(.., |entry| entry.peer.0 == peer).filter_map(remembered).collect()
+        lock(&self.entries).extract_if(.., |entry| entry.peer.0 == peer).map(remembered).collect()
     }
 }
 
@@ -161,7 +155,6 @@ impl Sessions {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use serde_json::json;
 
     const PEER: StaticKey = [1; 32];
 
@@ -175,29 +168,23 @@ mod tests {
     }
 
     fn load(directory: &Path, wall_s: u64) -> Vec<Remembered> {
-        Saved::load(Some(&directory.join("paths.json")), at(0, wall_s).1).take(PEER, 51840)
+        Saved::load(Some(&directory.join("sessions.json")), at(0, wall_s).1).take(PEER)
     }
 
     #[test]
     fn an_address_survives_a_restart_and_its_rate_does_until_it_expires() {
         let directory = tempfile::tempdir().unwrap();
-        write(&directory.path().join(FILE_NAME), &[(PEER, path(Some(1), 7, Some(3700)))], at(200, 5000)).unwrap();
+        write(&directory.path().join("sessions.json"), &[(PEER, path(Some(1), 7, Some(3700)))], at(200, 5000)).unwrap();
         assert_eq!(load(directory.path(), 5100), [path(Some(1), 7, Some(3400))]);
         assert_eq!(load(directory.path(), 8501), [path(Some(1), 7, None)]);
         assert_eq!(load(directory.path(), 0), [path(Some(1), 7, None)], "the clock was set back");
     }
 
     #[test]
-    fn the_released_file_is_read_if_the_own_one_is_missing_or_damaged() {
+    fn a_missing_or_damaged_file_holds_no_paths() {
         let directory = tempfile::tempdir().unwrap();
         assert_eq!(load(directory.path(), 0), []);
-        let (peer, carried) = (X25519Public(PEER), json!({"rate": 2.5e7, "round_trip": {"secs": 1, "nanos": 0}}));
-        let dated = |address| json!({"peer": peer, "role": "exit", "carried": carried, "address": address, "expires_at": at(0, 60).1});
-        let released =
-            json!([{"peer": peer, "role": "exit", "carried": carried}, dated("127.0.0.1"), dated("192.0.2.1")]);
-        fs::write(directory.path().join("paths.json"), released.to_string()).unwrap();
-        assert_eq!(load(directory.path(), 0), [path(None, 51840, Some(60))]);
-        fs::write(directory.path().join(FILE_NAME), "[{\"peer\":").unwrap();
-        assert_eq!(load(directory.path(), 0), [path(None, 51840, Some(60))]);
+        fs::write(directory.path().join("sessions.json"), "[{\"peer\":").unwrap();
+        assert_eq!(load(directory.path(), 0), []);
     }
 }

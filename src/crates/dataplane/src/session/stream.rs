@@ -23,22 +23,14 @@ use std::{
 /// A kcp stream. Dropping it resets the stream, unless both directions have ended.
 pub(crate) struct KcpStream {
     view: View,
-    #[cfg(feature = "compat")]
-    _released: Option<arctic_compat::Stream>,
 }
 
 /// A reference to a stream that does not reset the stream when dropped.
 #[derive(Clone)]
 struct View {
-    owner: Owner,
+    driver: Arc<Driver>,
+    session: Handle,
     stream: StreamId,
-}
-
-#[derive(Clone)]
-enum Owner {
-    Session(Arc<Driver>, Handle),
-    #[cfg(feature = "compat")]
-    Released(arctic_compat::StreamView),
 }
 
 /// What a task waits for.
@@ -60,13 +52,7 @@ pub(super) struct Wakers {
 impl View {
     /// Runs `work` on the stream's session, if the session still exists.
     fn with_session<T>(&self, work: impl FnOnce(&mut Multiplexer) -> T) -> Option<T> {
-        match &self.owner {
-            Owner::Session(driver, session) => {
-                driver.with_streams(*session, |state| state.peer.multiplexer(*session).map(work))
-            }
-            #[cfg(feature = "compat")]
-            Owner::Released(view) => view.with(work),
-        }
+        self.driver.with_streams(self.session, |state| state.peer.multiplexer(self.session).map(work))
     }
 
     /// Runs an operation on the stream, and stores the task's waker if the operation would block.
@@ -76,21 +62,14 @@ impl View {
         interest: Interest,
         work: impl FnOnce(&mut Multiplexer, Mono) -> Progress,
     ) -> Poll<io::Result<Progress>> {
-        let progress = match &self.owner {
-            Owner::Session(driver, session) => driver.with_streams(*session, |state| {
-                let progress = state.peer.multiplexer(*session).map(|streams| work(streams, driver.now()));
-                if progress == Some(Progress::Blocked) {
-                    let Wakers { reader, writer, failure } = state.wakers.entry((*session, self.stream)).or_default();
-                    *[reader, writer, failure][interest as usize] = Some(cx.waker().clone());
-                }
-                progress.unwrap_or(Progress::Reset { untouched: false })
-            }),
-            #[cfg(feature = "compat")]
-            Owner::Released(view) => {
-                use arctic_compat::Interest::{Failure, Read, Write};
-                view.poll(cx, [Read, Write, Failure][interest as usize], work)
+        let progress = self.driver.with_streams(self.session, |state| {
+            let progress = state.peer.multiplexer(self.session).map(|streams| work(streams, self.driver.now()));
+            if progress == Some(Progress::Blocked) {
+                let Wakers { reader, writer, failure } = state.wakers.entry((self.session, self.stream)).or_default();
+                *[reader, writer, failure][interest as usize] = Some(cx.waker().clone());
             }
-        };
+            progress.unwrap_or(Progress::Reset { untouched: false })
+        });
         match progress {
             Progress::Blocked => Poll::Pending,
             // The target peer acknowledged none of the stream, so it may not have seen it.
@@ -123,35 +102,17 @@ impl View {
 
 impl KcpStream {
     pub(super) fn new(driver: Arc<Driver>, session: Handle, stream: StreamId) -> Self {
-        Self {
-            view: View { owner: Owner::Session(driver, session), stream },
-            #[cfg(feature = "compat")]
-            _released: None,
-        }
-    }
-
-    #[cfg(feature = "compat")]
-    pub fn released(stream: arctic_compat::Stream) -> Self {
-        let view = View { owner: Owner::Released(stream.view().clone()), stream: stream.view().id() };
-        Self { view, _released: Some(stream) }
+        Self { view: View { driver, session, stream } }
     }
 
     /// Returns the target peer's process, if it has named itself and the session has not ended.
     pub fn instance(&self) -> Option<Instance> {
-        match &self.view.owner {
-            Owner::Session(driver, session) => driver.with_peer(|peer| peer.instance(*session)),
-            #[cfg(feature = "compat")]
-            Owner::Released(view) => view.instance(),
-        }
+        self.view.driver.with_peer(|peer| peer.instance(self.view.session))
     }
 
     /// Returns the time since the session last received a packet.
     pub fn silence(&self) -> Option<Duration> {
-        let now = match &self.view.owner {
-            Owner::Session(driver, _) => driver.now(),
-            #[cfg(feature = "compat")]
-            Owner::Released(view) => view.now(),
-        };
+        let now = self.view.driver.now();
         self.view.with_session(|session| now - session.last_heard)
     }
 
@@ -222,11 +183,7 @@ impl Carrier for KcpStream {
     }
 
     fn session_work(&self) -> Duration {
-        match &self.view.owner {
-            Owner::Session(driver, _) => driver.work(),
-            #[cfg(feature = "compat")]
-            Owner::Released(_) => Duration::ZERO,
-        }
+        self.view.driver.work()
     }
 
     fn set_unsent_max(&mut self, bytes: usize) {
@@ -266,13 +223,12 @@ impl Carrier for KcpStream {
 
 impl Drop for KcpStream {
     fn drop(&mut self) {
-        match &self.view.owner {
-            Owner::Session(driver, session) => driver.with_streams(*session, |state| {
-                state.wakers.remove(&(*session, self.view.stream));
-                state.peer.multiplexer(*session).into_iter().for_each(|it| it.streams.detach(self.view.stream));
-            }),
-            #[cfg(feature = "compat")]
-            Owner::Released(_) => {}
-        }
+        let View { driver, session, stream } = &self.view;
+        driver.with_streams(*session, |state| {
+            state.wakers.remove(&(*session, *stream));
+            if let Some(multiplexer) = state.peer.multiplexer(*session) {
+                multiplexer.streams.detach(*stream);
+            }
+        });
     }
 }

@@ -100,9 +100,6 @@ impl Sessions {
         peer: PeerId,
         is_direct: bool,
     ) -> Result<watch::Receiver<Vec<Trip>>, EchoError> {
-        if self.forwarding.borrow().released_peers.contains(&peer) {
-            return Err(EchoError::TooOld);
-        }
         let call = lock(&self.test_calls).begin(self.now());
         let mut trips = call.trips.subscribe();
         let is_answered = tokio::select! {

@@ -184,11 +184,11 @@ async fn stopping_the_target_peer_resets_flows_and_the_source_reconnects_later()
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
     let exit = pair.b.engine.take().unwrap();
-    let port = exit.kcp_port();
+    let port = exit.session_port();
     soon("the engine ends", exit.shutdown()).await;
     assert_reset(&mut client).await;
     assert_reset(&mut server).await;
-    pair.b.start_at(DataPorts { tproxy: 0, kcp: port, ..DataPorts::default() }, no_timeouts());
+    pair.b.start_at(DataPorts { tproxy: 0, iptun: port, ..DataPorts::default() }, no_timeouts());
     let (mut client, mut server) = pair.flow().await;
     exchange(&mut client, &mut server).await;
 }
@@ -216,13 +216,14 @@ async fn a_stalled_reader_blocks_only_its_own_writer() {
 async fn succeed(peer: &mut Peer) -> Engine {
     let old = peer.engine.take().unwrap();
     soon("the old engine starts draining", old.retire()).await;
-    let connect = || {
-        let (here, there) = tokio::io::duplex(1 << 20);
-        RunningEngines::questions(&old).unwrap().take_next(Box::new(there));
-        vec![Box::new(here) as _]
-    };
-    let retired = soon("the old engine responds", greet(connect, NEVER)).await;
-    peer.start_after(retired, DataPorts { tproxy: 0, kcp: old.kcp_port(), ..DataPorts::default() }, no_timeouts());
+    let (here, there) = tokio::io::duplex(1 << 20);
+    RunningEngines::questions(&old).unwrap().take_next(Box::new(there));
+    let retired = soon("the old engine responds", greet(vec![Box::new(here)], NEVER)).await;
+    peer.start_after(
+        retired,
+        DataPorts { tproxy: 0, iptun: old.session_port(), ..DataPorts::default() },
+        no_timeouts(),
+    );
     old
 }
 
@@ -233,7 +234,6 @@ async fn flows_continue_across_a_reload() {
         let (mut client, mut server) = pair.flow().await;
         exchange(&mut client, &mut server).await;
         let peer = if is_source { &mut pair.a } else { &mut pair.b };
-        assert_eq!(RunningEngines::questions(peer.engine()).unwrap().ending(), 0);
         let old = succeed(peer).await;
         exchange(&mut client, &mut server).await;
         let finished = tokio::spawn(async move { old.finished(true).await });
@@ -261,26 +261,32 @@ async fn flows_continue_across_a_reload() {
     }
 }
 
-#[cfg(feature = "compat")]
 #[tokio::test]
-async fn the_kcp_port_is_taken_over_from_a_process_that_does_not_respond() {
-    use crate::protocols::released::bind;
+async fn the_udp_port_is_taken_over_from_a_process_that_does_not_respond() {
+    let mut pair = Pair::over(Transport::Kcp);
+    let old = pair.a.engine.take().unwrap();
+    soon("the old engine starts draining", old.retire()).await;
+    let ports = DataPorts { tproxy: 0, iptun: old.session_port(), ..DataPorts::default() };
+    let unrelated = Engine::start_unprivileged(pair.a.setup(ports), pair.a.snapshot.subscribe()).await;
+    assert!(unrelated.is_err(), "only a reload may share the port");
 
+    let (here, _unanswered) = tokio::io::duplex(64);
+    let predecessors = greet(vec![Box::new(here)], Duration::ZERO).await;
+    pair.a.start_after(predecessors, ports, no_timeouts());
+    assert_eq!(pair.a.engine().session_port(), old.session_port());
+}
+
+#[tokio::test]
+async fn a_successors_connection_for_another_purpose_is_closed() {
     let pair = Pair::over(Transport::Kcp);
     let old = pair.a.engine();
     soon("the old engine starts draining", old.retire()).await;
-    let config = pair.a.setup(DataPorts { kcp: old.kcp_port(), ..DataPorts::default() });
-    assert!(bind(&config, vec![], NEVER).await.is_err(), "only a reload may share the port");
+    let (mut here, there) = tokio::io::duplex(64);
+    RunningEngines::questions(old).unwrap().take_next(Box::new(there));
 
-    let unanswered = std::cell::RefCell::new(vec![]);
-    let connect = || {
-        let (here, there) = tokio::io::duplex(64);
-        unanswered.borrow_mut().push(there);
-        vec![Box::new(here) as _]
-    };
-    let predecessors = greet(connect, Duration::ZERO).await;
-    let bound = soon("the port is bound", bind(&config, predecessors.released, NEVER)).await;
-    assert_eq!(bound.unwrap().port(), old.kcp_port());
+    soon("the old engine greets", here.read_exact(&mut [0; 10])).await.unwrap();
+    here.write_u8(1).await.unwrap();
+    assert_eq!(soon("the connection is closed", here.read(&mut [0])).await.unwrap(), 0);
 }
 
 #[tokio::test]

@@ -118,7 +118,7 @@ impl Peer {
         self.start_timed(port, no_timeouts());
     }
     pub fn start_timed(&mut self, port: u16, timing: Timing) {
-        self.start_at(DataPorts { tproxy: port, kcp: 0, ..DataPorts::default() }, timing);
+        self.start_at(DataPorts { tproxy: port, iptun: 0, ..DataPorts::default() }, timing);
     }
     pub fn start_at(&mut self, ports: DataPorts, timing: Timing) {
         self.start_after(Predecessors::default(), ports, timing);
@@ -145,12 +145,12 @@ impl Peer {
     }
     pub fn path(&self) -> PeerPath {
         let tproxy = self.engine.as_ref().map_or(1, Engine::stream_port);
-        let kcp = self.engine.as_ref().map_or(1, Engine::kcp_port);
+        let iptun = self.engine.as_ref().map_or(1, Engine::session_port);
         PeerPath {
             public_key: self.key.public(),
             x25519_key: self.key.x25519_public(),
             endpoints: vec![Endpoint::new("127.0.0.1", 8080).unwrap()],
-            data_ports: DataPorts { tproxy, kcp, ..DataPorts::default() },
+            data_ports: DataPorts { tproxy, iptun, ..DataPorts::default() },
         }
     }
 }

@@ -133,8 +133,8 @@ async fn a_kcp_service_never_falls_back_to_tcp() {
     pair.forwarded.transport = Transport::Kcp;
     pair.a.start_timed(0, Timing { peer_connect: Duration::from_millis(300), ..no_timeouts() });
     pair.publish_a(|_| {});
-    // The target peer would accept a stream over `tcp`, but has no session with a released agent.
-    pair.publish_b(|f| _ = f.released_peers.insert(pair.a.id));
+    // The target peer would accept a stream over `tcp`, but expects another key in the handshake of a session.
+    pair.publish_b(|f| f.peers.get_mut(&pair.a.id).unwrap().x25519_key = Peer::new(9).key.x25519_public());
     assert_refused(&pair, "198.18.0.9:80", Refusal::TargetUnreachable).await;
 
     pair.forwarded.transparent = true;

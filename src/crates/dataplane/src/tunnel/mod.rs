@@ -23,7 +23,6 @@ use crate::{
     host::Host,
     lifecycle::Phase,
     platform::Device,
-    protocols::Protocols,
     session::{Batch, Sessions},
     shaper::Shaper,
     snapshots::Snapshots,
@@ -102,7 +101,7 @@ pub(crate) struct ForProxy {
 }
 
 pub(crate) struct Tunnel {
-    protocols: Arc<Protocols>,
+    sessions: Arc<Sessions>,
     /// A peer's task holds the read lock until it has written its batch.
     device: RwLock<Option<Arc<Device>>>,
     packets: Mutex<Packets>,
@@ -115,7 +114,7 @@ impl Tunnel {
     /// Runs the IP tunnel until a reload or shutdown, and restarts it whenever it fails.
     pub fn start(
         host: Arc<Host>,
-        protocols: Arc<Protocols>,
+        sessions: Arc<Sessions>,
         shaper: Arc<Shaper>,
         proxy: ForProxy,
         tracking: Tracking,
@@ -124,14 +123,10 @@ impl Tunnel {
     ) -> Arc<Self> {
         // The channel can be unbounded, because the rate limiters already limit how many packets they release into it.
         let (admit, admitted) = mpsc::unbounded_channel();
-        let packets = Mutex::new(Packets::new(host, protocols.clone(), shaper, admit));
-        let tunnel = Arc::new(Self { protocols, device: RwLock::default(), packets, proxy, findings, state });
-        tunnel.sessions().lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
+        let packets = Mutex::new(Packets::new(host, sessions.clone(), shaper, admit));
+        let tunnel = Arc::new(Self { sessions, device: RwLock::default(), packets, proxy, findings, state });
+        tunnel.sessions.lifecycle.spawn_service(tunnel.clone().serve(tracking, admitted));
         tunnel
-    }
-
-    fn sessions(&self) -> &Arc<Sessions> {
-        &self.protocols.sessions
     }
 
     /// Writes the packets of a peer to the device, if the gate lets them pass.
@@ -147,7 +142,7 @@ impl Tunnel {
     /// Runs `work`, and then writes and sends the packets that it has let pass.
     fn with_output<T>(&self, device: &Device, work: impl FnOnce(&mut Output<'_>) -> T) -> T {
         let (result, mut unflushed) = GRO_BATCH.with_borrow_mut(|gro_batch| {
-            let (now, joins) = (self.sessions().now(), device.joins_datagrams());
+            let (now, joins) = (self.sessions.now(), device.joins_datagrams());
             let mut out =
                 Output { now, gro_batch, joins, unflushed: Default::default(), fitting: None, may_be_blocked: false };
             let result = work(&mut out);
@@ -168,7 +163,7 @@ impl Tunnel {
             });
             (result, out.unflushed)
         });
-        self.protocols.flush(&mut unflushed);
+        self.sessions.flush(&mut unflushed);
         result
     }
 
@@ -187,14 +182,14 @@ impl Tunnel {
             }
         };
         let relaying = self.proxy.firewall.serve_predecessors();
-        let replaying = replay::serve(&self.sessions().platform, &self.sessions().forwarding, &self.findings);
-        let cleaning = reopened::serve(&self.sessions().platform, &self.findings);
+        let replaying = replay::serve(&self.sessions.platform, &self.sessions.forwarding, &self.findings);
+        let cleaning = reopened::serve(&self.sessions.platform, &self.findings);
         let serving =
             async { tokio::join!(restarting, tracking.maintain(&self.packets), relaying, replaying, cleaning) };
-        self.sessions().lifecycle.run_until(Phase::is_retired, serving).await;
+        self.sessions.lifecycle.run_until(Phase::is_retired, serving).await;
         let device = self.take_device();
         tracking.save(&self.packets).await;
-        if let Some(device) = device.filter(|_| !self.sessions().lifecycle.phase().is_stopping()) {
+        if let Some(device) = device.filter(|_| !self.sessions.lifecycle.phase().is_stopping()) {
             self.park(device);
         }
         self.state.send_replace(TunnelState::Off);
@@ -218,8 +213,8 @@ impl Tunnel {
             }
         };
         drop(device);
-        let lifecycle = self.sessions().lifecycle.clone();
-        self.sessions().lifecycle.spawn_flow(async move {
+        let lifecycle = self.sessions.lifecycle.clone();
+        self.sessions.lifecycle.spawn_flow(async move {
             // If no process ever serves, the reload is abandoned, which cancels this task.
             let overdue = async {
                 lifecycle.reached(Phase::is_draining).await;
@@ -246,10 +241,10 @@ impl Tunnel {
         }
         if !is_later && let Some(&[_, _, high, low, ..]) = packet.get(transport..) {
             let handshake = Handshake { client: source, dest: (dest, u16::from_be_bytes([high, low])).into() };
-            self.sessions().counters.handshakes.with_clients.begin(handshake, Instant::now());
+            self.sessions.counters.handshakes.with_clients.begin(handshake, Instant::now());
         }
         if !self.proxy.syns.push(source, dest, &packet[..len]) {
-            self.sessions().counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
+            self.sessions.counters.refuse(Refusal::Busy, format_args!("too many SYNs of {source} are waiting"));
         }
     }
 
@@ -258,7 +253,8 @@ impl Tunnel {
     }
 
     fn bind(&self) -> Result<(), TunnelError> {
-        let (sessions, port) = (self.sessions(), self.sessions().sockets.port);
+        let sessions = &self.sessions;
+        let port = sessions.sockets.port;
         if sessions.sockets.get(LocalPort::Main).is_none() {
             let bound = sessions.platform.bind(port, sessions.sockets.mark).and_then(|socket| sessions.listen(socket));
             bound.map_err(|source| TunnelError::Bind { port, source })?;
@@ -269,7 +265,7 @@ impl Tunnel {
     /// Creates the TUN device and serves it until it fails. It runs even if the UDP port cannot be bound, because TCP needs the
     /// device.
     async fn run(&self, admitted: &mut mpsc::UnboundedReceiver<QueuedPacket>) -> Result<Infallible, TunnelError> {
-        let sessions = self.sessions();
+        let sessions = &self.sessions;
         // The sessions need the port even without a device. The timer below tries again and reports a failure.
         let _ = self.bind();
         let device = Arc::new(sessions.platform.create_device().map_err(TunnelError::Device)?);
@@ -290,7 +286,7 @@ impl Tunnel {
                     }
                     let (device, index) = device.check().map_err(TunnelError::DeviceGone)?;
                     lock(&self.packets).handle_second();
-                    let (silent, over_tcp) = self.protocols.silent();
+                    let (silent, over_tcp) = self.sessions.silent();
                     self.publish(match self.bind() {
                         Ok(()) => TunnelState::Ready { device, index, silent, over_tcp },
                         Err(failed) => TunnelState::Failed(with_causes(&failed)),

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     firewall::probe::{announcement, is_reset},
     host::Host,
-    protocols::{Protocols, Unflushed},
+    session::{Sessions, Unflushed},
     shaper::{FlowId, Shaper},
     stats::{Counters, Refusal, ServiceCounters},
 };
@@ -44,7 +44,7 @@ const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(100);
 /// The IP tunnel's state, which survives when the TUN device is recreated.
 pub(super) struct Packets {
     local: PeerId,
-    protocols: Arc<Protocols>,
+    sessions: Arc<Sessions>,
     counters: Arc<Counters>,
     shaper: Arc<Shaper>,
     gate: Gate,
@@ -92,17 +92,17 @@ pub(super) struct QueuedPacket {
 impl Packets {
     pub fn new(
         host: Arc<Host>,
-        protocols: Arc<Protocols>,
+        sessions: Arc<Sessions>,
         shaper: Arc<Shaper>,
         admit: mpsc::UnboundedSender<QueuedPacket>,
     ) -> Self {
-        let (local, counters) = (host.id, protocols.sessions.counters.clone());
+        let (local, counters) = (host.id, sessions.counters.clone());
         let origins = HostOrigins::new(host.platform.clone());
         let gate = Gate::new(local, Box::new(move |dest| host.forbids(dest)));
         let (occupied, uncounted, unaccounted, services, sent_last, exchanges) = Default::default();
         Self {
             local,
-            protocols,
+            sessions,
             counters,
             shaper,
             gate,
@@ -123,7 +123,7 @@ impl Packets {
         self.services.retain(|id, _| snapshot.services.contains_key(id));
         self.sent_last.retain(|peer, id| snapshot.peers.contains_key(peer) && snapshot.services.contains_key(id));
         self.gate.follow(snapshot);
-        Tables(&mut self.gate).resume(self.protocols.sessions.now());
+        Tables(&mut self.gate).resume(self.sessions.now());
     }
 
     pub fn tables(&mut self) -> Tables<'_> {
@@ -137,7 +137,7 @@ impl Packets {
         self.origins.forget_addresses();
         self.switch_account(Account::default());
         for (&peer, &service) in &self.sent_last {
-            let counts = self.protocols.take_datagram_counts(peer).unwrap_or_default();
+            let counts = self.sessions.take_datagram_counts(peer).unwrap_or_default();
             self.counters.service(service).tunnel_parity_bytes.fetch_add(counts.parity_bytes, Relaxed);
             (0..counts.dropped).for_each(|_| self.refuse(TunnelRefusal::Unreachable, Some((service, peer))));
         }
@@ -210,7 +210,7 @@ impl Packets {
         let forwarding = self.gate.snapshot();
         let fresh_for = if may_be_blocked { Duration::ZERO } else { ANNOUNCEMENT_INTERVAL };
         let is_fresh = |at: &Mono| out.now.saturating_since(*at) <= fresh_for;
-        let has_rules = forwarding.asks_firewall && self.protocols.sessions.platform.has_tcp_proxy();
+        let has_rules = forwarding.asks_firewall && self.sessions.platform.has_tcp_proxy();
         if !has_rules || self.announced.get(&alias).is_some_and(is_fresh) || number_of(alias).is_none() {
             return;
         }
@@ -240,7 +240,7 @@ impl Packets {
             });
         }
         // A sender remembers the ICMP error for minutes, so the packet waits for the session that shows whether it is too big.
-        let may_fit = !is_icmp(header.protocol) && self.protocols.takes_large_packets(passed.peer) != Some(false);
+        let may_fit = !is_icmp(header.protocol) && self.sessions.takes_large_packets(passed.peer) != Some(false);
         if header.may_be_fragmented || may_fit && header.len <= DEVICE_MTU.into() {
             return self.queue(out, packet, header, passed);
         }
@@ -255,7 +255,7 @@ impl Packets {
 
     fn queue(&mut self, out: &mut Output<'_>, packet: &[u8], header: &Header, passed: &Passed) {
         let treatment = treatment_of(self.gate.snapshot(), passed.service, passed.to_target, packet, header);
-        match self.protocols.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, header, treatment) {
+        match self.sessions.queue_packet(&mut out.unflushed, out.now, passed.peer, packet, header, treatment) {
             Ok(()) => {
                 self.sent_last.insert(passed.peer, passed.service);
                 self.account(header, passed);
@@ -275,8 +275,8 @@ impl Packets {
             return None;
         }
         // ICMP is held to the path's real MTU, so that `ping` can find the largest packet that the session does not split.
-        let is_carried = !is_icmp(protocol) && self.protocols.takes_large_packets(peer) == Some(true);
-        let mtu = if is_carried { DEVICE_MTU } else { self.protocols.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
+        let is_carried = !is_icmp(protocol) && self.sessions.takes_large_packets(peer) == Some(true);
+        let mtu = if is_carried { DEVICE_MTU } else { self.sessions.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
         out.fitting = Some((kind, len.min(mtu.into())));
         (len > mtu.into()).then_some(mtu.max(ADVERTISED_MTU_MIN))
     }

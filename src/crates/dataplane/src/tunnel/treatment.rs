@@ -1,6 +1,6 @@
 //! Finds the flow and the class of an IP packet.
 
-use crate::protocols::Treatment;
+use crate::session::Treatment;
 use arctic_core::{
     model::{Destination, ServiceId, TrafficClass},
     routing::Forwarding,

@@ -6,7 +6,6 @@ use arctic_core::{
         SessionReport, SigningKey, TrafficClass, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
     },
     routing::Forwarding,
-    wire::detour::DatagramPort,
 };
 use std::{
     borrow::Cow,
@@ -44,20 +43,6 @@ pub trait Detours: Send + Sync + 'static {
     /// Returns whether the peer responds at none of its endpoints and is reached over an indirect path.
     fn serves(&self, _peer: PeerId) -> bool {
         false
-    }
-    /// Returns whether this agent has to open and maintain the connections with the given peer, because that peer
-    /// cannot connect to this host.
-    fn keeps_open(&self, _peer: PeerId) -> bool {
-        false
-    }
-    /// Returns a local UDP address that relays datagrams to the peer, if no other path reaches the peer.
-    fn datagrams_to(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
-        None
-    }
-    /// Returns a local UDP address that carries datagrams to the peer over whichever TCP path works, for use while UDP
-    /// does not get through. The address stays valid while it is asked for at least once a minute.
-    fn fallback_for_datagrams(&self, _peer: PeerId, _port: DatagramPort) -> Option<SocketAddr> {
-        None
     }
     /// Returns the member that relays the link to the peer, if both ends can exchange UDP datagrams through it.
     fn datagram_relay(&self, _peer: PeerId) -> Option<PeerId> {
@@ -451,8 +436,6 @@ pub trait Questions: Send + Sync + 'static {
     }
     /// Unused: the agent calls [`Self::watch_paths`] instead.
     fn probe_uplinks(&self) {}
-    /// Returns the number of connections that would not survive a reload.
-    fn ending(&self) -> u64;
     /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new agent process.
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.

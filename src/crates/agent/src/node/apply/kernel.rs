@@ -307,11 +307,11 @@ fn engine_setup(config: &Config, identity: &Identity, findings: Findings) -> Eng
         key: identity.key.clone(),
         ports,
         own_mark: config.fwmark_mask.own(),
-        forbidden_ports: vec![config.api_bind.port(), ports.tproxy, ports.kcp, ports.iptun],
+        forbidden_ports: vec![config.api_bind.port(), ports.tproxy, ports.iptun],
         findings,
         detours: Arc::new(()),
         usage: Arc::default(),
-        known_paths: Some(config.data_dir.join("paths.json")),
+        known_paths: Some(config.data_dir.join("sessions.json")),
         parity: config.parity,
         retired: Arc::new(Vec::new),
     }
@@ -337,10 +337,10 @@ mod tests {
         };
         let config = Config {
             api_bind: "[::]:9090".parse().unwrap(),
-            data_ports: DataPorts { tproxy: 61001, kcp: 61002, iptun: 51841 },
+            data_ports: DataPorts { tproxy: 61001, iptun: 51841, ..DataPorts::default() },
             ..Config::default()
         };
         let forbidden = engine_setup(&config, &identity, Findings::default()).forbidden_ports;
-        assert_eq!(BTreeSet::from_iter(forbidden), BTreeSet::from([9090, 61001, 61002, 51841]));
+        assert_eq!(BTreeSet::from_iter(forbidden), BTreeSet::from([9090, 61001, 51841]));
     }
 }

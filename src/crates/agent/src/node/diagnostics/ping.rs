@@ -1,7 +1,7 @@
 //! Pings a peer over the API, `tcp`, `kcp` and the IP tunnel for `arctic ping`.
 
 use crate::node::{
-    reachability::{Reachability, released::Line},
+    reachability::Reachability,
     state::{EngineHandle, Shared},
 };
 use arctic_core::model::{PeerId, Transport};
@@ -115,8 +115,6 @@ struct Prober<'a> {
     pinger: &'a Pinger,
     peer: PeerId,
     by: By,
-    /// The open connection to the peer's API, which later ping probes reuse.
-    line: Option<Line>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -127,7 +125,7 @@ enum By {
 }
 
 impl Prober<'_> {
-    async fn probe_repeatedly(mut self, count: u32) -> ProbeResults {
+    async fn probe_repeatedly(self, count: u32) -> ProbeResults {
         let mut results = ProbeResults::default();
         let asked = async {
             for n in 0..count {
@@ -148,10 +146,10 @@ impl Prober<'_> {
         results
     }
 
-    async fn ask(&mut self) -> Result<(Echo, Option<String>), EchoError> {
+    async fn ask(&self) -> Result<(Echo, Option<String>), EchoError> {
         let by = match self.by {
             By::Api => {
-                let probed = self.pinger.reachability.probe_api(self.peer, &mut self.line).await;
+                let probed = self.pinger.reachability.probe_api(self.peer).await;
                 let (round_trip, host) = probed.map_err(|e| EchoError::Silent(e.to_string()))?;
                 return Ok((Echo { round_trip, at: None, mtu: None, sent: 1, lost: 0 }, Some(host)));
             }
@@ -179,7 +177,7 @@ impl Pinger {
     /// Sends `count` probes each over the API, `tcp`, `kcp` and the IP tunnel, stopping after 20 s. It then
     /// probes the tunnel's MTU.
     pub async fn ping(&self, peer: PeerId, count: u32) -> [Plane; 4] {
-        let by = |by| Prober { pinger: self, peer, by, line: None }.probe_repeatedly(count);
+        let by = |by| Prober { pinger: self, peer, by }.probe_repeatedly(count);
         let tunnel = async {
             let mut results = by(By::Tunnel).await;
             if let Some(questions) = self.engines.questions().filter(|_| !results.round_trips.is_empty()) {

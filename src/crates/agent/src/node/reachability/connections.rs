@@ -150,30 +150,18 @@ impl Reachability {
 
     /// Connects to a peer without a relay.
     pub(super) async fn connect_directly(&self, peer: PeerId) -> Result<Connection, RequestError> {
-        let Some(link) = self.link(peer) else { return self.connect_near(peer, false).await };
+        let Some(link) = self.link(peer) else { return self.connect_to_endpoint(peer, false).await };
         self.connect_beside(&link, link.channel(Need::Direct).await.map_err(RequestError::Io)?).await
     }
 
     /// Like [`Self::connect_directly`], for the baseline of a measurement. `is_plain` asks for the socket options of an
     /// ordinary application. A connection that the peer dials gets those only when the measurement prepares it.
     pub async fn connect_for_baseline(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
-        let Some(link) = self.link(peer) else { return self.connect_near(peer, is_plain).await };
+        let Some(link) = self.link(peer) else { return self.connect_to_endpoint(peer, is_plain).await };
         let chosen = link.channel(Need::Direct).await.map_err(RequestError::Io)?;
         match &chosen.path {
             ChannelPath::Endpoint(endpoint) if is_plain => self.client.connect_plainly(endpoint).await,
             _ => self.connect_beside(&link, chosen).await,
-        }
-    }
-
-    /// Connects to a peer that has no link, without a relay.
-    async fn connect_near(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
-        let is_around = self.reached().is_called_around(peer, self.clock.mono());
-        if is_around && let Some(stream) = self.take_reverse(peer).await {
-            return Ok(Connection::to(peer, stream));
-        }
-        match self.connect_to_endpoint(peer, is_plain).await {
-            Err(e) if !is_around => self.take_reverse(peer).await.map(|stream| Connection::to(peer, stream)).ok_or(e),
-            connected => connected,
         }
     }
 
@@ -184,9 +172,6 @@ impl Reachability {
         peer: PeerId,
         purpose: Purpose,
     ) -> Result<(Connection, Detour), RequestError> {
-        if let Some(stream) = self.take_reverse(peer).await {
-            return Ok((Connection::to(peer, stream), Detour::Reverse));
-        }
         let via = |relay| {
             let this = self.clone();
             async move { Ok((Connection::to(peer, this.connect_via(relay, peer, purpose).await?), Detour::Relay(relay))) }

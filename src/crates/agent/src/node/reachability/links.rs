@@ -162,7 +162,7 @@ impl Links {
 }
 
 fn accepts_channels(row: &PeerRow) -> bool {
-    row.body.as_ref().is_some_and(|body| body.accepts_channels)
+    row.body.as_ref().is_none_or(|body| body.accepts_channels)
 }
 
 impl Reachability {

@@ -14,7 +14,6 @@
 //! | `targets` | Publishes which targets the services may use. |
 //! | `path_events` | Records the changes of the sessions' paths. |
 //! | `handshake` | Provides the reverse connection of a handshake. |
-//! | `released` | Reaches agents that have no session. |
 
 mod budget;
 mod channel;
@@ -26,8 +25,6 @@ pub mod links;
 mod path_events;
 pub mod peer_client;
 pub mod relay;
-#[cfg_attr(not(feature = "compat"), path = "unsupported.rs")]
-pub mod released;
 pub mod requests;
 mod reserve;
 mod shares;
@@ -46,7 +43,7 @@ use arctic_cluster::{
     link::{ChannelPath, Need},
     membership::{Detour, Reached},
 };
-use arctic_core::model::{Account, AccountPurpose, Code, Endpoint, PathChange, PeerId, Refused, lock};
+use arctic_core::model::{Account, AccountPurpose, Endpoint, PathChange, PeerId, lock};
 use arctic_host::env::{BoxFuture, BoxStream, Clock, Detours, EgressWatch, Net, Upkeep, UsageMeter, no_uplinks};
 use connections::Arrivals;
 use handshake::CallBacks;
@@ -62,8 +59,6 @@ use std::{
 use switched::Tickets;
 use tls::Tls;
 use tokio::sync::watch;
-#[cfg(feature = "compat")]
-use {arctic_core::wire::detour::DatagramPort, std::net::SocketAddr};
 
 /// Knows how each peer is reached, and opens connections to it for the control plane and for the engines.
 pub struct Reachability {
@@ -94,8 +89,6 @@ pub struct Reachability {
     peers_on_reserve: Mutex<std::collections::BTreeSet<PeerId>>,
     /// What is known about the peers that have no link.
     reached: Mutex<Reached>,
-    #[cfg(feature = "compat")]
-    released: released::Control,
 }
 
 /// Counts the control plane's TCP connections as traffic with a peer. The engines count those that they take over.
@@ -158,8 +151,6 @@ impl Reachability {
             reserve: Mutex::default(),
             peers_on_reserve: Mutex::default(),
             reached: Mutex::default(),
-            #[cfg(feature = "compat")]
-            released: Default::default(),
         })
     }
 
@@ -208,19 +199,11 @@ impl Reachability {
     }
 
     /// Returns whether the peer is at the other end of a new connection, which is then closed.
-    pub async fn prove(&self, peer: PeerId, endpoint: &Endpoint, stream: BoxStream) -> bool {
+    pub async fn prove(&self, peer: PeerId, stream: BoxStream) -> bool {
         match self.link(peer).zip(self.local.identity()) {
             Some((link, identity)) => self.tls.connect(&identity, link.key, stream).await.is_ok(),
-            None => self.prove_in_plain_http(peer, endpoint, stream).await,
+            None => false,
         }
-    }
-
-    /// Refuses a request that only agents of version 0.2.0 and earlier need, if its sender's release supports sessions.
-    pub fn check_released(&self, peer: PeerId) -> Result<(), Refused> {
-        if self.has_session(peer) {
-            return Err(Refused::new(Code::Conflict, "only agents of version 0.2.0 and earlier may make this request"));
-        }
-        Ok(())
     }
 
     /// Closes the link to a peer that was removed.
@@ -266,24 +249,6 @@ impl Detours for WeakDetours {
             Some(_) => this.neighbour(peer).is_some(),
             None => this.reached().is_called_around(peer, this.clock.mono()),
         })
-    }
-
-    #[cfg(feature = "compat")]
-    fn keeps_open(&self, peer: PeerId) -> bool {
-        self.0.upgrade().is_some_and(|this| match this.links.get(peer) {
-            Some(link) => link.read(|state| state.machine.is_closed_to_peer()),
-            None => this.released.reverse.is_wished(peer),
-        })
-    }
-
-    #[cfg(feature = "compat")]
-    fn datagrams_to(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.0.upgrade()?.datagram_address(peer, port)
-    }
-
-    #[cfg(feature = "compat")]
-    fn fallback_for_datagrams(&self, peer: PeerId, port: DatagramPort) -> Option<SocketAddr> {
-        self.0.upgrade()?.open_bridge(peer, port)
     }
 
     fn datagram_relay(&self, peer: PeerId) -> Option<PeerId> {

@@ -4,7 +4,6 @@ use super::{
     Reachability,
     link::{Need, PeerLink},
     peer_client::{PeerAnswer, PeerRequest, RequestError, Via},
-    released::Line,
 };
 use crate::node::state::not_bootstrapped;
 use arctic_cluster::link::ChannelPath;
@@ -20,6 +19,8 @@ use tokio::sync::mpsc;
 /// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
+const NO_LINK: &str = "it is not trusted, or runs a release before 0.7.0 and must be upgraded";
+
 /// The most channels that one request tries. It may need several, because an address change breaks both directions' channels.
 const CHANNELS_TRIED_MAX: usize = 4;
 
@@ -28,6 +29,10 @@ pub(super) fn unreachable(peer: PeerId, reason: &dyn std::fmt::Display, sent: bo
     let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} cannot be reached: {reason}"))
         .with_details(json!({ "sent": sent }));
     if sent { refused.with_hint(MAYBE_DONE_HINT) } else { refused }
+}
+
+fn without_link(peer: PeerId) -> Refused {
+    unreachable(peer, &NO_LINK, false)
 }
 
 impl Reachability {
@@ -42,10 +47,8 @@ impl Reachability {
         self.check_trust(peer)?;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         let ask = async |via| Ok((self.client.send_as(&identity, peer, via, request, who).await?, ()));
-        let asked = match self.link(peer) {
-            Some(link) => ask_on(&link, Need::Confirmed, true, ask).await,
-            None => self.ask_in_plain_http(peer, true, ask).await,
-        };
+        let link = self.link(peer).ok_or_else(|| without_link(peer))?;
+        let asked = ask_on(&link, Need::Confirmed, true, ask).await;
         asked.map(|(answer, ())| answer)
     }
 
@@ -59,19 +62,13 @@ impl Reachability {
         self.check_trust(peer)?;
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         let ask = |via| self.client.open_as(&identity, peer, via, request, Some(who));
-        match self.link(peer) {
-            Some(link) => ask_on(&link, Need::Confirmed, false, ask).await,
-            None => self.ask_in_plain_http(peer, false, ask).await,
-        }
+        let link = self.link(peer).ok_or_else(|| without_link(peer))?;
+        ask_on(&link, Need::Confirmed, false, ask).await
     }
 
-    /// Probes the peer's API, and returns the RTT and the endpoint that responded. If the peer has no link, `line`
-    /// keeps the connection open for the next probe.
-    pub async fn probe_api(self: &Arc<Self>, peer: PeerId, line: &mut Option<Line>) -> io::Result<(Duration, String)> {
-        match self.link(peer) {
-            Some(link) => link.probe().await,
-            None => self.probe_in_plain_http(peer, line).await,
-        }
+    /// Probes the peer's API, and returns the RTT and the endpoint that responded.
+    pub async fn probe_api(&self, peer: PeerId) -> io::Result<(Duration, String)> {
+        self.link(peer).ok_or_else(|| io::Error::other(NO_LINK))?.probe().await
     }
 
     fn check_trust(&self, peer: PeerId) -> Result<(), Refused> {
@@ -82,8 +79,8 @@ impl Reachability {
         Err(refused.with_details(json!({ "sent": false })))
     }
 
-    /// Sends a gossip request on `link`, or in plain HTTP if the peer has none. Gossip copes with a lost request, so no
-    /// probe precedes it. It also reaches a peer that was just removed.
+    /// Sends a gossip request on `link`. Gossip copes with a lost request, so no probe precedes it. It also reaches a peer that
+    /// was just removed.
     pub async fn gossip(
         self: &Arc<Self>,
         peer: PeerId,
@@ -93,10 +90,8 @@ impl Reachability {
     ) -> Result<PeerAnswer, Refused> {
         let identity = self.local.identity().ok_or_else(not_bootstrapped)?;
         let ask = async |via| Ok((self.client.send_as(&identity, peer, via, request, None).await?, ()));
-        let asked = match link {
-            Some(link) => ask_on(link, need, true, ask).await,
-            None => self.ask_in_plain_http(peer, true, ask).await,
-        };
+        let link = link.ok_or_else(|| without_link(peer))?;
+        let asked = ask_on(link, need, true, ask).await;
         asked.map(|(answer, ())| answer)
     }
 }

@@ -72,7 +72,7 @@ impl PathWatcher {
                     link.update(|state, now| state.machine.set_target(false, now));
                 }
                 for peer in wanted {
-                    // The peer gains or loses its link when it is upgraded or downgraded.
+                    // The peer gains or loses its link when its record or its trust changes.
                     let link = self.reachability.link(peer);
                     let is_same =
                         |known: &Target| known.link.as_ref().map(Arc::as_ptr) == link.as_ref().map(Arc::as_ptr);
@@ -100,13 +100,14 @@ impl PathWatcher {
     }
 
     fn watch(&self, peer: PeerId, link: Option<Arc<PeerLink>>, paths: &watch::Sender<Paths>) -> Target {
-        let (reachability, watched, paths) = (self.reachability.clone(), link.clone(), paths.clone());
+        let watched = link.clone();
+        let paths = paths.clone();
         link.iter().for_each(|link| link.update(|state, now| state.machine.set_target(true, now)));
         let task = tokio::spawn(async move {
             let publish = |state: PathState| {
                 paths.send_if_modified(|known| known.insert(peer, state) != Some(state));
             };
-            let Some(link) = watched else { return reachability.poll_target(peer, publish).await };
+            let Some(link) = watched else { return publish(PathState::Down) };
             let mut published = None;
             loop {
                 let state = link.until(|link| Some(link.machine.state()).filter(|now| Some(*now) != published)).await;

@@ -28,7 +28,7 @@ impl Uplinks {
             if redial_at.take_if(|at| *at <= now).is_some() {
                 self.reachability.links.redial_all();
             }
-            let overdue = self.overdue_peers();
+            let overdue = lock(&self.state).silent_peers.clone();
             let Some(trial) = trials.poll(now, overdue.clone(), has_failed) else { continue };
             if lock(&self.state).uplinks.iter().any(|uplink| uplink.preferred_by > 0) {
                 if trial == Trial::All {
@@ -42,13 +42,6 @@ impl Uplinks {
                 turn += 1;
             }
         }
-    }
-
-    fn overdue_peers(&self) -> BTreeSet<PeerId> {
-        let mut overdue = self.engines.forwarding.borrow().released_peers.clone();
-        overdue.retain(|peer| self.reachability.is_overdue(*peer));
-        overdue.extend(&lock(&self.state).silent_peers);
-        overdue
     }
 
     /// Returns the endpoints to try. Each failed trial advances `turn`, which rotates the list, because any peer may be down.
@@ -80,7 +73,7 @@ impl Uplinks {
                 let this = this.clone();
                 async move {
                     let stream = this.env.net.connect_by(&endpoint, index).await.map_err(drop)?;
-                    this.reachability.prove(peer, &endpoint, stream).await.then_some(slot).ok_or(())
+                    this.reachability.prove(peer, stream).await.then_some(slot).ok_or(())
                 }
             };
             let asking = timeout(TIMEOUT, race::first(probe_targets.clone(), ENDPOINT_HEAD_START, ask));

@@ -5,7 +5,7 @@
 
 mod selector;
 
-use crate::{protocols::Protocols, snapshots::Snapshots, stats::Meter};
+use crate::{session::Sessions, snapshots::Snapshots, stats::Meter};
 use arctic_core::{
     model::{PeerId, TrafficClass, Transport, lock},
     routing::{ForwardedService, Forwarding},
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 
 pub(crate) struct Chooser {
     forwarding: Snapshots,
-    protocols: Arc<Protocols>,
+    sessions: Arc<Sessions>,
     targets: Mutex<BTreeMap<PeerId, Target>>,
 }
 
@@ -38,8 +38,8 @@ struct Target {
 }
 
 impl Chooser {
-    pub fn new(forwarding: Snapshots, protocols: Arc<Protocols>) -> Self {
-        Self { forwarding, protocols, targets: Mutex::default() }
+    pub fn new(forwarding: Snapshots, sessions: Arc<Sessions>) -> Self {
+        Self { forwarding, sessions, targets: Mutex::default() }
     }
 
     /// Returns the transport for a service's new flows, with `auto` resolved to `tcp` or `kcp`.
@@ -63,7 +63,7 @@ impl Chooser {
             Reason::Processor => KcpLimit::Processor,
             _ => return None,
         };
-        (!self.protocols.keeps_queue_short(peer)).then_some(limit)
+        (!self.sessions.keeps_queue_short(peer)).then_some(limit)
     }
 
     /// Returns whether a new `auto` flow of a class would get `tcp`. A flow that has moved stays there for as long.
@@ -74,8 +74,7 @@ impl Chooser {
     /// Returns whether new `auto` flows must wait for the session instead of falling back to `tcp`, because it bonds uplinks or
     /// is still to be opened on demand. The session runs inside TCP if it has to.
     pub(super) fn awaits_session(&self, peer: PeerId) -> bool {
-        self.protocols.is_bonded(peer)
-            || (self.protocols.opens_on_demand(peer) && self.protocols.health(peer).is_none())
+        self.sessions.is_bonded(peer) || (self.sessions.opens_on_demand(peer) && self.sessions.health(peer).is_none())
     }
 
     /// Returns what `auto` chooses for a peer, or `None` if the peer is not trusted.
@@ -84,7 +83,7 @@ impl Chooser {
         Some(Choice {
             transport: reason.transport(),
             reason: reason.to_string(),
-            unanswered: self.protocols.unanswered(peer),
+            unanswered: self.sessions.unanswered(peer),
             throttle: if let Reason::Throttled(throttle) = reason { Some(throttle) } else { None },
         })
     }
@@ -93,9 +92,9 @@ impl Chooser {
     /// compared, because UDP does not work or is trying another port, or because test data over TCP would harm a call or others
     /// on the line.
     pub fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered> {
-        let is_shared = self.protocols.keeps_queue_short(peer) || self.protocols.gives_way(peer);
-        let is_comparable = !is_shared && !self.protocols.is_trying_ports(peer);
-        let udp = self.protocols.health(peer).filter(|udp| !udp.is_blocked && is_comparable)?;
+        let is_shared = self.sessions.keeps_queue_short(peer) || self.sessions.gives_way(peer);
+        let is_comparable = !is_shared && !self.sessions.is_trying_ports(peer);
+        let udp = self.sessions.health(peer).filter(|udp| !udp.is_blocked && is_comparable)?;
         let flows = self.tcp_meter(peer).read(Instant::now());
         let (kcp, tcp) = match to_target {
             true => (udp.acknowledged_bytes, flows.bytes_to_target),
@@ -120,11 +119,11 @@ impl Chooser {
 
     fn select(&self, peer: PeerId) -> Option<Reason> {
         self.forwarding.borrow().peers.get(&peer)?;
-        let udp = self.protocols.health(peer);
-        if udp.is_none() && self.protocols.is_bonded(peer) {
+        let udp = self.sessions.health(peer);
+        if udp.is_none() && self.sessions.is_bonded(peer) {
             return Some(Reason::Bonded);
         }
-        if udp.is_none() && self.protocols.opens_on_demand(peer) {
+        if udp.is_none() && self.sessions.opens_on_demand(peer) {
             return Some(Reason::OnDemand);
         }
         Some(lock(&self.targets).entry(peer).or_default().selector.select(udp))

@@ -1,6 +1,6 @@
 //! Chooses the transport of `auto` for one target peer, from what the session reports about UDP.
 
-use crate::protocols::UdpHealth;
+use crate::session::UdpHealth;
 use arctic_core::model::{TrafficClass, Transport};
 use arctic_host::env::Throttle;
 use std::{fmt, time::Duration};

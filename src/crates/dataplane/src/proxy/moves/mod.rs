@@ -100,7 +100,7 @@ impl Source {
     /// Watches the streams to a target peer for a moment, and moves the busy ones if `auto` has found a limit of `kcp`.
     /// Whoever finds such a limit calls this periodically.
     pub fn move_busy_streams(self: &Arc<Self>, peer: PeerId) {
-        if !self.protocols.sessions.platform.has_tcp_proxy()
+        if !self.sessions.platform.has_tcp_proxy()
             || self.moves.with(peer, |moves| std::mem::replace(&mut moves.is_watched, true))
         {
             return;
@@ -121,7 +121,7 @@ impl Source {
     /// Returns a move for each busy stream, or `None` if no stream can move.
     async fn plan_moves(&self, peer: PeerId) -> Option<Vec<Move>> {
         let limit = self.chooser.kcp_limit(peer, TrafficClass::Normal)?;
-        let driver = self.protocols.sessions.driver(peer)?;
+        let driver = self.sessions.driver(peer)?;
         let path = self.forwarding.borrow().peers.get(&peer)?.clone();
         let pool = self.pools.target(peer, &path).filter(|pool| !pool.lacks_subflows())?;
 

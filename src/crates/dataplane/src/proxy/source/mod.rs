@@ -22,7 +22,7 @@ use super::{
 use crate::{
     buffers::WINDOW_MIN_BYTES,
     lifecycle::Lifecycle,
-    protocols::Protocols,
+    session::Sessions,
     shaper::Shaper,
     snapshots::{self, Snapshots},
     stats::{Counters, Refusal, ServiceCounters},
@@ -72,7 +72,7 @@ pub(crate) struct Source {
     pub counters: Arc<Counters>,
     pub shaper: Arc<Shaper>,
     pub pools: Arc<Pools>,
-    pub protocols: Arc<Protocols>,
+    pub sessions: Arc<Sessions>,
     pub chooser: Arc<Chooser>,
     pub copier: Arc<Copier>,
     pub reachability: Arc<Reachability>,
@@ -225,7 +225,7 @@ impl Source {
     /// Returns the service that the nftables rules chose for a connection's SYN, by its conntrack mark, if any route names an
     /// interface. The socket knows only the interface of the final ACK, which the forward rules have not judged.
     fn service_of_syn(&self, forwarding: &Forwarding, client: SocketAddr, dest: SocketAddr) -> Option<ServiceId> {
-        let mask = MarkMask::new(self.protocols.sessions.sockets.mark).filter(|_| forwarding.has_interfaces())?;
+        let mask = MarkMask::new(self.sessions.sockets.mark).filter(|_| forwarding.has_interfaces())?;
         let mark = lock(&self.marks).read(dest, client).inspect_err(|e| tracing::debug!("{e}")).ok()??;
         service_with_mark(forwarding, self.local, mask.number(mark)).map(|(service, _)| service)
     }

@@ -264,9 +264,7 @@ impl Pools {
         {
             let is_ready =
                 service.transport == Transport::Tcp && self.detours.upkeep(service.target) != Upkeep::OnDemand;
-            // Always keep a released peer's pool filled, because only a TLS handshake shows whether that peer supports tickets.
-            *wanted.entry(service.target).or_default() |=
-                is_ready || !automatic.contains(id) || forwarding.released_peers.contains(&service.target);
+            *wanted.entry(service.target).or_default() |= is_ready || !automatic.contains(id);
         }
         lock(&self.targets).retain(|peer, _| wanted.contains_key(peer) && forwarding.peers.contains_key(peer));
         for (peer, is_kept) in wanted.into_iter().filter(|(peer, is_kept)| *is_kept || self.existing(*peer).is_some()) {

@@ -388,9 +388,8 @@ impl PerfRunner {
     /// Measures the RTT to the peer's API `count` times and appends the samples to `round_trips`. The probes use their
     /// own connection, so they can run during a throughput measurement.
     async fn watch_round_trip(&self, peer: PeerId, count: usize, round_trips: &mut Vec<Duration>) {
-        let mut line = None;
         for _ in 0..count {
-            match self.reachability.probe_api(peer, &mut line).await {
+            match self.reachability.probe_api(peer).await {
                 Ok((round_trip, _)) => round_trips.push(round_trip),
                 Err(e) => tracing::debug!(%peer, error = %e, "an RTT probe failed"),
             }

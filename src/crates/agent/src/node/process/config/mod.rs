@@ -30,7 +30,7 @@ pub const SETTINGS: &[(&str, &str, &str)] = &[
     ("LOG_FORMAT", "json; text on a terminal", "log format: json or text"),
     ("LOG_LEVEL", "info", "log level: error, warn, info, debug or trace"),
     ("TPROXY_PORT", "61000", "TCP port for the tcp transport; need not be reachable"),
-    ("KCP_PORT", "61000", "UDP port for kcp with version 0.2.0 and earlier"),
+    ("KCP_PORT", "unused", "has no effect; kcp uses IPTUN_PORT"),
     ("IPTUN_PORT", "51840", "UDP port for the kcp transport and the IP tunnel"),
     ("RECOVERY_TOKEN_PATH", "/etc/arctic/recovery.token", "file to which the agent writes its recovery token"),
     ("PARENT_INTERFACE", "default route's interface", "parent of the MACVLAN interfaces of services"),
@@ -157,7 +157,7 @@ impl Config {
                     ])?;
                 }
                 "TPROXY_PORT" => config.data_ports.tproxy = s.port()?,
-                "KCP_PORT" => config.data_ports.kcp = s.port()?,
+                "KCP_PORT" => {}
                 "IPTUN_PORT" => config.data_ports.iptun = s.port()?,
                 "RECOVERY_TOKEN_PATH" => config.recovery_token_path = s.value.into(),
                 "PARENT_INTERFACE" => config.parent_interface = Some(s.value),

@@ -51,7 +51,9 @@ pub enum Request {
 pub struct State {
     /// Whether the agent has started successfully.
     pub serves: bool,
-    /// The number of connections that the agent carries and that would not survive a reload.
+    /// The number of connections that the agent carries and that would not survive a reload. It is always zero,
+    /// and is sent because the CLI of version 0.7.0 requires it.
+    #[serde(default)]
     pub ending: u64,
     /// The environment variables that the agent got from systemd, and that the new process of a reload needs.
     pub of_systemd: BTreeMap<String, String>,

@@ -144,7 +144,7 @@ impl OldProcess {
         let (phase, token) = (self.phase(), &self.config.recovery_token_path);
         State {
             serves: phase == Phase::Serving || phase.is_retiring(),
-            ending: self.engines.questions().map_or(0, |engines| engines.ending()),
+            ending: 0,
             of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect_map(),
             retired_before: Some(self.predecessors.still_running()),
             knows_routing_lock: true,

@@ -1,7 +1,0 @@
-#![no_main]
-
-use arctic_fuzz::tunnel_parity::TARGET;
-
-libfuzzer_sys::fuzz_target!(init: TARGET.write_seeds(), |input: &[u8]| {
-    (TARGET.run)(input);
-});
