@@ -37,6 +37,36 @@ build_programs() {
     cargo_test --no-run --test license_build
 }
 
+# The release from which a rolling upgrade must work, and its program, which `build_last_release` makes.
+last_release=0.7.0
+last_release_commit=0bd5aa0094c1c8bad2fa4e869adc16a7c8d84502
+last_release_dir="$(realpath --canonicalize-missing "${CARGO_TARGET_DIR:-target}")/release-$last_release"
+export ARCTIC_LAST_RELEASE_BIN="$last_release_dir/target/debug/arctic"
+
+check_last_release() {
+    [[ -d $last_release_dir ]] || git cat-file -e "$last_release_commit" 2>/dev/null || {
+        echo "Git cannot find the commit of release $last_release. Use a clone with its history, or run: git fetch --unshallow" >&2
+        return 1
+    }
+}
+
+build_last_release() {
+    check_last_release || return
+    if [[ ! -d $last_release_dir ]]; then
+        # An interrupted extraction must not pass for the source.
+        mkdir -p "$last_release_dir.partial" &&
+            git archive "$last_release_commit" | tar --extract --directory "$last_release_dir.partial" &&
+            mv "$last_release_dir.partial" "$last_release_dir" || return
+    fi
+
+    # The build shares the compiled libraries with this tree, for which it selects the same features as `build_programs`, but it
+    # puts its programs elsewhere. Cargo keeps a workspace's own crates apart by their wrapper, so `env` keeps them from replacing
+    # this tree's, even if the versions are equal.
+    ARCTIC_LICENSE_KEYS="$(printf '%s:' "$PWD"/.vendor/*.pub)" RUSTC_WORKSPACE_WRAPPER=env CARGO_INCREMENTAL=0 \
+        CARGO_BUILD_BUILD_DIR="${last_release_dir%/*}" cargo build --quiet --locked --manifest-path "$last_release_dir/Cargo.toml" \
+        --target-dir "$last_release_dir/target" --workspace --bin arctic --test license_build
+}
+
 # Turns a list of tests into a filter for cargo-nextest.
 named() { # FILE
     printf 'test(/^(%s)/)' "$(sed -E '/^(#|$)/d; s/[^:]$/&$/' "$1" | paste -sd '|')"

@@ -104,6 +104,7 @@ mod tunnel_replay;
 mod two_agents;
 mod two_servers;
 mod untidy_sites;
+mod upgrades;
 mod uplinks;
 mod usage;
 mod waits;

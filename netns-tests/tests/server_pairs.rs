@@ -38,7 +38,7 @@ mod slow {
     #[test]
     fn the_comparison_finds_how_a_tunnel_differs_from_the_wire() {
         require!(PRODUCT);
-        let pair = ServerPair::run(1, Subject { mode: Mode::HostToHost, program: None });
+        let pair = ServerPair::run(1, Subject { mode: Mode::HostToHost, ..Subject::default() });
         for subject in ["a filter rule", "bound to its uplink", "in clear"] {
             assert!(pair.differences().iter().any(|line| line.contains(subject)), "nothing concerns {subject}: {pair}");
         }

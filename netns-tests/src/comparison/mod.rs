@@ -48,8 +48,9 @@ use network::Network;
 pub use pair::Findings;
 use pair::Pair;
 use plan::SERVER;
-pub use server_pairs::{Mode, ServerPair, Subject};
+pub use server_pairs::{Mode, Program, ServerPair, Subject};
 pub use survival::{Event, Side, Trouble};
+pub use upgrade::UpgradeMethod;
 use wire::Tap;
 pub use witness::{Offloading, Witness};
 
@@ -75,22 +76,26 @@ pub struct Comparison {
 
 impl Comparison {
     pub fn run(seed: u64, scope: Scope) -> Comparison {
-        let mut configuration = Configuration::generate(seed);
+        let configuration = Configuration::generate(seed);
         let mut findings = Findings::default();
-        let error = compare(seed, &scope, &mut configuration, &mut findings).err();
+        let error = compare(seed, &scope, &configuration, &mut findings).err();
         Comparison { seed, scope, configuration, findings, error }
     }
 
     pub fn passed(&self) -> bool {
         self.error.is_none() && self.findings.unlisted.is_empty()
     }
+
+    /// Returns whether the gateways' settings or firewalls contain this text, so that a test can check what its seed generates.
+    pub fn is_configured_with(&self, text: &str) -> bool {
+        self.configuration.to_string().contains(text)
+    }
 }
 
-fn compare(seed: u64, scope: &Scope, configuration: &mut Configuration, findings: &mut Findings) -> Result<()> {
+fn compare(seed: u64, scope: &Scope, configuration: &Configuration, findings: &mut Findings) -> Result<()> {
     allow_many_sockets()?;
     let mut arctic = Network::build(&format!("gateway-{seed}"), configuration)?;
     if let Scope::UpgradeFrom(earlier) = scope {
-        configuration.settings.tcp_as_packets &= upgrade::can_carry_tcp_as_packets(earlier)?;
         arctic.program = Some(earlier.clone());
     }
 
@@ -168,7 +173,8 @@ impl fmt::Display for Comparison {
         if self.passed() {
             let Findings { probes, troubles, known, .. } = &self.findings;
             if let Scope::UpgradeFrom(_) = self.scope {
-                return write!(f, "seed {seed}: {probes} probes still pass after an upgrade");
+                let method = UpgradeMethod::draw(seed);
+                return write!(f, "seed {seed}: {probes} probes show no change after an upgrade by {method}");
             }
             let troubles = troubles.len();
             let rows: Vec<_> = (1..=KNOWN.len()).filter(|row| known.contains(KNOWN[row - 1].row)).collect();

@@ -35,7 +35,6 @@ pub struct Network {
     pub provider: Host,
     pub lan: Host,
     guests: Host,
-    visitors: Host,
     pub stranger: Host,
     servers: Host,
     pub server: Server,
@@ -57,7 +56,6 @@ impl Network {
         let mut host = |name| new_host(&mut lab, name);
         let (gateway, far, provider, servers) = (host("gateway")?, host("far")?, host("provider")?, host("servers")?);
         let (lan, guests, stranger) = (host("lan")?, host("guests")?, host("stranger")?);
-        let visitors = host("visitors")?;
 
         let mut script = Script::default().bridge("wan").up("wan", &[PROVIDER]).route(LAPTOP, GATEWAY_WAN);
         for customer in [&gateway, &far, &stranger] {
@@ -110,7 +108,6 @@ impl Network {
             provider,
             lan,
             guests,
-            visitors,
             stranger,
             servers,
             drops,
@@ -139,7 +136,6 @@ impl Network {
         let [v4, v6] = FAMILIES.map(|family| settings.routed(family));
         let fail_closed = format!("--fail-closed={}", settings.fails_closed);
         let mut flags = vec!["--transport", settings.transport, &fail_closed];
-        // Earlier releases lack this flag, and can be compared on the seeds that do not need it.
         flags.extend(settings.tcp_as_packets.then_some("--tcp-as-packets"));
         serve_with(&operator, &flags, &[&v4, &v6])?;
         if !settings.routes_everything {
@@ -189,25 +185,6 @@ impl Network {
         Server::start(&self.stranger, &[SERVER, PRINTER])
     }
 
-    /// Adds a guest network that may reach only the uplink.
-    pub fn add_visitors(&self) -> Result<()> {
-        let rules = [
-            format!("input iifname visitors meta l4proto {{ tcp, udp }} {DROP}"),
-            format!("forward iifname visitors {DROP}"),
-            "forward iifname visitors oifname wan accept".into(),
-        ];
-        for rule in rules {
-            self.gateway.sh(&format!("nft 'insert rule inet host {rule}'"))?;
-        }
-
-        let script =
-            Script::default().veth("visitors", &self.visitors, "eth0", 1500).up("visitors", &[GATEWAY_VISITORS]);
-        script
-            .both(|f| format!("route add {} dev visitors table {MWAN3_TABLE}", VISITOR.subnet(f)))
-            .run(&self.gateway)?;
-        Script::default().up("eth0", &[VISITOR]).default_route(GATEWAY_VISITORS).run(&self.visitors)
-    }
-
     pub fn scratch(&self) -> &Path {
         self.lab.scratch()
     }
@@ -224,7 +201,6 @@ impl Network {
             GATEWAY_WAN => &self.gateway,
             STRANGER => &self.stranger,
             SERVER => &self.servers,
-            VISITOR => &self.visitors,
             GUEST | MISPLACED => &self.guests,
             _ => &self.lan,
         }

@@ -80,9 +80,6 @@ pub const CAMERA: Address = Address(71, 1, 66);
 pub const MISPLACED: Address = Address(71, 1, 99);
 pub const GATEWAY_GUESTS: Address = Address(71, 2, 1);
 pub const GUEST: Address = Address(71, 2, 10);
-/// A second guest network, which appears while the gateway is back at an earlier release.
-pub const GATEWAY_VISITORS: Address = Address(71, 3, 1);
-pub const VISITOR: Address = Address(71, 3, 10);
 pub const GATEWAY_TUNNEL: Address = Address(71, 9, 1);
 pub const FAR_TUNNEL: Address = Address(71, 9, 2);
 

@@ -32,7 +32,7 @@ const LARGE_DATAGRAM_BYTES: usize = 10_000;
 /// So many requests take a connection past its first segments, which the forward chains always see.
 const REQUESTS_BEFORE_BLOCK: usize = 12;
 /// The pause between the probes of one client during a reload.
-const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
+pub const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 
 pub fn run(pair: &mut Pair, agents: &mut [Agent; 2]) -> Result<()> {
     wait_for_tunnel(pair)?;

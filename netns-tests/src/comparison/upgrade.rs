@@ -1,7 +1,15 @@
-//! Checks that what passes with an earlier release also passes after the upgrade, unless plain routing stops it too.
+//! Upgrades two gateways from an earlier release, one after the other.
+//!
+//! What passed before must pass after each step, and what a firewall stopped must stay stopped. Only Arctic leads to the far
+//! site's servers, so a response from them shows that it has carried the flow. Nothing for them may leave in clear, unless
+//! the gateway's agent is stopped and its service does not fail closed.
 
+use std::collections::BTreeSet;
+use std::fmt;
+use std::net::IpAddr;
 use std::path::Path;
-use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::thread;
 
 use anyhow::{Context, Result, ensure};
 
@@ -9,106 +17,238 @@ use super::client::Kind::{Tcp, Udp};
 use super::client::Persistence;
 use super::flow::{Flow, Outcome, Probe};
 use super::generator::{Dice, Purpose};
-use super::pair::{Pair, in_parallel};
+use super::network::Network;
+use super::pair::{Pair, alongside, in_parallel};
 use super::plan::*;
-use super::probes::{access_probes, large_probes, probes, wait_for_tunnel};
+use super::probes::{RELOAD_PROBE_INTERVAL, access_probes, large_probes, probes, wait_for_tunnel};
 use super::saved_ruleset::SavedRuleset;
+use super::wire::Tap;
 use crate::agent::{Agent, AgentSettings};
-use crate::deadline::{ATTEMPT, DEADLINE, poll};
+use crate::deadline::{DEADLINE, SHORT, poll};
 
 const FIREWALL_STARTED: &str = "reconciler=firewall started";
 
-/// A flow that has passed both by plain routing and with the earlier release.
-struct Passed<'a> {
+/// How an agent changes its program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UpgradeMethod {
+    Reload,
+    Restart,
+}
+
+impl UpgradeMethod {
+    pub fn draw(seed: u64) -> UpgradeMethod {
+        if Dice::new(seed, Purpose::Upgrade).one_in(4) { UpgradeMethod::Restart } else { UpgradeMethod::Reload }
+    }
+}
+
+impl fmt::Display for UpgradeMethod {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            UpgradeMethod::Reload => "a reload",
+            UpgradeMethod::Restart => "a restart",
+        })
+    }
+}
+
+/// A flow, and its outcomes by plain routing and with the earlier release.
+struct Baseline<'a> {
     flow: Flow<'a>,
     plain: Outcome,
     before: Outcome,
 }
 
-pub fn can_carry_tcp_as_packets(program: &Path) -> Result<bool> {
-    let help = Command::new(program).args(["services", "create", "--help"]).output();
-    let help = help.with_context(|| format!("running {}", program.display()))?;
-    ensure!(help.status.success(), "{} is no release of Arctic", program.display());
-    Ok(String::from_utf8_lossy(&help.stdout).contains("--tcp-as-packets"))
-}
-
 /// The agents of both gateways, which change their program one after the other, so that the cluster is mixed in between.
-struct Cluster {
+struct Cluster<'a> {
     agents: Vec<Agent>,
     /// The processes that a reload has replaced, which still serve their connections.
     draining: Vec<Agent>,
-    restarts: bool,
+    method: UpgradeMethod,
+    earlier: &'a Path,
+    uplink: Uplink,
+    baselines: Vec<Baseline<'a>>,
 }
 
-/// Upgrades the cluster, takes it back to the earlier release, and upgrades it again.
+/// Whether the flows that began with the earlier release must still work.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum OpenFlows {
+    Checked,
+    Ignored,
+}
+
+/// Upgrades the cluster, takes it back to the earlier release, and upgrades it again. The same gateway goes first each time,
+/// so each of the two runs the new program beside the other's earlier one.
 pub fn run(seed: u64, pair: &mut Pair, mut agents: [Agent; 2]) -> Result<()> {
-    let earlier = pair.networks[1].program.as_deref().context("the network has no earlier program")?;
+    let [plain, arctic] = pair.networks;
+    let earlier = arctic.program.as_deref().context("the network has no earlier program")?;
     pair.phase = "before the upgrade".into();
     wait_for_tunnel(pair)?;
-    let mut passed = find_what_passes(pair)?;
+
+    let plain_tap = Tap::open(&plain.provider, &plain.gateway)?;
+    let baselines = find_baselines(pair)?;
+    let uplink = Uplink::watch(arctic, &plain_tap)?;
 
     let firewalls = agents.iter().map(|agent| SavedRuleset::save(agent.host())).collect::<Result<Vec<_>>>()?;
     if pair.settings.far_end_reloads_first {
         agents.reverse();
     }
-    let restarts = Dice::new(seed, Purpose::Upgrade).one_in(4);
-    let mut cluster = Cluster { agents: agents.into(), draining: vec![], restarts };
-    cluster.switch(pair, "the upgrade", None, |pair| {
-        check_new_flows(pair, &mut passed)?;
-        if !restarts {
-            check(pair, "an open flow", &mut passed, |flow| flow.ask_with(Persistence::DespiteDrops, DEADLINE))?;
-        }
-        Ok(())
-    })?;
+    let method = UpgradeMethod::draw(seed);
+    let mut cluster = Cluster { agents: agents.into(), draining: vec![], method, earlier, uplink, baselines };
 
-    // A release without that flag is older than 0.5.0, and would need `agent prepare-downgrade`.
-    if can_carry_tcp_as_packets(earlier)? {
-        cluster.switch(pair, "the step back", Some(earlier), |pair| check_new_flows(pair, &mut passed))?;
-        passed.extend(add_visitors(pair)?);
-        cluster.switch(pair, "the second upgrade", None, |pair| check_new_flows(pair, &mut passed))?;
-        // The saved rulesets have no rules for the visitors.
-        passed.retain(|passed| passed.flow.probe.from != VISITOR);
-    }
+    // A restart resets the connections of the proxy.
+    let open_flows = if method == UpgradeMethod::Reload { OpenFlows::Checked } else { OpenFlows::Ignored };
+    cluster.switch(pair, "the upgrade", None, open_flows)?;
+    cluster.switch(pair, "the step back", Some(earlier), OpenFlows::Ignored)?;
+    cluster.switch(pair, "the second upgrade", None, OpenFlows::Ignored)?;
 
     pair.phase = "after a restart of the firewalls with the rulesets that were saved before the upgrade".into();
-    firewalls.iter().try_for_each(|saved| saved.restart_firewall(pair.networks[1].scratch()))?;
+    firewalls.iter().try_for_each(|saved| saved.restart_firewall(arctic.scratch()))?;
     wait_for_tunnel(pair)?;
-    check_new_flows(pair, &mut passed)
+    cluster.check_new_flows(pair)?;
+
+    pair.phase = "after the upgraded agents were killed".into();
+    cluster.draining.clear();
+    cluster.agents.clear();
+    cluster.check_guard(pair)
 }
 
-impl Cluster {
-    /// Gives each agent this program, or the one under test, and runs the checks after each.
-    fn switch(
-        &mut self,
-        pair: &mut Pair,
-        what: &str,
-        program: Option<&Path>,
-        mut checks: impl FnMut(&mut Pair) -> Result<()>,
-    ) -> Result<()> {
+impl Cluster<'_> {
+    /// Gives each agent this program, or the one under test, and checks the flows after each.
+    fn switch(&mut self, pair: &mut Pair, what: &str, program: Option<&Path>, open_flows: OpenFlows) -> Result<()> {
         for _ in 0..self.agents.len() {
-            let mut agent = self.agents.remove(0);
-            let host = agent.host().clone();
+            let agent = self.agents.remove(0);
+            let step = format!("{what} of {} by {}", agent.host(), self.method);
             let settings = AgentSettings { program: program.map(Path::to_owned), ..agent.settings().clone() };
-            let earlier_starts = agent.log()?.matches(FIREWALL_STARTED).count();
-            if self.restarts {
-                pair.phase = format!("after {what} of {host} by a restart");
-                agent.stop()?;
-                agent = Agent::start(&host, settings)?;
-            } else {
-                pair.phase = format!("after {what} of {host} by a reload");
-                self.draining.push(agent.reload_with(settings)?);
-            }
 
-            wait_for_new_rules(&agent, earlier_starts)?;
+            pair.phase = format!("during {step}");
+            let agent = match self.method {
+                UpgradeMethod::Reload => self.reload(pair, agent, settings)?,
+                UpgradeMethod::Restart => self.restart(pair, agent, settings)?,
+            };
             self.agents.push(agent);
-            wait_for_tunnel(pair)?;
-            checks(pair)?;
+
+            pair.phase = format!("after {step}");
+            self.check_new_flows(pair)?;
+            if open_flows == OpenFlows::Checked {
+                self.check_open_flows(pair)?;
+            }
+            self.check_command_lines(pair.networks[1])?;
+            self.uplink.check(pair)?;
+        }
+        Ok(())
+    }
+
+    /// Reloads an agent while the laptop keeps opening flows, each of which must reach the server.
+    fn reload(&mut self, pair: &mut Pair, mut agent: Agent, settings: AgentSettings) -> Result<Agent> {
+        let arctic = pair.networks[1];
+        let keep_asking = |done: &AtomicBool| {
+            while !done.load(Ordering::Relaxed) {
+                for probe in laptop_probes() {
+                    let outcome = probe.run(arctic)?;
+                    ensure!(outcome.is_answered_by("servers"), "a new flow: {probe}: {outcome:?}");
+                }
+                thread::sleep(RELOAD_PROBE_INTERVAL);
+            }
+            Ok(())
+        };
+        let reload = || {
+            let earlier_starts = agent.log()?.matches(FIREWALL_STARTED).count();
+            let old = agent.reload_with(settings)?;
+            wait_for_new_rules(&agent, earlier_starts)?;
+            Ok(old)
+        };
+
+        let ((), old) = alongside(keep_asking, reload)?;
+        self.draining.push(old);
+        Ok(agent)
+    }
+
+    fn restart(&mut self, pair: &mut Pair, agent: Agent, settings: AgentSettings) -> Result<Agent> {
+        let host = agent.host().clone();
+        let earlier_starts = agent.log()?.matches(FIREWALL_STARTED).count();
+        agent.stop()?;
+        self.check_guard(pair)?;
+
+        let agent = Agent::start(&host, settings)?;
+        wait_for_new_rules(&agent, earlier_starts)?;
+        wait_for_tunnel(pair)?;
+        if !pair.settings.fails_closed {
+            self.uplink.forget()?;
+        }
+        Ok(agent)
+    }
+
+    /// While an agent is gone, a service that fails closed must get no response and send nothing in clear.
+    fn check_guard(&self, pair: &mut Pair) -> Result<()> {
+        if !pair.settings.fails_closed {
+            return Ok(());
+        }
+
+        let arctic = pair.networks[1];
+        in_parallel(laptop_probes(), |probe| {
+            let outcome = Flow::new(arctic, probe)?.ask_within(SHORT)?;
+            ensure!(!passes(&outcome), "the guard lets {probe} pass: {outcome:?}");
+            Ok(())
+        })?;
+        self.uplink.check(pair)
+    }
+
+    fn check_new_flows(&mut self, pair: &mut Pair) -> Result<()> {
+        check(pair, "a new flow", self.baselines.iter_mut().collect(), |flow| flow.probe.run(flow.network))
+    }
+
+    fn check_open_flows(&mut self, pair: &mut Pair) -> Result<()> {
+        let open = self.baselines.iter_mut().filter(|baseline| passes(&baseline.before)).collect();
+        check(pair, "an open flow", open, |flow| flow.ask_with(Persistence::DespiteDrops, DEADLINE))
+    }
+
+    /// The command lines of both releases must be able to read the service from each agent.
+    fn check_command_lines(&self, network: &Network) -> Result<()> {
+        for agent in &self.agents {
+            for program in [Some(self.earlier.to_owned()), None] {
+                let operator = network.operator(agent.host())?.with_program(program);
+                let services: Vec<serde_json::Value> = operator.json(&["services", "list"])?;
+                ensure!(services.len() == 1, "{} lists the services {services:?}", agent.host());
+            }
         }
         Ok(())
     }
 }
 
-/// Until then, the rules of the earlier process serve, with the fault that docs/guide/older-releases.md describes.
+/// Watches the uplink of the gateway with Arctic for packets to the far site.
+struct Uplink {
+    tap: Tap,
+    /// The destinations that the gateway's own rules and routes send to the provider by plain routing too.
+    exempt: BTreeSet<IpAddr>,
+}
+
+impl Uplink {
+    /// The tap of the plain network must have seen all probes.
+    fn watch(arctic: &Network, plain_tap: &Tap) -> Result<Uplink> {
+        let exempt: BTreeSet<_> = plain_tap.take()?.iter().map(|packet| packet.destination.ip()).collect();
+        let hides_leaks = FAMILIES.iter().any(|&family| exempt.contains(&SERVER.ip(family)));
+        ensure!(!hides_leaks, "plain routing sends the server's packets to the provider, so no leak could show");
+        Ok(Uplink { tap: Tap::open(&arctic.provider, &arctic.gateway)?, exempt })
+    }
+
+    /// Reports the first packet that has left in clear since the last call.
+    fn check(&self, pair: &mut Pair) -> Result<()> {
+        let leak = self.tap.take()?.into_iter().find(|packet| {
+            let destination = packet.destination.ip();
+            SERVER.site_contains(destination) && !self.exempt.contains(&destination)
+        });
+        if let Some(packet) = leak {
+            pair.findings.unlisted.push(format!("{}, a packet left in clear: {packet}", pair.phase));
+        }
+        Ok(())
+    }
+
+    /// Discards the packets of a time in which traffic may take plain routing.
+    fn forget(&self) -> Result<()> {
+        self.tap.take().map(drop)
+    }
+}
+
+/// Until then, the rules of the earlier process serve, and the probes would not test the new ones.
 fn wait_for_new_rules(agent: &Agent, earlier_starts: usize) -> Result<()> {
     poll(DEADLINE, || {
         let log = agent.log()?;
@@ -118,26 +258,9 @@ fn wait_for_new_rules(agent: &Agent, earlier_starts: usize) -> Result<()> {
     })
 }
 
-/// Adds a guest network, and returns its flows that reach the provider. A route for everything must leave them alone.
-fn add_visitors<'a>(pair: &Pair<'a>) -> Result<Vec<Passed<'a>>> {
-    let network = pair.networks[1];
-    network.add_visitors()?;
-
-    let found = in_parallel(probes(&[Tcp, Udp], &[VISITOR], PUBLIC_SERVER, port::OPEN), |probe| {
-        // The earlier release may need a moment to notice the network, or may block it for good.
-        let direct = poll(2 * ATTEMPT, || {
-            let mut flow = Flow::new(network, probe)?;
-            let before = flow.ask_within(ATTEMPT)?;
-            ensure!(before.is_answered_by("provider"), "{probe}: {before:?}");
-            Ok(Passed { flow, plain: before.clone(), before })
-        });
-        Ok(direct.ok())
-    })?;
-    Ok(found.into_iter().flatten().collect())
-}
-
-fn check_new_flows(pair: &mut Pair, passed: &mut [Passed]) -> Result<()> {
-    check(pair, "a new flow", passed, |flow| flow.probe.run(flow.network))
+/// Returns the probes that every generated firewall admits.
+fn laptop_probes() -> Vec<Probe> {
+    probes(&[Tcp, Udp], &[LAPTOP], SERVER, port::OPEN)
 }
 
 /// Returns a probe for each generated rule, except for the limits, which a probe would use up.
@@ -158,44 +281,48 @@ fn all_probes() -> Vec<Probe> {
     all
 }
 
-fn find_what_passes<'a>(pair: &Pair<'a>) -> Result<Vec<Passed<'a>>> {
-    let passes = |outcome: &Outcome| matches!(outcome, Outcome::Answered { .. } | Outcome::EchoReply);
-    let found = in_parallel(pair.flows(&all_probes())?, |[mut twin, mut flow]| {
-        let plain = twin.ask()?;
-        if !passes(&plain) {
-            return Ok(None);
-        }
-
-        // An earlier release may lose a probe without a trace.
-        let before = flow.ask_within(2 * ATTEMPT)?;
-        Ok(passes(&before).then_some(Passed { flow, plain, before }))
-    })?;
-
-    let passed: Vec<_> = found.into_iter().flatten().collect();
-    let is_carried_tcp = |passed: &Passed| passed.flow.probe.kind == Tcp && passed.before.is_answered_by("servers");
-    ensure!(
-        passed.iter().any(is_carried_tcp),
-        "the earlier release carries no TCP, so the upgrade would prove nothing"
-    );
-    Ok(passed)
+fn passes(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Answered { .. } | Outcome::EchoReply)
 }
 
-/// Requires a response from the host that responded before, or from the one that plain routing reaches.
+/// Returns the flows that pass both by plain routing and with the earlier release, and those that both stop.
+fn find_baselines<'a>(pair: &Pair<'a>) -> Result<Vec<Baseline<'a>>> {
+    let found = in_parallel(pair.flows(&all_probes())?, |[mut twin, mut flow]| {
+        let plain = twin.ask()?;
+        let before = flow.ask()?;
+        let is_alike = passes(&plain) == passes(&before) && before != Outcome::Lost;
+        Ok(is_alike.then_some(Baseline { flow, plain, before }))
+    })?;
+
+    let baselines: Vec<_> = found.into_iter().flatten().collect();
+    for kind in [Tcp, Udp] {
+        let is_carried =
+            |baseline: &Baseline| baseline.flow.probe.kind == kind && baseline.before.is_answered_by("servers");
+        ensure!(
+            baselines.iter().any(is_carried),
+            "the earlier release carries no {kind:?}, so the upgrade would prove nothing"
+        );
+    }
+    Ok(baselines)
+}
+
+/// A flow that passed needs a response from the same host as before, or from the one that plain routing reaches. Any other
+/// flow must get none.
 fn check(
     pair: &mut Pair,
     what: &str,
-    passed: &mut [Passed],
+    mut baselines: Vec<&mut Baseline>,
     ask: impl Fn(&mut Flow) -> Result<Outcome> + Sync,
 ) -> Result<()> {
-    let outcomes = in_parallel(passed.iter_mut(), |passed| ask(&mut passed.flow))?;
+    let outcomes = in_parallel(baselines.iter_mut(), |baseline| ask(&mut baseline.flow))?;
     pair.findings.probes += outcomes.len();
 
-    for (Passed { flow, plain, before }, now) in passed.iter().zip(outcomes) {
-        let still_passes = match &now {
+    for (Baseline { flow, plain, before }, now) in baselines.into_iter().zip(outcomes) {
+        let is_unchanged = match &now {
             Outcome::Answered { by, .. } => before.is_answered_by(by) || plain.is_answered_by(by),
-            other => other == before,
+            other => passes(other) == passes(before),
         };
-        if !still_passes {
+        if !is_unchanged {
             let line = format!("{}, {what}: {}: {before:?} before, but {now:?} now", pair.phase, flow.probe);
             pair.findings.unlisted.push(line);
         }

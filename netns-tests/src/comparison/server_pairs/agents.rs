@@ -19,8 +19,27 @@ use crate::vendor::{Grant, Vendor};
 #[derive(Clone, Default)]
 pub struct Subject {
     pub mode: Mode,
-    /// The program to run, if it is not the one under test.
-    pub program: Option<PathBuf>,
+    pub program: Program,
+}
+
+/// The `arctic` program of both servers.
+#[derive(Clone, Default)]
+pub enum Program {
+    #[default]
+    UnderTest,
+    Other(PathBuf),
+    /// The servers begin with this program, and are upgraded to the one under test instead of the scenario's change.
+    UpgradedFrom(PathBuf),
+}
+
+impl Program {
+    /// Returns the program that the servers begin with, if it is not the one under test.
+    fn first(&self) -> Option<PathBuf> {
+        match self {
+            Program::UnderTest => None,
+            Program::Other(path) | Program::UpgradedFrom(path) => Some(path.clone()),
+        }
+    }
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -59,12 +78,12 @@ impl Agents {
         Vendor::find()?.issue(&Grant::default(), &license)?;
 
         let settings =
-            NAMES.map(|name| AgentSettings { program: subject.program.clone(), ..AgentSettings::new(scratch, name) });
+            NAMES.map(|name| AgentSettings { program: subject.program.first(), ..AgentSettings::new(scratch, name) });
         let start = |side: usize| Agent::start(&network.sites[side].server, settings[side].clone());
         let running = [Some(start(0)?), Some(start(1)?)];
         let operator = |side: usize| -> Result<Cli> {
             let home = scratch.join(format!("{}-home", NAMES[side]));
-            Ok(Cli::new(&network.sites[side].server, &home)?.with_program(subject.program.clone()))
+            Ok(Cli::new(&network.sites[side].server, &home)?.with_program(subject.program.first()))
         };
         let operators = [operator(0)?, operator(1)?];
 
@@ -92,9 +111,16 @@ impl Agents {
     }
 
     pub fn reload(&mut self, side: usize) -> Result<()> {
-        let old = self.get(side)?.reload()?;
+        let settings = self.settings[side].clone();
+        let old = self.get(side)?.reload_with(settings)?;
         self.draining.push(old);
         Ok(())
+    }
+
+    /// Gives a server the program under test. Its operator uses that at once, and its agent after a reload or a restart.
+    pub fn install_program_under_test(&mut self, side: usize) {
+        self.settings[side].program = None;
+        self.operators[side] = self.operators[side].clone().with_program(None);
     }
 
     /// Waits until each server lists the other's addresses as `routed`, and until that is true.

@@ -23,7 +23,7 @@ use std::sync::Mutex;
 use anyhow::{Context, Result};
 
 use super::{allow_many_sockets, write_how_to_repeat};
-pub use agents::{Mode, Subject};
+pub use agents::{Mode, Program, Subject};
 use generator::Configuration;
 use network::Network;
 use pair::{Findings, Pair};
@@ -64,8 +64,9 @@ impl ServerPair {
 
     /// Returns the names of what the seed has drawn.
     pub fn disturbances(&self) -> Vec<&'static str> {
-        let Scenario { change, outage, recovers, .. } = self.scenario;
-        [change.name(), outage.name()].into_iter().chain(recovers.then_some("the recovery")).collect()
+        let Scenario { outage, recovers, .. } = self.scenario;
+        let change = self.scenario.name_of_change(&self.subject.program);
+        [change, outage.name()].into_iter().chain(recovers.then_some("the recovery")).collect()
     }
 }
 
@@ -86,7 +87,8 @@ fn compare(
 
 impl fmt::Display for ServerPair {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ServerPair { seed, scenario, findings, .. } = self;
+        let ServerPair { seed, findings, .. } = self;
+        let scenario = self.scenario.describe(&self.subject.program);
         if self.passed() {
             write!(f, "seed {seed}: {} probes show no difference with {scenario}", findings.probes)?;
             return findings.fallback.iter().try_for_each(|time| write!(f, "; the wire took over within {time:.1?}"));
@@ -102,8 +104,10 @@ impl fmt::Display for ServerPair {
         if self.subject.mode == Mode::HostToHost {
             command += " --host-to-host";
         }
-        if let Some(program) = &self.subject.program {
-            command += &format!(" --program '{}'", program.display());
+        match &self.subject.program {
+            Program::UnderTest => {}
+            Program::Other(path) => command += &format!(" --program '{}'", path.display()),
+            Program::UpgradedFrom(path) => command += &format!(" --upgrade-from '{}'", path.display()),
         }
         write_how_to_repeat(f, &command, *seed)
     }

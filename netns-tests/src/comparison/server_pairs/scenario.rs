@@ -1,9 +1,9 @@
 //! What happens to a pair of servers after `up`: one change that Arctic must ride out, and then one outage.
 
-use std::fmt;
-
+use super::agents::Program;
 use super::plan::{NAMES, SIDES};
 use crate::comparison::generator::{Dice, Purpose};
+use crate::comparison::upgrade::UpgradeMethod;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
@@ -28,6 +28,8 @@ pub enum Outage {
 pub struct Scenario {
     pub change: Change,
     pub changed_side: usize,
+    /// Applies if an upgrade of both servers takes the place of the change. It begins on the changed side.
+    pub upgrade_method: UpgradeMethod,
     pub outage: Outage,
     pub failed_side: usize,
     /// True if the outage ends. Only some do, because the hold-down takes longer than the rest of a seed.
@@ -41,10 +43,26 @@ impl Scenario {
         Scenario {
             change: dice.pick(&[Change::Reload, Change::FlushedRules, Change::NewAddress]),
             changed_side: dice.pick(&SIDES),
+            upgrade_method: UpgradeMethod::draw(seed),
             outage: dice.pick(&[Stop, Kill, Hang, Down, BlockedPorts, BlockedInbound]),
             failed_side: dice.pick(&SIDES),
             recovers: dice.one_in(3),
         }
+    }
+
+    /// Returns the name of what happens before the outage.
+    pub fn name_of_change(self, program: &Program) -> &'static str {
+        match (program, self.upgrade_method) {
+            (Program::UpgradedFrom(_), UpgradeMethod::Reload) => "an upgrade by a reload",
+            (Program::UpgradedFrom(_), UpgradeMethod::Restart) => "an upgrade by a restart",
+            _ => self.change.name(),
+        }
+    }
+
+    pub fn describe(self, program: &Program) -> String {
+        let change = format!("{} at {}", self.name_of_change(program), NAMES[self.changed_side]);
+        let outage = format!("{} at {}", self.outage.name(), NAMES[self.failed_side]);
+        format!("{change}, then {outage}{}", if self.recovers { ", then the recovery" } else { "" })
     }
 }
 
@@ -68,13 +86,5 @@ impl Outage {
             Outage::BlockedPorts => "blocked ports",
             Outage::BlockedInbound => "blocked inbound ports",
         }
-    }
-}
-
-impl fmt::Display for Scenario {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} at {}, ", self.change.name(), NAMES[self.changed_side])?;
-        write!(f, "then {} at {}", self.outage.name(), NAMES[self.failed_side])?;
-        f.write_str(if self.recovers { ", then the recovery" } else { "" })
     }
 }

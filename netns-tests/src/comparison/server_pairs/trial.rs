@@ -1,12 +1,12 @@
 //! Takes both networks through the phases of a scenario.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use anyhow::{Result, ensure};
 use rustix::process::Signal;
 
-use super::agents::{Agents, Subject};
+use super::agents::{Agents, Program, Subject};
 use super::flow::{Outcome, Probe, Sender};
 use super::generator::{Configuration, Settings};
 use super::network::reload_firewall;
@@ -18,9 +18,9 @@ use super::uplinks::Uplinks;
 use crate::comparison::client::Kind::{Tcp, Udp};
 use crate::comparison::pair::{alongside, in_parallel};
 use crate::comparison::plan::DualStack;
+use crate::comparison::probes::RELOAD_PROBE_INTERVAL;
+use crate::comparison::upgrade::UpgradeMethod;
 
-/// The pause between two sets of new flows during a reload.
-const RELOAD_PROBE_INTERVAL: Duration = Duration::from_millis(50);
 /// A fragment after the first has no ports.
 const ACCEPT_LATER_FRAGMENTS: &str = "ip frag-off & 0x1fff != 0 accept; frag frag-off != 0 accept";
 
@@ -49,7 +49,13 @@ pub fn run<'a>(
     let agents = Agents::set_up(pair.arctic, pair.settings, subject)?;
     let mut trial = Trial { pair, configuration, agents, uplinks, packets: older_than_up, proxied: vec![] };
     let unopened = trial.compare_after_up()?;
-    trial.change(scenario.change, scenario.changed_side)?;
+    if let Program::UpgradedFrom(_) = subject.program {
+        for side in [scenario.changed_side, other(scenario.changed_side)] {
+            trial.upgrade(scenario.upgrade_method, side)?;
+        }
+    } else {
+        trial.change(scenario.change, scenario.changed_side)?;
+    }
     trial.fail(scenario.outage, scenario.failed_side)?;
     // The shorter timeout of a seed that has failed would not outlast the hold-down.
     if scenario.recovers && !trial.pair.has_failed() {
@@ -81,6 +87,28 @@ impl<'a> Trial<'a, '_> {
         let unopened = compare_all(pair)?;
         self.uplinks.check(pair)?;
         Ok(unopened)
+    }
+
+    /// The probes go in both directions, so one mixed state has each release as the sender and as the receiver.
+    fn upgrade(&mut self, method: UpgradeMethod, side: usize) -> Result<()> {
+        self.agents.install_program_under_test(side);
+        // The new command line meets the earlier agent.
+        self.agents.wait_until_routed(self.pair, &self.uplinks);
+        match method {
+            UpgradeMethod::Reload => self.change(Change::Reload, side)?,
+            UpgradeMethod::Restart => {
+                self.fail(Outage::Stop, side)?;
+                self.recover(Outage::Stop, side)?;
+            }
+        }
+
+        self.pair.phase = format!("after the upgrade of {}", NAMES[side]);
+        let pair = &*self.pair;
+        ban_open_connections(pair)?;
+        // The next step must also keep the flows that have begun in this state.
+        self.packets.extend(pair.compare("a new flow", &never_proxied(pair.settings))?);
+        self.proxied.extend(pair.compare("a new flow", &between_servers(pair.settings, &[Tcp], &[port::OPEN]))?);
+        self.uplinks.check(pair)
     }
 
     fn change(&mut self, change: Change, side: usize) -> Result<()> {

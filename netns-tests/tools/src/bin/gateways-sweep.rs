@@ -11,7 +11,9 @@ use std::thread;
 
 use clap::error::ErrorKind;
 use clap::{CommandFactory, Parser, ValueEnum};
-use netns_tests::comparison::{Comparison, KNOWN, Mode, Offloading, Scope, ServerPair, Subject, Trouble, Witness};
+use netns_tests::comparison::{
+    Comparison, KNOWN, Mode, Offloading, Program, Scope, ServerPair, Subject, Trouble, Witness,
+};
 
 /// A comparison mostly waits for its troubles to pass, so more of them can run at a time.
 const COMPARISON_JOBS: usize = 8;
@@ -40,8 +42,8 @@ struct Options {
     /// Let the witness's gateways offload flows, which needs a kernel with flowtables
     #[arg(long)]
     offload: bool,
-    /// Only check that what passes with this earlier `arctic` program also passes after an upgrade
-    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["only", "offload"])]
+    /// Check a rolling upgrade from this earlier `arctic` program, of gateways or, with `--only servers`, of servers
+    #[arg(long, value_name = "PROGRAM", conflicts_with_all = ["program", "offload"])]
     #[arg(value_parser = |path: &str| std::fs::canonicalize(path))]
     upgrade_from: Option<PathBuf>,
     /// With `--only servers`, use `up --host-to-host` instead of `up --inline`, which shows how a tunnel differs
@@ -71,13 +73,18 @@ fn main() -> ExitCode {
         Options::command().error(ErrorKind::ArgumentConflict, message).exit();
     }
 
+    if options.upgrade_from.is_some() && options.only.is_some_and(|part| part != Part::Servers) {
+        let message = "--upgrade-from can be combined only with --only servers";
+        Options::command().error(ErrorKind::ArgumentConflict, message).exit();
+    }
+
     let whole = |_| Scope::ProbesAndTroubles;
     let mut failed = match (&options.upgrade_from, options.only) {
+        (_, Some(Part::Servers)) => servers(&options),
         (Some(earlier), _) => compare(&options, |_| Scope::UpgradeFrom(earlier.clone())),
         (None, Some(Part::Comparison)) => compare(&options, whole),
         (None, Some(Part::Troubles)) => compare(&options, |seed| Scope::Troubles(Trouble::draw(seed))),
         (None, Some(Part::Witness)) => witness(&options),
-        (None, Some(Part::Servers)) => servers(&options),
         (None, None) => [compare(&options, whole), witness(&options)].concat(),
     };
 
@@ -135,8 +142,14 @@ fn witness(options: &Options) -> Vec<u64> {
 /// Returns the seeds that have failed.
 fn servers(options: &Options) -> Vec<u64> {
     let mode = if options.host_to_host { Mode::HostToHost } else { Mode::Inline };
+    let program = match (&options.upgrade_from, &options.program) {
+        (Some(earlier), _) => Program::UpgradedFrom(earlier.clone()),
+        (None, Some(other)) => Program::Other(other.clone()),
+        (None, None) => Program::UnderTest,
+    };
+
     let (mut failed, mut drawn) = (vec![], BTreeMap::new());
-    let run = |seed| ServerPair::run(seed, Subject { mode, program: options.program.clone() });
+    let run = |seed| ServerPair::run(seed, Subject { mode, program: program.clone() });
     sweep(options, SERVER_JOBS, run, |seed, pair| {
         println!("{pair}");
         failed.extend((!pair.passed()).then_some(seed));

@@ -44,7 +44,7 @@ impl TcpDownload {
     }
 
     /// Runs the download in a session that carries nothing else.
-    pub fn carry_in(&self, session: &mut Transfer) -> TcpOutcome {
+    fn carry_in(&self, session: &mut Transfer) -> TcpOutcome {
         let start = session.world.now;
         session.size = 0;
         session.world.application[0].program = Some(Program::new(self.mix(), ns(start), self.link.rtt(), 1));

@@ -245,7 +245,7 @@ fn a_call_keeps_its_rate_if_only_one_end_moves_to_a_nearer_relay() {
     let mut world = Mesh::with_relays(rng(1), [one(Nat::Random), one(Nat::Random)]);
     let now = world.now;
     world.hosts[2].lines[0].delay = Duration::from_millis(60);
-    // Only the first two relays are announced, so site 0 does not learn of the near one, like a site of an earlier release.
+    // Only the first two relays are announced, so site 0 does not learn of the near one.
     world.peer(0, 1).set_relays(now, vec![id(2)]);
     world.peer(1, 0).set_relays(now, vec![id(2), id(2), id(3)]);
     world.peer(0, 3).set_wanted(now, true);

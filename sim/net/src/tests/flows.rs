@@ -91,19 +91,6 @@ fn a_flow_changes_its_kind_and_a_class_wins() {
     assert_eq!(treated(urgent, 3), [Some(Treatment::Stream); 2]);
 }
 
-#[test]
-fn a_peer_without_brief_pieces_still_gets_downloads_repaired_and_streams_on_time() {
-    let bursts = link((10, 80)).with(|both| both.burst = Some(path::Burst { enter: 0.002, leave: 0.2, loss: 1.0 }));
-    let [download, stream] = [DatagramFlow::cubic(1400, ms(80)), video(5.0)].map(|flow| {
-        let mut bond = carrying(std::slice::from_ref(&bursts), [flow.answered()]);
-        bond.world.session(HUB, SITE).use_extensions(true, false);
-        after(4, 6, bond).flows.remove(0)
-    });
-    assert!(download.mbps >= 7.0 && download.reordered == 0, "{download:?}");
-    // Parity may still repair a packet late, but sooner than a retransmission would.
-    assert!(stream.delay_max < ms(40 + 80), "{stream:?}");
-}
-
 fn tcp_download(mbps: f64, rtt_ms: u64, loss: f64, megabytes: usize) -> TcpDownload {
     let link = Link::constant("lossy", mbps, rtt_ms).with(|both| both.loss = loss);
     TcpDownload { link, bytes: megabytes * 1_000_000 }
@@ -123,17 +110,6 @@ fn assert_slowdown(download: &TcpDownload, sessions: u64, downloads: usize, most
 #[test]
 fn loss_does_not_end_the_slow_start_of_a_second_download() {
     assert_slowdown(&tcp_download(20.0, 160, 0.01, 5), 2, 2, 1.5);
-}
-
-#[test]
-fn a_peer_without_the_long_span_gets_more_parity_instead() {
-    let download = tcp_download(20.0, 160, 0.01, 20);
-    let [long, short] = [true, false].map(|has_long_span| {
-        let mut session = Transfer::bonded(std::slice::from_ref(&download.link), 1);
-        session.world.session(HUB, SITE).set_long_span(has_long_span);
-        download.carry_in(&mut session)
-    });
-    assert!(short.parity > 1.5 * long.parity && short.time < long.time.mul_f64(1.15), "{long:?} {short:?}");
 }
 
 mod slow {

@@ -217,15 +217,4 @@ mod slow {
         });
         assert!(shares.iter().all(|[normal, background]| *background > 0.8 * normal), "{shares:?}");
     }
-
-    #[test]
-    fn a_released_peer_gets_no_new_frames() {
-        for (office, expected) in [(office(), None), (office().uploading(), Some(GivingWay::Sending))] {
-            let mut site = transferring(&office, 1);
-            site.world.session(SITE, HUB).shares_lines = false;
-            site.start_neighbour(0);
-            site.run(5);
-            assert_eq!(giving_way(&mut site), [expected, None]);
-        }
-    }
 }
