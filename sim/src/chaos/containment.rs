@@ -151,11 +151,9 @@ fn claims(root: &mut Root, victim: &Root, identity: &Value) -> [Record; 3] {
         "endpoints": wanted().chain(["n2"]).map(|host| format!("{host}:443")).collect::<Vec<_>>(),
         "data_ports": DataPorts::default(),
         "api_access": "public",
-        "version": "v0.3.0",
+        "version": arctic_core::model::VERSION,
         "license_id": identity["license_id"],
         "created_at": at,
-        "enforces_admission": rng.below(2) == 0,
-        "enforces_restrictions": rng.below(2) == 0,
     });
     let id = ServiceId::mint(at, rng).owned_by(root.id);
     [

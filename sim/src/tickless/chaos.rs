@@ -73,7 +73,7 @@ impl World {
             }
             Kind::SlowCpu => self.nodes[n].slow_factor = fault.amount,
             Kind::Minor => {
-                self.nodes[n].other_version = Some(format!("v0.{}.0", 2 + fault.amount % 2));
+                self.nodes[n].other_version = Some(format!("v0.{}.0", 7 + 2 * (fault.amount % 2)));
                 self.refresh_facts(n);
             }
             Kind::Panic => self.nodes[n].panic_percent = fault.amount,

@@ -20,6 +20,7 @@ mod member;
 mod message;
 pub mod network;
 pub mod node;
+mod reached;
 mod reconcile;
 pub mod report;
 mod requests;

@@ -3,13 +3,14 @@
 use super::{
     ledger::{Disk, Fate, State},
     message::Message,
+    reached::Reached,
     world::Work,
 };
 use arctic_agent::reconcile::Marks;
 use arctic_cluster::{
     handshake::{Initiator, PendingReverse, Responder, ReverseAnswer},
     license::{EffectiveClock, Entitlement, LicenseDocument},
-    membership::{self, Author, Reached},
+    membership::{self, Author},
 };
 use arctic_core::{
     model::{Endpoint, Mono, PeerId, Rng, UnixTime},

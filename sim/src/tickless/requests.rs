@@ -133,7 +133,7 @@ pub fn answered(world: &mut World, caller: ReplyTo, response: PeerReply) {
             return world.conclude(caller.node, pending, RequestOutcome::NoResponse);
         }
         if let (Purpose::Gossip { to, .. }, Some(process)) = (pending.purpose, &mut world.nodes[caller.node].process) {
-            process.reached.handle_answer(to, pending.current.clone(), Duration::ZERO, world.now);
+            process.reached.handle_answer(to, pending.current.clone(), world.now);
         }
         world.conclude(caller.node, pending, RequestOutcome::Responded(response));
     }

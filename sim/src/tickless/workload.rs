@@ -14,7 +14,7 @@ use arctic_cluster::{
 use arctic_core::{
     model::{Code, Mono, PeerId, Refused, Rng, Route, Service, ServiceBody, ServiceId},
     wire::{
-        gossip::{PUSH_HOPS_MAX, PushRequest, Request},
+        gossip::{PushRequest, Request},
         record::kind,
     },
 };
@@ -279,10 +279,9 @@ impl World {
         self.observe_left(n);
         self.check_node(n);
         let peers: Vec<PeerId> = self.nodes[n].disk.trusted_keys().into_keys().filter(|peer| *peer != own).collect();
-        let hops = if peers.len() > arctic_cluster::gossip::PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
         for peer in peers {
             let (instance, records) = (String::new(), departure.last_words.clone().into());
-            let push = Request::Push(PushRequest { instance, records, hops, digests });
+            let push = Request::Push(PushRequest { instance, records, hops: 0, digests });
             self.send_unsolicited(n, peer, push, super::node::Purpose::FireAndForget);
         }
         if let Some(process) = self.nodes[n].process.as_mut() {

@@ -3,16 +3,10 @@
 mod compose;
 
 use super::model::{Guard, Host, Hosts, Model, SERVERS, covers, denies};
-use crate::{
-    Cluster, Operator, SimHost,
-    stolen::{Root, now},
-};
-use arctic_agent::{
-    node::backup,
-    store::{Author, Store, StoreError},
-};
+use crate::{Cluster, Operator, SimHost, stolen::now};
+use arctic_agent::node::backup;
 use arctic_cli::compose::PolicyEdit;
-use arctic_core::model::{Policy, Rng, UnixTime};
+use arctic_core::model::Rng;
 use hyper::Method;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -91,7 +85,7 @@ impl History {
                 14 => self.add_fail_closed_service(host).await,
                 15..18 => self.partition().await,
                 18 => self.leave_unconfirmed(administrator).await,
-                19 => self.edit_while_downgraded(administrator).await,
+                19 => self.edit(administrator, CLUSTER, Guard::ClusterDenies).await,
                 20 => self.lose_database(host).await,
                 21 if host != VISITOR => self.restore(host).await,
                 22 if self.members.contains(&VISITOR) => self.remove_visitor().await,
@@ -261,33 +255,6 @@ impl History {
             self.replace(host, &rules, Guard::ClusterDenies);
             self.op.put(NAMES[host], CLUSTER, json!({"rules": rules})).await.expect(200);
         }
-    }
-
-    /// Writes what release 0.3.0 writes, which knows only the time and the author of a policy.
-    async fn edit_while_downgraded(&mut self, host: Host) {
-        self.stop(host).await;
-        let (rules, dir) = (self.policy(), self.hosts[host].data_dir());
-        crate::record(format_args!("request to release 0.3.0: {rules:?}"));
-        self.replace(host, &rules, Guard::ClusterDenies);
-        let policy =
-            rules.map(|rules| Policy::parse(rules.iter().map(String::as_str), &|_| Err(String::new())).unwrap());
-        let Root { id: peer_id, key, .. } = Root::of(dir, 0);
-        let (author, now) = (Author { peer_id, key }, now());
-        let store = Store::open(&dir.join("arctic.db")).unwrap();
-        let written = store.write(move |tx| {
-            let records = tx.records_of("cluster_policy")?;
-            let latest =
-                records.iter().filter_map(|record| record.body["set_at"].as_str()?.parse::<UnixTime>().ok()).max();
-            let set_at = latest.map_or(now, |latest| now.max(latest.plus(Duration::from_millis(1))));
-            let body = json!({"set_at": set_at, "set_by": author.peer_id, "policy": policy});
-            if !tx.is_behind()? {
-                tx.put_own(&author, "cluster_policy", &author.peer_id.to_string(), &body)?;
-            }
-            Ok::<_, StoreError>(())
-        });
-        written.await.unwrap();
-        drop(store);
-        self.start(host).await;
     }
 
     async fn stop(&self, host: Host) {

@@ -331,9 +331,6 @@ impl Bench {
             version: "v1.0.0".into(),
             license_id: self.local.license_id,
             created_at: NOW,
-            enforces_admission: true,
-            accepts_channels: true,
-            enforces_restrictions: true,
         };
         let of = RecordKey { kind: kind::PEER.into(), id: peer.to_string(), owner: peer };
         let body = serde_json::to_value(body).expect("plain JSON");

@@ -24,7 +24,7 @@ pub fn restart_never_changes_membership(config: RunConfig) -> World {
     for round in 0..100 {
         let n = stage.one_of(&all);
         stage.world.crash(n);
-        stage.world.nodes[n].other_version = (stage.rng.below(2) == 0).then(|| "v0.2.0".to_owned());
+        stage.world.nodes[n].other_version = (stage.rng.below(2) == 0).then(|| "v0.7.0".to_owned());
         let down = Duration::from_millis(stage.rng.below(4000));
         stage.world.run_for(down);
         stage.world.start(n);

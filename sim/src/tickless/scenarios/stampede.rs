@@ -189,7 +189,7 @@ fn identity(local: &Local) -> Identity {
         public_key: Some(local.key.public()),
         license_id: Some(local.license_id),
         cluster_id: Some(local.cluster_id),
-        version: "v0.1.0".into(),
+        version: arctic_core::model::VERSION.into(),
     }
 }
 
@@ -216,12 +216,9 @@ fn local(n: usize, license: &Arc<LicenseDocument>, rng: &mut Rng) -> Local {
         endpoints: vec![named(n)],
         data_ports: DataPorts::default(),
         api_access: ApiAccess::Public,
-        version: "v0.1.0".into(),
+        version: arctic_core::model::VERSION.into(),
         license_id: license.license_id(),
         created_at: WALL,
-        enforces_admission: true,
-        accepts_channels: true,
-        enforces_restrictions: true,
     };
     let body = serde_json::to_value(body).expect("plain JSON");
     let record = Record::sign(&key, peer_id, kind::PEER, &peer_id.to_string(), 1, body).expect("a small record");

@@ -1,9 +1,9 @@
 //! Fuzzes the text of an invitation, and the request and response that redeem it.
 
 use crate::{Target, key, rng, steps};
-use arctic_cluster::handshake::{Asking, Invitations, Inviter, Reason, fuzzing};
+use arctic_cluster::handshake::{Asking, InvitationBook, InvitationTerms, Inviter, Reason, fuzzing};
 use arctic_core::{
-    model::{ClusterId, Invitation, Mono},
+    model::{ClusterId, Invitation, UnixTime},
     wire::{
         canonical,
         handshake::decode,
@@ -68,7 +68,7 @@ fn request(mut ask: Redeem, authenticate: bool) -> bool {
     }
     let is_accepted = member.answer(&ask, &license()).is_ok();
     // A rejected request must not spend the invitation, and an accepted one must spend it.
-    assert_eq!(member.invitations.is_repeated(&asking(&invitation).ask), is_accepted);
+    assert_eq!(member.invitations.0[0].is_used_up(), is_accepted);
     is_accepted
 }
 
@@ -93,21 +93,23 @@ fn transfer(license: &Value) -> bool {
 
 struct Member {
     cluster_id: ClusterId,
-    invitations: Invitations,
+    invitations: InvitationBook,
 }
 
 impl Member {
     fn inviting() -> (Self, Invitation) {
-        let mut member = Self { cluster_id: ClusterId::from_bytes([1; 16]), invitations: Invitations::default() };
+        let mut member = Self { cluster_id: ClusterId::from_bytes([1; 16]), invitations: InvitationBook::default() };
         let endpoints = ["192.0.2.1", "[2001:db8::1]:81", "agent.example.net:8080"].map(|text| text.parse().unwrap());
         let mut invitation = Invitation::mint(member.cluster_id, key(MEMBER).public(), endpoints.into(), &mut rng(3));
-        member.invitations.add(&mut invitation, Mono::default());
+        member.invitations.add(&mut invitation, InvitationTerms::default(), UnixTime::default());
         (member, invitation)
     }
 
     fn answer(&mut self, ask: &Redeem, license: &Value) -> Result<Redeemed, Reason> {
         let inviter = Inviter { cluster_id: self.cluster_id, key: &key(MEMBER), license };
-        self.invitations.redeem(&inviter, ask, Mono::default(), &mut rng(4))
+        let issued = self.invitations.find(ask)?;
+        let answer = issued.answer(&inviter, ask, &mut rng(4))?;
+        issued.take_use(ask, UnixTime::default()).map(|_| answer)
     }
 }
 
@@ -130,7 +132,6 @@ fn seeds() -> Vec<Vec<u8>> {
         (CONTENT, content[..content.len() - CHECKSUM_BYTES].to_vec()),
         (REQUEST, serde_json::to_vec(&ask).unwrap()),
         (AUTHENTIC_REQUEST, serde_json::to_vec(&ask).unwrap()),
-        (AUTHENTIC_REQUEST, serde_json::to_vec(&Redeem { signature: None, ..ask }).unwrap()),
         (SIGNED_ANSWER, serde_json::to_vec(&answer).unwrap()),
         (LICENSE, serde_json::to_vec(&LicensePart { license: license() }).unwrap()),
     ];

@@ -25,7 +25,10 @@ use super::{
 use arctic_cluster::membership;
 use arctic_core::{
     model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet, lock},
-    wire::request::{REVOCATIONS, check_clock},
+    wire::{
+        gossip::Op,
+        request::{REVOCATIONS, check_clock},
+    },
 };
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
@@ -324,8 +327,20 @@ impl Request {
         Ok(Caller::Forwarded { by, client })
     }
 
-    /// Verifies that a request comes from a trusted peer, cheapest checks first, and returns who makes it and its body.
+    /// Verifies that a request comes from a trusted peer with a supported release, and returns who makes it and its body.
     async fn signed(&self, body: Body) -> Result<(Claim, Body), Refused> {
+        let (claim, body) = self.prove_sender(body).await?;
+        // Gossip checks the version itself, because it is how this agent learns of a peer's upgrade.
+        if !Op::ALL.iter().any(|op| op.path() == self.endpoint.path)
+            && let Some(sender) = self.node().store().read(|v| v.peer(claim.sender))?
+        {
+            sender.check_version()?;
+        }
+        Ok((claim, body))
+    }
+
+    /// Verifies that a request comes from a trusted peer, cheapest checks first.
+    async fn prove_sender(&self, body: Body) -> Result<(Claim, Body), Refused> {
         let now = self.now();
         let check_clock = |claim: &Claim| {
             self.node().note_clock(claim.sender, claim.timestamp, now);

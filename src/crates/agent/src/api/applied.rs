@@ -116,16 +116,15 @@ pub(super) async fn wait_for_own_policy(r: &Request, answer: ApiAnswer, intent: 
 }
 
 /// If the client asked to wait, delays the API response until the members enforce an edit of the cluster's policy.
-/// Members whose release has no such policy are skipped.
 pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit: (EditId, Intent)) -> ApiResult {
     let (Some(within), Some((cluster_policy_at, _)), false) =
         (r.wait, r.node().store().read(|v| v.policy_state())?.stamp(), r.dry_run)
     else {
         return wait_until_applied_locally(r, answer).await;
     };
-    let query = PolicyApplied { cluster_policy_at, edit: Some(edit), wait_ms: within.as_millis() as u64 };
-    let (mut requests, too_old) = (JoinSet::new(), r.node().store().read(|v| v.members_without_cluster_policy())?);
-    for member in r.node().store().read(|v| v.trusted_peers())?.into_iter().filter(|member| !too_old.contains(member)) {
+    let query = PolicyApplied { cluster_policy_at, edit, wait_ms: within.as_millis() as u64 };
+    let mut requests = JoinSet::new();
+    for member in r.node().store().read(|v| v.trusted_peers())? {
         let (node, peer, name) = (r.node().clone(), member.peer_id, member.display_name());
         requests.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
     }

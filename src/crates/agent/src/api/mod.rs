@@ -12,7 +12,6 @@
 //! | `query`, `fields`, `answer` | Parsing of query strings and JSON bodies, and building of HTTP responses. |
 //! | `requests`, `responses`, `schema` | Request fields, response types (shared with the CLI) and their JSON schemas. |
 //! | `failover` | The rules for which requests a client may retry on another agent. |
-//! | `compat` | Code that is needed only for peers that run an earlier release. |
 //! | `forward`, `proxy` | Requests that are passed to the owner of an object, or to the peer that the operator named. |
 //! | `applied` | `?wait=applied`, which delays a response until both peers have applied a change. |
 //! | `transaction` | A request's write to the store, for real or as a dry run. |
@@ -26,7 +25,6 @@ mod answer;
 mod applied;
 mod audit;
 mod caller;
-mod compat;
 mod endpoint;
 mod endpoints;
 mod failover;

@@ -3,7 +3,7 @@
 
 use super::{
     answer::{ApiAnswer, ApiResult, RETRY_AFTER_S, clip, invalid, not_found},
-    compat, forward,
+    forward,
     request::{HEADER_TARGET_PEER, HEADER_VIA, Request},
 };
 use crate::node::MAYBE_DONE_HINT;
@@ -86,12 +86,6 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
         let text = format!("peer {target} did not respond within {} s", response_timeout.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)
     })??;
-    let answer = match r.endpoint.id {
-        "getLicense" => {
-            crate::node::PeerAnswer { body: compat::filter_proxied_license(&client.scopes, answer.body), ..answer }
-        }
-        _ => answer,
-    };
     Ok(ApiAnswer::relayed(answer, is_end_to_end)?.with(HEADER_VIA, via))
 }
 

@@ -15,7 +15,7 @@ use super::{
 use crate::node::{Inbound, Prefixed};
 use arctic_core::{
     model::{Code, PublicKey, Refused, UnixTime, lock},
-    wire::{channel::HEADER_UNCHANGED, detour::HEADER_CALL_BACK, request::HEADER_PEER},
+    wire::{channel::HEADER_UNCHANGED, request::HEADER_PEER},
 };
 use arctic_host::env::{BoxListener, BoxStream};
 use axum::{
@@ -213,7 +213,6 @@ async fn answer(
 ) -> Result<Response, Infallible> {
     let request_id = api.mint_request_id();
     request.extensions_mut().insert(Connected { source, request_id, is_tls, channel_key });
-    let caller = request.headers().get(HEADER_PEER).and_then(|id| id.to_str().ok()?.parse().ok());
     let is_short_heartbeat = channel_key.is_some() && request.headers().contains_key(HEADER_UNCHANGED);
     let span = tracing::error_span!(parent: None, "request", %request_id);
     let Ok(mut response) = router.oneshot(request.map(Body::new)).instrument(span).await;
@@ -231,9 +230,6 @@ async fn answer(
     let own_id = api.node.identity().and_then(|i| HeaderValue::try_from(i.peer_id.to_string()).ok());
     if let Some(id) = own_id {
         headers.entry(HEADER_PEER).or_insert(id);
-    }
-    if channel_key.is_none() && caller.is_some_and(|caller| api.node.must_call_back(caller)) {
-        headers.insert(HEADER_CALL_BACK, HeaderValue::from_static("1"));
     }
     Ok(response)
 }

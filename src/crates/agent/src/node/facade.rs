@@ -206,10 +206,6 @@ impl Node {
     pub async fn relay_call(&self, from: PeerId, to: PeerId, switched: impl Into<Switched>) -> Result<(), Refused> {
         self.inner.reachability.relay(Purpose::Request, from, to, switched.into()).await
     }
-
-    pub fn must_call_back(&self, peer: PeerId) -> bool {
-        !self.inner.reachability.has_session(peer) && self.inner.reachability.reached().is_silent(peer)
-    }
 }
 
 /// Methods for joining and leaving a cluster, and for renewing its license.
@@ -265,10 +261,6 @@ impl Node {
         Ok(invited)
     }
 
-    pub fn check_restrictions_enforced(&self) -> Result<(), Refused> {
-        self.inner.cluster.invites.check_restrictions_enforced()
-    }
-
     /// Returns every offer in the cluster, with what this agent does about it.
     pub async fn offers(&self) -> Result<Vec<super::SeenOffer>, Refused> {
         self.inner.cluster.sites.offers().await
@@ -297,12 +289,8 @@ impl Node {
 /// Methods for adding and removing peers, and for approving hosts that ask to join.
 impl Node {
     pub async fn add_peer(&self, request: AddPeer) -> Result<Added, Refused> {
-        self.add_peer_with(request, false).await
-    }
-
-    pub async fn add_peer_with(&self, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
         self.inner.cluster.membership.note_inviter(&request.endpoints);
-        let added = self.inner.cluster.handshakes.add_peer_with(request, may_reveal_license).await;
+        let added = self.inner.cluster.handshakes.add_peer(request).await;
         added.inspect(|_| self.inner.cluster.membership.end_join())
     }
 

@@ -15,14 +15,12 @@
 //! | `usage` | The record of who used the links |
 //! | `reports` | The problems and uplinks that each host reports to the administrators |
 //! | `notifications` | The webhooks, and the messages that are posted to them |
-//! | `compat` | Compatibility with agents of earlier releases |
 //!
 //! Each job has a type whose fields list all of its dependencies. None of these types depends on [`Node`], which builds
 //! them here, runs their drivers in `run.rs`, and offers their methods to the API in `facade.rs`.
 
 mod apply;
 mod cluster;
-mod compat;
 mod diagnostics;
 mod events;
 mod facade;
@@ -41,7 +39,7 @@ pub(crate) mod usage;
 
 pub(crate) use apply::{applied::overridden, confirm::confirming_peers};
 pub use apply::{
-    boot::{install_stored_guards, remove_routing_lock},
+    boot::install_stored_guards,
     confirm::{CONFIRM_MAX, CONFIRM_MIN},
     kernel::clear_kernel_state,
 };
@@ -84,7 +82,7 @@ pub use process::{
     handover,
     identity::{Identity, IdentityError},
     recovery::RecoveryToken,
-    startup::{StartError, stored_membership},
+    startup::{OldMembers, StartError, check_upgrade, stored_membership},
     supervisor::notify_stopping,
 };
 #[cfg(test)]

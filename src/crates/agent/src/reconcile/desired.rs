@@ -8,8 +8,8 @@ use crate::store::{Pause, PeerRow};
 use arctic_cluster::license::{Features, IP_TUNNEL, KCP};
 use arctic_core::{
     model::{
-        CollectMap, DEFAULT_API_PORT, Destination, OptionsByService, PeerId, Policy, Route, RouteId, RouteKind,
-        Service, ServiceId, Transport, UnixTime,
+        CollectMap, DEFAULT_API_PORT, Destination, OLDEST_SUPPORTED, OptionsByService, PeerId, Policy, Route, RouteId,
+        RouteKind, Service, ServiceId, Transport, UnixTime,
     },
     routing::{
         ClassTable, CompiledRoute, DeliveryLimits, ForwardedService, Forwarding, InlineTable, Onward, PathState, Paths,
@@ -71,8 +71,8 @@ pub struct Desired {
     pub fail_open: BTreeSet<ServiceId>,
     /// The services of the whole cluster that carry TCP as packets.
     pub tcp_as_packets: BTreeSet<ServiceId>,
-    /// The targets of this host's services that run a release which drops the TCP packets of that service.
-    pub too_old_targets: BTreeSet<(ServiceId, PeerId)>,
+    /// The peers whose release is too old. Their routes still capture traffic, as for a target that is down.
+    pub refused: BTreeSet<PeerId>,
     /// The public addresses of this host that other peers route to it.
     pub public_addresses: BTreeSet<IpAddr>,
     /// The interfaces that are named as uplinks.
@@ -137,6 +137,7 @@ impl Desired {
     pub(super) fn with_peers(self, trusted: Vec<PeerRow>) -> Self {
         let (local, mut desired) = (self.local, self);
         for row in trusted.into_iter().filter(|row| Some(row.peer_id) != local) {
+            desired.refused.extend(row.is_too_old().then_some(row.peer_id));
             if !row.qos_enabled {
                 desired.unshaped.insert(row.peer_id);
             }
@@ -159,9 +160,7 @@ impl Desired {
             let target = if Some(service.body.source_peer_id) == self.local {
                 let trusted = service.body.targets().filter(|target| self.peers.contains_key(target));
                 let delivers = |target: &PeerId| {
-                    !self.cut_off.contains(&(service.id, *target))
-                        && !self.too_old_targets.contains(&(service.id, *target))
-                        && self.paths.get(target) != Some(&PathState::Down)
+                    !self.cut_off.contains(&(service.id, *target)) && self.paths.get(target) != Some(&PathState::Down)
                 };
                 // The hold-down after an outage does not apply to a master, because no other gateway would get the replies.
                 let masters = Vec::from_iter(trusted.clone().filter(|target| {
@@ -325,7 +324,10 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
         }
     }
     for service in carried.iter().filter(|s| outgoing.contains(&s.id)) {
-        if desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down) {
+        if desired.refused.contains(&service.body.target_peer_id) {
+            let message = format!("the target peer runs a release before {OLDEST_SUPPORTED}, and must be upgraded");
+            skipped.insert((service.id, Reconciler::Tproxy), Skipped::failed("TARGET_TOO_OLD", message));
+        } else if desired.paths.get(&service.body.target_peer_id) == Some(&PathState::Down) {
             let is_only = service.body.fallback_peer_ids.is_empty();
             let message =
                 if is_only { "the target peer is not responding" } else { "none of the target peers is responding" };
@@ -349,6 +351,7 @@ pub fn compile(desired: &Desired, mask: MarkMask, intercept: Intercept, marks: &
     });
     let sources = carried.iter().filter(|s| outgoing.contains(&s.id)).copied();
     let mut forwarding = Forwarding::new(desired.revision, desired.peers.clone(), entries, sources);
+    forwarding.peers.retain(|peer, _| !desired.refused.contains(peer));
     forwarding.own_networks.clone_from(&desired.own_networks);
     forwarding.policy.clone_from(&desired.policy);
     let is_down = |target: &PeerId| desired.paths.get(target) == Some(&PathState::Down);

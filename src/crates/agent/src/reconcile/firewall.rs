@@ -86,10 +86,6 @@ pub(crate) async fn install_guards(
     tables.and(firewall.lock_routing(kernel, &Ruleset { place, ..ruleset.clone() }).await.map(drop))
 }
 
-pub(crate) async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
-    Firewall::default().lock_routing(kernel, &Ruleset::default()).await.map(drop)
-}
-
 /// What another program has done to Arctic's kernel state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Drift {

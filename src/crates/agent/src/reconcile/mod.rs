@@ -56,7 +56,7 @@ pub(crate) use capture::CaptureSetting;
 pub use desired::{Compiled, Desired, Marks, RouteSet, Skipped, TARGET_UNREACHABLE, compile};
 pub use effect::Effect;
 pub use features::{ESSENTIAL_FEATURE, OPTIONAL_FEATURE, examine_kernel, lacking};
-pub(crate) use firewall::{install_guards, remove_routing_lock};
+pub(crate) use firewall::install_guards;
 pub use firewall::{install_tables, shrunk};
 pub(crate) use held::{id as held_service_id, stored_ruleset};
 pub use network::{InterfacePlan, InterfaceSpec, InterfaceStep, interface_specs, plan_interfaces, remove_interfaces};

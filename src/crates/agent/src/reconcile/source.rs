@@ -2,10 +2,7 @@
 
 use super::{CaptureSetting, Desired, held, report::log, status::Reconciler};
 use crate::store::{Guards, Revision, Store, StoreError};
-use arctic_cluster::{
-    license::Entitlement,
-    membership::{accepts_tcp_packets, site_record},
-};
+use arctic_cluster::{license::Entitlement, membership::site_record};
 use arctic_core::{
     model::{PeerId, ServiceId, TcpCapture},
     routing::{Onward, Paths, SiteMap, is_default_route, is_single_address},
@@ -136,21 +133,12 @@ impl Source for StoreSource {
             desired.services = Onward::concerning(local, &v.services()?);
             desired.apply_options(local, v.service_options()?);
             let own = desired.services.iter().filter(|service| service.body.source_peer_id == local);
-            for service in own.clone().filter(|service| !service.body.fallback_peer_ids.is_empty()) {
+            for service in own.filter(|service| !service.body.fallback_peer_ids.is_empty()) {
                 let sites =
                     service.body.targets().map(|target| site_record(v, target)).collect::<Result<Vec<_>, _>>()?;
                 if follows_master(&sites) {
                     let masters = service.body.targets().zip(sites).filter(|(_, site)| site.is_master());
                     desired.masters.extend(masters.map(|(target, _)| (service.id, target)));
-                }
-            }
-            for service in own.filter(|service| desired.tcp_as_packets.contains(&service.id)) {
-                for target in service.body.targets() {
-                    if let Some(row) = v.peer(target)?
-                        && !accepts_tcp_packets(v, &row)?
-                    {
-                        desired.too_old_targets.insert((service.id, target));
-                    }
                 }
             }
             desired.pause = v.pause()?;

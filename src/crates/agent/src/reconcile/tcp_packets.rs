@@ -16,17 +16,13 @@ pub(super) fn complete(compiled: &mut Compiled, desired: &Desired, has_labels: b
     if has_labels && is_licensed {
         compiled.forwarding.tcp_as_packets.clone_from(&desired.tcp_as_packets);
     }
-    for (id, service) in compiled.forwarding.services.iter().filter(|(id, _)| desired.tcp_as_packets.contains(id)) {
+    for id in compiled.forwarding.services.keys().filter(|id| desired.tcp_as_packets.contains(id)) {
         let effect =
             if compiled.outgoing.contains(id) { "TCP is left to the proxy" } else { "TCP packets are dropped" };
         let skipped = if !is_licensed {
             lacks_feature(format!("the license does not include the feature {IP_TUNNEL}, so {effect}"))
         } else if !has_labels {
             Skipped::failed("ENGINE_UNAVAILABLE", format!("the kernel lacks CONFIG_NF_CONNTRACK_LABELS, so {effect}"))
-        } else if desired.too_old_targets.contains(&(*id, service.target)) {
-            let message = "the target peer runs an earlier release, which drops TCP packets; upgrade it, or turn \
-                 tcp_as_packets off";
-            Skipped::failed("TARGET_TOO_OLD", message)
         } else {
             continue;
         };

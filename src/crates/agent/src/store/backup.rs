@@ -1,7 +1,7 @@
 //! Host backups. A backup is one SQLite file that contains a host's whole database, its identity and its related files.
 
 use super::{
-    StoreError, Tx, View, compat,
+    StoreError, Tx, View,
     disk::copy_into_memory,
     files::{remove_if_present, remove_journals, sync_to_disk, with_suffix},
     integrity::{self, Flaw},
@@ -165,7 +165,8 @@ impl Backup {
 }
 
 fn host_files(backup: &Connection) -> rusqlite::Result<HostFiles> {
-    if compat::lacks_host_files(backup)? {
+    // The first backups have neither the license key nor the settings file.
+    if !backup.column_exists(None, "backup", "license_key")? {
         return Ok(HostFiles::default());
     }
     backup.query_row("SELECT license_key, settings FROM backup", [], |row| {

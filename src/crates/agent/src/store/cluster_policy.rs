@@ -1,12 +1,9 @@
 //! This host's copy of the cluster's policy, and the records in which administrators publish theirs (sites.md §2).
 
-use super::{Author, PeerRow, StoreError, Tx, View};
+use super::{Author, StoreError, Tx, View};
 use arctic_cluster::{
     gossip::{Event, RevocationStatus},
-    policy::{
-        Change, EditId, Intent, PolicyState,
-        compat::{ClusterPolicy, enforces_cluster_policy, merges_policies, published_cluster_policies},
-    },
+    policy::{Change, EditId, Intent, PolicyState, WholePolicy},
 };
 use arctic_core::{
     model::{CollectMap, OrderBy, PeerId, Policy, UnixTime},
@@ -17,8 +14,8 @@ use serde_json::{Value, json};
 use std::{cmp::Reverse, collections::BTreeSet};
 
 const COPY: &str = "policy_state";
-/// The `meta` key of the mirror, which is the same policy in the format that release 0.3.0 reads and writes.
-const MIRROR: &str = "cluster_policy";
+/// The `meta` key under which releases before 0.8.0 stored a [`WholePolicy`]. It is deleted when the copy is next stored.
+const WHOLE_POLICY: &str = "cluster_policy";
 
 #[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct PolicyCopy {
@@ -43,9 +40,6 @@ pub(crate) struct Editor {
 /// The stored copy, brought up to date with the records.
 struct Current {
     copy: PolicyCopy,
-    /// A newer policy in the format of release 0.3.0, whose matching `policy_state` record has not arrived. It is merged into the
-    /// rules that are enforced, but not into the stored copy.
-    ahead: Option<ClusterPolicy>,
     is_unpublished: bool,
     /// Whether this host is a restricted member, and has edits that it alone has received from removed administrators.
     is_orphaned: bool,
@@ -53,16 +47,7 @@ struct Current {
 
 impl Current {
     fn of(copy: PolicyCopy) -> Self {
-        Self { copy, ahead: None, is_unpublished: false, is_orphaned: false }
-    }
-
-    fn in_force(&self) -> PolicyState {
-        let state = &self.copy.state;
-        self.ahead.as_ref().map_or_else(|| state.clone(), |ahead| state.merged(&ahead.without_history()))
-    }
-
-    fn mirror(&self) -> Option<ClusterPolicy> {
-        self.copy.state.mirror().or_else(|| self.ahead.clone())
+        Self { copy, is_unpublished: false, is_orphaned: false }
     }
 }
 
@@ -71,15 +56,11 @@ type Publication = (&'static str, String, Option<Value>);
 
 impl View<'_> {
     pub(crate) fn cluster_policy(&self) -> Result<Option<Policy>, StoreError> {
-        Ok(self.current_policy()?.in_force().policy())
+        Ok(self.policy_state()?.policy())
     }
 
     pub(crate) fn policy_state(&self) -> Result<PolicyState, StoreError> {
         Ok(self.policy_copy()?.state)
-    }
-
-    pub(crate) fn policy_state_in_force(&self) -> Result<PolicyState, StoreError> {
-        Ok(self.current_policy()?.in_force())
     }
 
     /// Returns whether this host's policy differs from what the administrators publish, and it may not publish its own copy.
@@ -92,34 +73,39 @@ impl View<'_> {
         Ok(self.current_policy()?.is_orphaned)
     }
 
-    /// Returns the members that ignore a policy of the cluster.
-    pub(crate) fn members_without_cluster_policy(&self) -> Result<Vec<PeerRow>, StoreError> {
-        let mut members = self.trusted_peers()?;
-        members.retain(|peer| peer.body.as_ref().is_some_and(|body| !enforces_cluster_policy(body)));
-        Ok(members)
-    }
-
     pub(super) fn policy_copy(&self) -> Result<PolicyCopy, StoreError> {
         Ok(self.current_policy()?.copy)
     }
 
+    /// Reads the stored copy, and migrates a policy that is stored in the form of release 0.3.0. That happens here and not when
+    /// the database is opened, so that the rules also hold while the disk refuses writes.
+    fn stored_copy(&self) -> Result<PolicyCopy, StoreError> {
+        let copy: PolicyCopy = self.meta(COPY)?.unwrap_or_default();
+        let Some(whole) = self.meta::<WholePolicy>(WHOLE_POLICY)? else { return Ok(copy) };
+
+        let joined = self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row.created_at)).collect_map();
+        let mut published = self.records_of(kind::CLUSTER_POLICY)?;
+        published.retain(|record| !copy.is_foreign && joined.contains_key(&record.key.owner));
+        let stored = std::iter::once(whole).chain(published.iter().filter_map(|record| record.body_as().ok()));
+
+        let state = copy.state.migrated(stored.collect(), |peer| joined.get(&peer).copied());
+        Ok(PolicyCopy { state, ..copy })
+    }
+
     fn current_policy(&self) -> Result<Current, StoreError> {
-        let mut copy: PolicyCopy = self.meta(COPY)?.unwrap_or_default();
-        let (mut records, mut mirrors) = (self.live_heads(kind::POLICY_STATE)?, published_cluster_policies(self)?);
-        let mut stored_mirror =
-            self.meta::<ClusterPolicy>(MIRROR)?.filter(|old| Some(old.stamp()) != copy.state.stamp());
-        if copy.state.is_unset() && records.is_empty() && mirrors.is_empty() && stored_mirror.is_none() {
+        let mut copy = self.stored_copy()?;
+        let mut records = self.live_heads(kind::POLICY_STATE)?;
+        if copy.state.is_unset() && records.is_empty() {
             return Ok(Current::of(copy));
         }
-        let members = self.trusted_peers()?.into_iter().map(|row| (row.peer_id, row)).collect_map();
-        records.retain(|(key, _)| members.contains_key(&key.owner));
-        mirrors.retain(|owner, _| members.contains_key(owner));
+        let members = BTreeSet::from_iter(self.trusted_peers()?.into_iter().map(|row| row.peer_id));
+        records.retain(|(key, _)| members.contains(&key.owner));
         let records = Vec::from_iter(records.into_iter().map(|(key, _)| key));
         let published = self.merge_published(&records)?;
 
-        if copy.is_foreign && (!records.is_empty() || !mirrors.is_empty()) {
+        if copy.is_foreign && !records.is_empty() {
             if !copy.state.is_related_to(&published) {
-                (copy.state, copy.writer, stored_mirror) = Default::default();
+                (copy.state, copy.writer) = Default::default();
             }
             copy.is_foreign = false;
         }
@@ -128,34 +114,20 @@ impl View<'_> {
         let adopts = copy.is_restricted
             && (published.includes(&copy.state) || self.overrules(&published, &copy.state, &records)?);
         copy.state = if adopts { published.clone() } else { copy.state.merged(&published) };
+        copy.state.deny_namesakes(&self.policy_peers()?);
 
-        let mut old = Vec::from_iter(stored_mirror.iter().chain(mirrors.values()));
-        old.order_by_key(|old| Reverse(old.stamp()));
-        old.iter().for_each(|old| copy.state.absorb(old, members.get(&old.set_by).map(|row| row.created_at)));
-        let mut ahead = old.first().filter(|old| copy.state.is_behind(old)).map(|old| (*old).clone());
-        if members.values().all(|row| row.body.as_ref().is_some_and(merges_policies)) {
-            copy.state.outrank_true_times();
-        }
-        let names = self.policy_peers()?;
-        copy.state.deny_namesakes(&names);
-        ahead.iter_mut().flat_map(|ahead| &mut ahead.policy).for_each(|policy| policy.deny_namesakes(&names));
-
-        let is_published = published.includes(&copy.state)
-            || published.policy() == copy.state.policy()
-            || mirrors.values().any(|old| Some(old.stamp()) == copy.state.stamp());
+        let is_published = published.includes(&copy.state) || published.policy() == copy.state.policy();
         let is_unpublished = (copy.is_foreign || copy.is_restricted) && members.len() > 1 && !is_published;
-        let is_stray = |ahead: &&ClusterPolicy| mirrors.values().all(|old| old.stamp() != ahead.stamp());
-        let stray = ahead.as_ref().filter(is_stray);
-        let mut is_orphaned = copy.is_restricted && !copy.is_foreign && (is_unpublished || stray.is_some());
+        let mut is_orphaned = copy.is_restricted && !copy.is_foreign && is_unpublished;
         if is_orphaned {
             let mut authors = copy.state.authors_beyond(&published);
             if authors.is_empty() {
-                // A policy in the format of release 0.3.0 names only its last author, so use that one.
-                authors.extend(stray.map(ClusterPolicy::stamp).or(copy.state.stamp()).map(|(_, author)| author));
+                // A migrated policy names only its last author, so use that one.
+                authors.extend(copy.state.stamp().map(|(_, author)| author));
             }
             is_orphaned = self.were_removed(&authors, &records)?;
         }
-        Ok(Current { copy, ahead, is_unpublished, is_orphaned })
+        Ok(Current { copy, is_unpublished, is_orphaned })
     }
 
     fn merge_published(&self, records: &[RecordKey]) -> Result<PolicyState, StoreError> {
@@ -190,8 +162,10 @@ impl View<'_> {
     /// Returns whether [`Tx::store_cluster_policy`] and [`Tx::publish_cluster_policy`] have anything to do.
     pub(crate) fn cluster_policy_needs(&self, own: PeerId) -> Result<(bool, bool), StoreError> {
         let current = self.current_policy()?;
-        let Some(mirror) = current.mirror() else { return Ok((false, false)) };
-        let is_stored = self.meta(COPY)?.as_ref() == Some(&current.copy) && self.meta(MIRROR)? == Some(mirror);
+        if current.copy.state.is_unset() {
+            return Ok((false, false));
+        }
+        let is_stored = self.meta(COPY)?.as_ref() == Some(&current.copy) && self.meta::<Value>(WHOLE_POLICY)?.is_none();
         Ok((!is_stored, !self.is_behind()? && !self.publications(own, &current)?.is_empty()))
     }
 
@@ -209,14 +183,6 @@ impl View<'_> {
         let mut all =
             Vec::from_iter(wanted.filter(|_| same.is_empty()).map(|id| (kind::POLICY_STATE, id, Some(json!(state)))));
         all.extend(outdated.into_iter().map(|id| (kind::POLICY_STATE, id, None)));
-
-        let mirrors = published_cluster_policies(self)?;
-        let is_awaited = current.ahead.is_some() && state.is_some();
-        let mirror =
-            current.mirror().filter(|mirror| !current.copy.is_foreign && mirror.is_published_by(own, &mirrors));
-        if !is_awaited && mirror.as_ref() != mirrors.get(&own) {
-            all.push((kind::CLUSTER_POLICY, own.to_string(), mirror.map(|mirror| json!(mirror))));
-        }
         Ok(all)
     }
 
@@ -263,7 +229,7 @@ impl Tx<'_> {
             return Ok(());
         }
         self.set_meta(COPY, &PolicyCopy { is_restricted: true, ..PolicyCopy::default() })?;
-        self.connection.execute("DELETE FROM meta WHERE key = ?1", [MIRROR])?;
+        self.connection.execute("DELETE FROM meta WHERE key = ?1", [WHOLE_POLICY])?;
         self.store_cluster_policy(own)
     }
 
@@ -272,9 +238,11 @@ impl Tx<'_> {
     }
 
     fn store_policy(&self, own: PeerId, current: &Current) -> Result<(), StoreError> {
-        let Some(mirror) = current.mirror() else { return Ok(()) };
-        self.set_meta(COPY, &PolicyCopy { is_restricted: own.is_restricted(), ..current.copy.clone() })?;
-        self.set_meta(MIRROR, &mirror)
+        if current.copy.state.is_unset() {
+            return Ok(());
+        }
+        self.connection.execute("DELETE FROM meta WHERE key = ?1", [WHOLE_POLICY])?;
+        self.set_meta(COPY, &PolicyCopy { is_restricted: own.is_restricted(), ..current.copy.clone() })
     }
 
     fn write_policy(&self, author: &Author, current: &Current) -> Result<(), StoreError> {
@@ -296,7 +264,7 @@ impl Tx<'_> {
         }
         let (current, is_foreign) = (self.current_policy()?, self.was_removed(author)?);
         // A removed host starts a new edit history, so that the cluster ignores its edits if it is added again.
-        let (old, writer) = if is_foreign { Default::default() } else { (current.in_force(), current.copy.writer) };
+        let (old, writer) = if is_foreign { Default::default() } else { (current.copy.state, current.copy.writer) };
         let writer =
             writer.filter(|(process, _)| *process == editor.process).unwrap_or((editor.process, editor.new_writer | 1));
         let id = old.next_edit(writer.1);
@@ -339,5 +307,62 @@ impl Tx<'_> {
     pub(super) fn recover_policy_copy(&self, own: PeerId, saved: &PolicyCopy) -> Result<(), StoreError> {
         let state = self.policy_state()?.merged(&saved.state);
         self.store_policy(own, &Current::of(PolicyCopy { state, ..saved.clone() }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::store::{PeerRow, Store};
+    use arctic_core::model::{Rng, SigningKey};
+
+    /// Release 0.3.0 wrote this form, both under the key `cluster_policy` and as the body of its record.
+    const STORED_BY_0_3_0: &str = r#"{
+        "set_at": "2026-12-30T07:32:23.52Z",
+        "set_by": "peer_01MB2XT86JW9X9MG80RS8Y4HTM",
+        "policy": {
+            "rules": [
+                {"allows": true, "from": [], "to": ["10.61.0.0/16"], "ports": "any"},
+                {"allows": false, "from": ["peer_01MB2XT9Z3GPSA3R7FDJ1MR3BH"], "to": ["10.61.4.12/32"], "ports": "udp"}
+            ],
+            "peers": {
+                "peer_01MB2XT9Z3GPSA3R7FDJ1MR3BH": {"name": "tokyo", "public_key": "12Q4nvUX7Ns133G5BvqygoQhW+z8pcv0jHWzt6rGU+I="}
+            }
+        }
+    }"#;
+
+    fn rules(store: &Store) -> Vec<String> {
+        let policy = store.read(|v| v.cluster_policy()).unwrap().unwrap_or_default();
+        policy.rules.iter().map(|rule| policy.text_of(rule)).collect()
+    }
+
+    #[tokio::test]
+    async fn a_policy_that_0_3_0_stored_keeps_its_deny_rules_and_is_published_in_the_current_form() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::open(&dir.path().join("arctic.db")).unwrap();
+        let now = UnixTime::from_secs(1_800_000_000);
+        let peer_id = PeerId::mint(now, &mut Rng::from_seed([1; 32]));
+        let author = Author { peer_id, key: SigningKey::from_seed([1; 32]) };
+        let (stored, own): (Value, _) = (serde_json::from_str(STORED_BY_0_3_0).unwrap(), author.clone());
+        let old_release = store.write(move |tx| {
+            tx.put_peer(&PeerRow::trusted(peer_id, own.key.public(), vec![], now))?;
+            tx.put_own(&own, kind::CLUSTER_POLICY, &peer_id.to_string(), &stored)?;
+            tx.set_meta(WHOLE_POLICY, &stored)
+        });
+        old_release.await.unwrap();
+
+        let expected = ["allow to 10.61.0.0/16", "deny from tokyo to 10.61.4.12/32 ports udp"];
+        assert_eq!(rules(&store), expected, "the rules hold before anything is written");
+        assert_eq!(store.read(|v| v.cluster_policy_needs(peer_id)).unwrap(), (true, true));
+
+        store.write(move |tx| tx.publish_cluster_policy(&author)).await.unwrap();
+        assert_eq!(rules(&store), expected);
+        assert_eq!(store.read(|v| v.cluster_policy_needs(peer_id)).unwrap(), (false, false));
+        assert_eq!(store.read(|v| v.meta::<Value>(WHOLE_POLICY)).unwrap(), None);
+        let published = store.read(|v| v.records_of(kind::POLICY_STATE)).unwrap();
+        assert_eq!(
+            published[0].body_as::<PolicyState>().unwrap().policy(),
+            store.read(|v| v.cluster_policy()).unwrap()
+        );
     }
 }

@@ -26,7 +26,6 @@ use std::{
 };
 
 const FILE_NAME: &str = "guards.json";
-/// Release 0.4.0 does not read this file, but its purge still removes it, because the name starts with `guards.json`.
 const EXCLUSIONS_NAME: &str = "guards.json.exclusions";
 const LOSS: &str = "loss";
 

@@ -9,13 +9,9 @@ use arctic_core::{
 };
 use std::{collections::BTreeMap, net::IpAddr};
 
-/// The first version that can be an inline server. A record may outlive a downgrade.
-const FIRST_VERSION: [u64; 2] = [0, 7];
-
 /// Why this host never takes an address that an inline server offers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum InlineBar {
-    Older,
     /// The peer is a restricted member whose grant lacks the address.
     NotGranted,
     /// This member offers the address too.
@@ -70,11 +66,9 @@ impl View<'_> {
         let guards = Vec::from_iter(services.iter().filter(|s| s.body.fail_closed && s.body.source_peer_id == own));
 
         let mut peers = BTreeMap::new();
-        for member in members.iter().filter(|member| member.peer_id != own) {
+        for member in members.iter().filter(|member| member.peer_id != own && !member.is_too_old()) {
             let peer = member.peer_id;
             let Some(settings) = &records[&peer].inline else { continue };
-            let is_older =
-                member.body.as_ref().is_some_and(|body| !super::peers::is_at_least(&body.version, FIRST_VERSION));
 
             let bar = |address| {
                 let is_rival = |(other, record): &(&PeerId, &SiteRecord)| {
@@ -83,13 +77,13 @@ impl View<'_> {
                 let rival = || records.iter().find(is_rival).map(|(other, _)| InlineBar::Shared(*other));
                 let guard =
                     || guards.iter().find(|s| covers(s, address)).map(|s| InlineBar::FailClosed(s.body.name.clone()));
-                let ungranted = || (!is_granted(peer, address)).then_some(InlineBar::NotGranted);
-                is_older.then_some(InlineBar::Older).or_else(ungranted).or_else(guard).or_else(rival)
+                let ungranted = (!is_granted(peer, address)).then_some(InlineBar::NotGranted);
+                ungranted.or_else(guard).or_else(rival)
             };
             let offered = settings.offered().filter(|address| is_routable_host(*address));
             let offers = PeerOffers {
                 addresses: offered.map(|address| (address, bar(address))).collect(),
-                deserves_service: !is_older && (!peer.is_restricted() || grants.contains_key(&peer)),
+                deserves_service: !peer.is_restricted() || grants.contains_key(&peer),
                 outgoing: between.get(&(own, peer)).copied(),
                 incoming: between.get(&(peer, own)).copied(),
             };

@@ -187,7 +187,6 @@ impl Tx<'_> {
     pub fn count_start(&self) -> Result<u64, StoreError> {
         let count = self.starts()? + 1;
         self.set_meta(START_COUNTER, &count)?;
-        self.forget_outdated_guests()?;
         if self.is_contested()? {
             self.set_contested(false)?;
         }

@@ -4,7 +4,6 @@
 
 mod backup;
 mod cluster_policy;
-mod compat;
 mod credentials;
 mod disk;
 mod files;
@@ -36,7 +35,7 @@ pub(crate) use guests::{Guest, GuestList};
 pub(crate) use inline::{InlineBar, InlineOffers, PeerOffers};
 pub use log::drop_foreign_log;
 pub use pause::Pause;
-pub(crate) use peers::{has_session, names_of, with_names};
+pub(crate) use peers::{names_of, with_names};
 pub(crate) use service_names::{default_service_name, mint_service_id};
 pub(crate) use undo::Requester;
 pub(crate) use webhooks::Webhooks;

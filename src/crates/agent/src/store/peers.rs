@@ -25,19 +25,6 @@ impl Parsed {
     }
 }
 
-/// Returns whether a peer's signed record shows a release that supports sessions, which is 0.3.0 or later.
-pub(crate) fn has_session(peer: &PeerRow) -> bool {
-    peer.body.as_ref().is_some_and(|body| version_has_session(&body.version))
-}
-
-fn version_has_session(version: &str) -> bool {
-    is_at_least(version, [0, 3])
-}
-
-pub(super) fn is_at_least(version: &str, major_and_minor: [u64; 2]) -> bool {
-    version.trim_start_matches('v').split('.').map_while(|number| number.parse::<u64>().ok()).ge(major_and_minor)
-}
-
 pub(crate) fn names_of(peers: &[PeerRow]) -> String {
     Vec::from_iter(peers.iter().map(PeerRow::display_name)).join(", ")
 }
@@ -129,12 +116,6 @@ mod tests {
     use std::collections::BTreeSet;
 
     const NOW: UnixTime = UnixTime::from_secs(1_800_000_000);
-
-    #[test]
-    fn every_version_after_the_first_releases_has_the_session() {
-        assert!(["v0.3.0", "v0.10.1", "v1.0.0-rc1", arctic_core::model::VERSION].into_iter().all(version_has_session));
-        assert!(!["v0.1.0", "v0.2.9", "v0", ""].into_iter().any(version_has_session));
-    }
 
     fn author(seed: u8) -> Author {
         let key = SigningKey::from_seed([seed; 32]);

@@ -30,9 +30,8 @@ impl View<'_> {
             down.extend(membership::published_policy(self, peer)?.is_none().then_some(peer));
         }
         if !down.is_empty() {
-            // Only peers of release 0.3.0 or later can guard a network, because earlier ones decline offers inside their own.
             let mut sites = BTreeMap::new();
-            for peer in self.trusted_peers()?.into_iter().filter(super::has_session) {
+            for peer in self.trusted_peers()?.into_iter().filter(|peer| !peer.is_too_old()) {
                 sites.insert(peer.peer_id, membership::site_record(self, peer.peer_id)?);
             }
             let guards = |peer, network| {

@@ -1,7 +1,7 @@
 //! Locates and reads the CLI's files, and writes them atomically with mode 0600 (cli.md §4).
 
 use super::errors::CliError;
-use arctic_core::model::{decode, hex};
+use arctic_core::model::{decode, decode_lossy, hex};
 use arctic_host::env::system_seed;
 use std::{
     env, fs,
@@ -16,7 +16,7 @@ const INPUT_MAX_MIB: u64 = 1;
 const CLUSTER_FILE_MAX_MIB: u64 = 256;
 /// The strings that identify a large input as a compose file or a saved plan. If the first MiB contains neither string,
 /// the CLI rejects the input without reading the rest.
-const CLUSTER_FILE_MARKERS: [&[u8]; 2] = [b"version", b"arctic-plan"];
+const CLUSTER_FILE_MARKERS: [&str; 2] = ["version", "arctic-plan"];
 
 fn base(xdg: &str, below_home: &str) -> Option<PathBuf> {
     let absolute = |name: &str| env::var_os(name).map(PathBuf::from).filter(|p| p.is_absolute());
@@ -141,9 +141,8 @@ fn read_text(path: &Path, max_mib: u64) -> io::Result<String> {
         if max_mib == INPUT_MAX_MIB {
             return too_large(format!("larger than {max_mib} MiB"));
         }
-        // Drop zero bytes so that the search also works for UTF-16.
-        let text: Vec<u8> = bytes.iter().copied().filter(|byte| *byte != 0).collect();
-        if !CLUSTER_FILE_MARKERS.iter().any(|sign| text.windows(sign.len()).any(|word| word == *sign)) {
+        let start = decode_lossy(&bytes);
+        if !CLUSTER_FILE_MARKERS.iter().any(|marker| start.contains(marker)) {
             return too_large(format!(
                 "not a compose file: it is larger than {INPUT_MAX_MIB} MiB and has no `version` key near its start"
             ));

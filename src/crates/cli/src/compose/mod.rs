@@ -9,7 +9,6 @@
 //! ```
 
 mod comments;
-mod compat;
 mod diagnostic;
 mod export;
 mod fields;
@@ -24,6 +23,7 @@ mod policy;
 mod read;
 mod revert;
 mod saved;
+mod saved_settings;
 mod schema;
 mod sites;
 mod steps;
@@ -34,7 +34,6 @@ mod yaml;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use compat::SavedSettings;
 pub use diagnostic::{Diagnostic, Severity, TextSpan};
 pub use export::{Export, SCHEMA_LINE, export, peer_ids};
 pub use fields::{Field, Table};
@@ -51,6 +50,7 @@ pub(crate) use policy::{allows_nothing, check_policy_names, names_in};
 pub use read::{Rules, read};
 pub use revert::{PolicyEdit, reverted_policy};
 pub use saved::SavedPlan;
+pub use saved_settings::SavedSettings;
 pub use schema::schema;
 pub(crate) use sites::{changed_options, rule_key};
 pub use steps::{Need, Scope, ServiceSteps, Step, Work, stages, steps_on_peers};

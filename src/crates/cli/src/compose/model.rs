@@ -1,6 +1,6 @@
 //! The content of a compose file, with all defaults filled in.
 //!
-//! Saved plans hold the JSON of these types. They store the fields with `serde(skip)` in `compat::SavedSettings`.
+//! Saved plans hold the JSON of these types. They store the fields with `serde(skip)` in `SavedSettings`.
 
 use arctic_core::model::{
     ApiAccess, Endpoint, Ports, ServiceSettings, TrafficClass, Transport, UplinkRole, allowance_text,

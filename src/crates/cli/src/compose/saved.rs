@@ -2,9 +2,9 @@
 //! computed.
 
 use super::{
-    compat::SavedSettings,
     live::{Contact, Live},
     model::ClusterFile,
+    saved_settings::SavedSettings,
 };
 use arctic_core::model::CollectMap;
 use serde::{Deserialize, Serialize};

@@ -2,7 +2,6 @@
 //! the dependents of a failed step can be skipped.
 
 use super::{
-    compat,
     live::LiveService,
     model::{ClusterFile, Service},
     options::{CLASS, DIRECT, YIELDS},
@@ -196,7 +195,6 @@ pub(super) fn create_steps(service: &Service) -> ServiceSteps {
     let needs = ends_of(service).into_iter().map(Need::Peer).collect();
     let mut body = fields_of(&service.settings());
     body.retain(|_, value| !value.is_null());
-    compat::omit_default_flags(&mut body);
     body.extend(service.options.clone());
     if !service.fallback_peers.is_empty() {
         body.insert(FALLBACKS.to_owned(), json!(service.fallback_peers));
@@ -214,7 +212,7 @@ pub(super) fn create_steps(service: &Service) -> ServiceSteps {
     steps
 }
 
-/// Leaves out the keys that have their defaults, because earlier releases reject those that they do not know.
+/// Leaves out the keys that have their defaults.
 pub(super) fn new_route_body(route: &RouteChange) -> Value {
     json!(RouteSettings {
         source_cidr: route.source_cidr.map(Some),

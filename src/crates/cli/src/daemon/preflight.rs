@@ -4,8 +4,11 @@
 pub use arctic_agent::node::stored_membership;
 
 use super::ports::Port;
-use arctic_agent::api::tls::{CertificateError, supplied_certificate};
 use arctic_agent::node::{Config, StartError, check_data_dir, handover::State};
+use arctic_agent::{
+    api::tls::{CertificateError, supplied_certificate},
+    node::{OldMembers, check_upgrade},
+};
 use arctic_cluster::license::TrustRoots;
 use std::{
     io,
@@ -29,6 +32,8 @@ pub enum Obstacle {
     )]
     NoCluster(PathBuf),
     #[error(transparent)]
+    OldMembers(#[from] OldMembers),
+    #[error(transparent)]
     Start(#[from] StartError),
     #[error(transparent)]
     Certificate(#[from] CertificateError),
@@ -50,16 +55,17 @@ pub async fn check(config: &Config, state: &State, roots: &TrustRoots) -> Result
         check_data_dir(&config.data_dir).map_err(StartError::from)?;
     }
     supplied_certificate(config)?;
-    let was_member = state.running.as_ref().is_some_and(|running| running.is_member);
+    check_upgrade(&config.data_dir)?;
+    let was_member = state.running.is_member;
     if stored_membership(&config.data_dir, roots)? == Some(false) && was_member {
         return Err(Obstacle::NoCluster(config.data_dir.clone()));
     }
-    let before = state.running.as_ref().map(|old| Config { data_ports: old.data_ports, ..Config::default() });
+    let before = Config { data_ports: state.running.data_ports, ..Config::default() };
     for port in Port::ALL {
         let address = port.address(config);
         // Check a data port only if it changes. An agent starts without its data ports and keeps retrying them, so a
         // port that was already taken does not prevent an upgrade.
-        if port == Port::Api || before.as_ref().is_some_and(|before| port.address(before) != address) {
+        if port == Port::Api || port.address(&before) != address {
             port.examine(config, true).await.map_err(|e| Obstacle::of_port(port, address, e))?;
         }
     }

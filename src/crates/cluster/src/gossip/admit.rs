@@ -353,7 +353,8 @@ impl Gossip {
         self.revocations.validate();
         self.restore_set_aside();
         self.comparisons.reconsider();
-        let trusted = self.links.keys().filter(|peer| self.revocation_status_of(*peer) != RevocationStatus::Clear);
+        let trusted =
+            self.links.keys().copied().filter(|peer| self.revocation_status_of(*peer) != RevocationStatus::Clear);
         let owners = self.index.owners().filter(|(owner, owned)| *owner != self.local.peer_id && owned.records > 0);
         let is_revoked = |owner: &PeerId| self.revocations.standing(*owner, None) != RevocationStatus::Clear;
         let revoked: BTreeSet<PeerId> = trusted.chain(owners.map(|(owner, _)| owner).filter(is_revoked)).collect();
@@ -399,7 +400,7 @@ impl Gossip {
         self.locally_revoked = standing != RevocationStatus::Clear;
         if newly {
             self.now = now;
-            for peer in self.links.keys().collect::<Vec<_>>() {
+            for peer in self.links.keys().copied().collect::<Vec<_>>() {
                 self.unlink(peer);
             }
             self.withheld.clear();

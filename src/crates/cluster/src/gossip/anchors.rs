@@ -58,19 +58,12 @@ impl Anchors {
     }
 }
 
-/// Lets the driver supply the measurements by which anchors are chosen.
-pub trait NearAnchors {
+impl Gossip {
     /// Sets the RTT to each peer that this host can connect to.
-    fn set_distances(&mut self, distances: BTreeMap<PeerId, Duration>);
-}
-
-impl NearAnchors for Gossip {
-    fn set_distances(&mut self, distances: BTreeMap<PeerId, Duration>) {
+    pub fn set_distances(&mut self, distances: BTreeMap<PeerId, Duration>) {
         self.anchors.distances = distances;
     }
-}
 
-impl Gossip {
     pub fn roster_note(&self, to: PeerId) -> RosterNote {
         let version = if self.roster.followers.contains(&to) { self.roster.version } else { 0 };
         RosterNote { version, follows: self.anchors.chosen.contains_key(&to) }
@@ -151,10 +144,9 @@ impl Gossip {
     pub(super) fn choose_anchors(&mut self) {
         let is_dialable = |peer| self.anchors.reports.get(&peer).map(|report| report.sighting.is_dialable);
         let healthy = self.links.values().filter(|link| link.is_healthy()).map(|link| link.peer());
-        let mut best = Vec::from_iter(healthy.filter(|peer| {
-            self.anchors.can_dial.get(peer).copied().or(is_dialable(*peer)) == Some(true)
-                && !self.contacts.older.contains(peer)
-        }));
+        let mut best = Vec::from_iter(
+            healthy.filter(|peer| self.anchors.can_dial.get(peer).copied().or(is_dialable(*peer)) == Some(true)),
+        );
         best.order_by_key(|peer| (peer.is_restricted(), is_dialable(*peer) == Some(false), *peer));
         let is_public_administrator = |peer: &PeerId| !peer.is_restricted() && is_dialable(*peer) != Some(false);
         let near = self.nearer_anchor(&Vec::from_iter(best.iter().copied().filter(is_public_administrator)));
@@ -162,7 +154,6 @@ impl Gossip {
         let first = best.first().and_then(|first| self.anchors.chosen.get(first));
         best.truncate(if near.is_some() && first.is_some_and(|first| self.is_on_time(first)) { 1 } else { ANCHORS });
         best.extend(near);
-        best.retain(|_| !self.is_large());
         self.anchors.near = near;
         self.anchors.chosen.retain(|peer, _| best.contains(peer));
         for peer in best {
@@ -250,7 +241,7 @@ impl Gossip {
                         .get_mut(&peer)
                         .into_iter()
                         .filter(|link| link.is_healthy())
-                        .for_each(|link| link.saw(at, 0));
+                        .for_each(|link| link.saw(at));
                     self.silence_at = Some(self.now);
                     self.contact_soon(peer);
                 }

@@ -184,7 +184,7 @@ impl RecordBatch {
 impl Gossip {
     /// Returns whether this agent has caught up with at least one peer.
     pub fn has_caught_up(&self) -> bool {
-        self.links.keys().any(|peer| self.has_caught_up_with(peer))
+        self.links.keys().copied().any(|peer| self.has_caught_up_with(peer))
     }
 
     /// Returns whether this process has completed a comparison of records with `peer`, or the peer has reported the same

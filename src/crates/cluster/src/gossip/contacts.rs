@@ -2,7 +2,7 @@
 
 use super::{Gossip, HEARTBEAT_INTERVAL, SILENCE_LIMIT};
 use arctic_core::{
-    model::{CollectMap, Mono, OrderBy, PeerId},
+    model::{CollectMap, Mono, OrderBy, PeerId, is_too_old},
     wire::{
         gossip::{Digest, Registry},
         record::{Record, kind},
@@ -29,8 +29,6 @@ const CONTACT_PAUSE_MIN: Duration = Duration::from_secs(2);
 const FIRST_CONTACTS: usize = 16;
 /// How often this host retries a peer that it failed to dial, if an anchor reports that the peer accepts connections.
 const DOUBT_INTERVAL: Duration = Duration::from_secs(600);
-/// The first version that has anchors.
-const ANCHORS_SINCE: [u64; 2] = [0, 4];
 
 /// How this agent keeps track of a trusted peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -70,8 +68,8 @@ pub(super) struct Contacts {
     size: usize,
     /// The digests of the `peers` and `services` registries when the next four fields were computed, to detect changed records.
     read_at: [Option<Digest>; 2],
-    /// The peers of releases without anchors.
-    pub older: BTreeSet<PeerId>,
+    /// The peers whose release is refused. An anchor's report does not make them healthy.
+    too_old: BTreeSet<PeerId>,
     /// The peers at the other end of this agent's services, not counting automatic services.
     partners: BTreeSet<PeerId>,
     standbys: BTreeSet<PeerId>,
@@ -100,16 +98,15 @@ impl Gossip {
         self.read_ties();
         self.contacts.size =
             self.links.len() + self.contacts.vouched.iter().filter(|peer| !self.is_known(**peer)).count();
-        self.update_schedule(now);
         self.expire_reports();
         self.choose_anchors();
         let sought = self.sought();
-        let all = self.links.keys().map(|peer| (peer, self.contact(peer, &sought))).collect_map();
+        let all = self.links.keys().copied().map(|peer| (peer, self.contact(peer, &sought))).collect_map();
         let was_kept = |peer| self.contacts.all.get(peer).is_some_and(|contact: &Contact| contact.is_kept());
         let is_due = |(peer, contact): &(_, &Contact)| contact.is_kept() && !was_kept(*peer) && !self.hears(**peer);
         let new = Vec::from_iter(all.iter().filter(is_due).map(|(peer, _)| *peer));
         self.contacts.all = all;
-        if !self.is_large() && (!is_first || self.relies_on_anchors()) {
+        if !is_first || self.relies_on_anchors() {
             new.into_iter().for_each(|peer| self.advance_heartbeat(peer, now));
         }
         self.contact_silent_peers();
@@ -120,7 +117,7 @@ impl Gossip {
 
     /// Returns whether the cluster is so large that this agent leaves most peers to its anchors.
     pub fn relies_on_anchors(&self) -> bool {
-        self.contacts.since.is_some() && self.contacts.size > FEW_PEERS && !self.is_large()
+        self.contacts.since.is_some() && self.contacts.size > FEW_PEERS
     }
 
     /// Returns the number of peers if there are so many that their joins must be paced.
@@ -153,7 +150,7 @@ impl Gossip {
     pub(super) fn is_judged_directly(&self, peer: PeerId) -> bool {
         !self.relies_on_anchors()
             || self.is_doubted(peer)
-            || self.contacts.older.contains(&peer)
+            || self.contacts.too_old.contains(&peer)
             || self.contacts.partners.contains(&peer)
     }
 
@@ -171,19 +168,14 @@ impl Gossip {
     }
 
     fn contact(&self, peer: PeerId, sought: &[PeerId]) -> Contact {
-        let (Some(link), Contacts { since, older, partners, standbys, .. }) = (self.links.get(&peer), &self.contacts)
-        else {
+        let (Some(link), Contacts { since, partners, standbys, .. }) = (self.links.get(&peer), &self.contacts) else {
             return Contact::Unknown;
         };
         let report = self.anchors.reports.get(&peer).filter(|_| !link.has_stopped() || !self.relies_on_anchors());
         // A peer counts as recently seen even if it has announced a stop, because it is often only restarting.
         let is_recent = link.last_seen().or(*since).is_some_and(|at| self.now - at < SILENCE_LIMIT);
         let is_anchor = self.anchors.chosen.contains_key(&peer) || sought.contains(&peer);
-        // A relay of an older release sends no roster that would show a peer coming back, so every peer is kept.
-        let has_older_relay =
-            self.anchors.chosen.is_empty() && older.iter().any(|relay| self.anchors.can_dial.get(relay) == Some(&true));
-        let is_always_kept =
-            is_anchor || has_older_relay || self.is_large() || older.contains(&peer) || partners.contains(&peer);
+        let is_always_kept = is_anchor || partners.contains(&peer);
         let is_kept_while_alive = !self.relies_on_anchors() || standbys.contains(&peer) || self.is_doubted(peer);
         match report {
             _ if is_anchor && self.relies_on_anchors() => Contact::Anchor,
@@ -239,7 +231,7 @@ impl Gossip {
         due.into_iter().for_each(|peer| self.schedule_heartbeat_now(peer, now));
     }
 
-    /// Reads from the records which peers need special treatment: older releases, peers with vouchers, and the ends of services.
+    /// Reads from the records which peers need special treatment: refused releases, peers with vouchers, and the ends of services.
     fn read_ties(&mut self) {
         let (contacts, digests, own) = (&mut self.contacts, self.index.digests(), self.local.peer_id);
         let live = |kind| {
@@ -247,12 +239,9 @@ impl Gossip {
             records.filter(move |record| record.key.kind == kind && !record.deleted)
         };
         if contacts.read_at[0].replace(digests.peers) != Some(digests.peers) {
-            let is_older = |version: &str| {
-                version.trim_start_matches('v').split('.').map_while(|n| n.parse::<u64>().ok()).lt(ANCHORS_SINCE)
-            };
-            let older = live(kind::PEER).filter(|record| record.body["version"].as_str().is_none_or(is_older));
+            let too_old = live(kind::PEER).filter(|record| record.body["version"].as_str().is_some_and(is_too_old));
             contacts.vouched = live(kind::VOUCHER).filter_map(|record| record.key.id.parse().ok()).collect();
-            contacts.older = older.map(|record| record.key.owner).filter(|peer| *peer != own).collect();
+            contacts.too_old = too_old.map(|record| record.key.owner).collect();
         }
         if contacts.read_at[1].replace(digests.services) != Some(digests.services) {
             let (mut partners, mut standbys) = (BTreeSet::new(), BTreeSet::new());

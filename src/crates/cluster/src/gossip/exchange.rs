@@ -1,16 +1,10 @@
 //! Builds gossip heartbeats and the messages that push changed records to peers, and handles the responses to both.
 
-use super::{
-    Gossip, PUSH_ALL_PEERS, PUSH_FANOUT_PEERS, Transmit, compare::RecordBatch, contacts::targets_of,
-    link::PendingRequest,
-};
+use super::{Gossip, Transmit, compare::RecordBatch, contacts::targets_of, link::PendingRequest};
 use arctic_core::{
     model::{Mono, PeerId},
     wire::{
-        gossip::{
-            ENDPOINTS_MAX, Facts, Heartbeat, PUSH_HOPS_MAX, PushReply, PushRequest, Records, Reply, Request,
-            liveness::LivenessUpdates,
-        },
+        gossip::{ENDPOINTS_MAX, Facts, Heartbeat, PUSH_HOPS_MAX, PushReply, PushRequest, Records, Reply, Request},
         record::{Record, RecordKey},
     },
 };
@@ -21,11 +15,11 @@ const HOPS_BY_ANCHORS: u8 = 2;
 
 impl Gossip {
     /// Builds a heartbeat that describes this agent.
-    pub(super) fn heartbeat(&self, lives: LivenessUpdates) -> Heartbeat {
+    pub(super) fn heartbeat(&self) -> Heartbeat {
         let time = self.facts.time.plus(self.now - self.facts_at);
         let mut facts = Facts { time, ..self.facts.clone() };
         facts.endpoints.truncate(ENDPOINTS_MAX);
-        Heartbeat { facts, digests: self.index.digests(), lives, stopping: false }
+        Heartbeat { facts, digests: self.index.digests(), stopping: false }
     }
 
     pub(super) fn due_heartbeat(&mut self, peer: PeerId, now: Mono) -> Option<Transmit> {
@@ -34,15 +28,14 @@ impl Gossip {
             return None;
         }
         if !std::mem::take(&mut self.links.get_mut(&peer)?.work_mut().is_asked) && !self.keeps_in_touch(peer) {
-            self.links.get_mut(&peer)?.work_mut().heartbeat_at = self.next_heartbeat(now);
+            self.links.get_mut(&peer)?.work_mut().heartbeat_at = Some(self.next_heartbeat(now));
             return None;
         }
-        let lives = self.outgoing_liveness_updates(peer);
         let next = self.next_heartbeat(now);
         let work = self.links.get_mut(&peer)?.work_mut();
-        work.heartbeat_at = next;
+        work.heartbeat_at = Some(next);
         work.heartbeat = Some(PendingRequest { sent_at: now, what: () });
-        Some(Transmit { to: peer, request: Request::Heartbeat(self.heartbeat(lives)) })
+        Some(Transmit { to: peer, request: Request::Heartbeat(self.heartbeat()) })
     }
 
     pub(super) fn due_push(&mut self, peer: PeerId, now: Mono) -> Option<Transmit> {
@@ -117,32 +110,15 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Returns the peers to push a changed record to, and how many more times the record may be forwarded. Without anchors and with
-    /// up to 16 peers, the record goes to every peer and is not forwarded. In a larger cluster it goes to a few
-    /// random peers, and each forwards the record if it did not have it yet.
-    pub(super) fn push_targets(&mut self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
-        if self.relies_on_anchors() {
-            let is_last_hop =
-                except.is_some_and(|from| self.roster.followers.is_empty() && !self.contacts.older.contains(&from));
-            let to =
-                self.links.keys().filter(|peer| Some(*peer) != except && !is_last_hop && self.keeps_in_touch(*peer));
-            return (to.collect(), HOPS_BY_ANCHORS);
+    /// Returns the peers to push a changed record to, and how many more times the record may be forwarded. Without anchors,
+    /// the record goes to every peer and is not forwarded.
+    pub(super) fn push_targets(&self, except: Option<PeerId>) -> (Vec<PeerId>, u8) {
+        let others = self.links.keys().copied().filter(|peer| Some(*peer) != except);
+        if !self.relies_on_anchors() {
+            return (others.collect(), 0);
         }
-        if self.links.len() < PUSH_ALL_PEERS {
-            return (self.links.keys().filter(|peer| Some(*peer) != except).collect(), 0);
-        }
-        let mut drawn: Vec<PeerId> = Vec::new();
-        // Only a few peers are drawn from many, so duplicates are rare.
-        for _ in 0..2 * PUSH_FANOUT_PEERS {
-            let at = self.rng.below(self.links.len() as u64) as usize;
-            let peer = self.links.nth(at).map(|link| link.peer());
-            let is_fresh = |p: &PeerId| Some(*p) != except && !drawn.contains(p);
-            drawn.extend(peer.filter(is_fresh));
-            if drawn.len() == PUSH_FANOUT_PEERS {
-                break;
-            }
-        }
-        (drawn, PUSH_HOPS_MAX)
+        let is_last_hop = except.is_some() && self.roster.followers.is_empty();
+        (others.filter(|peer| !is_last_hop && self.keeps_in_touch(*peer)).collect(), HOPS_BY_ANCHORS)
     }
 
     pub(super) fn take_reply(&mut self, from: PeerId, reply: &Reply, now: Mono) {

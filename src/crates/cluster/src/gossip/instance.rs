@@ -139,13 +139,6 @@ impl Gossip {
         }
     }
 
-    /// Returns whether `instance` is the agent process that this agent accepts as `peer`, and no other process claims
-    /// the same identity.
-    pub fn is_only_copy(&self, peer: PeerId, instance: &str) -> bool {
-        let accepted = self.links.get(&peer).and_then(|link| link.heard());
-        accepted.is_some_and(|heard| heard.facts.instance == instance) && !self.copies.rivals.contains_key(&peer)
-    }
-
     /// Records that a peer rejected this agent with IDENTITY_CONFLICT, because it accepts another agent with the same
     /// identity. The caller must also report the gossip request as failed.
     pub fn handle_identity_refusal(&mut self, from: PeerId, now: Mono) {
@@ -173,7 +166,7 @@ impl Gossip {
             return;
         }
         let refuses = |peer: PeerId| self.copies.refuses_persistently(peer);
-        let refusing = self.links.keys().filter(|peer| refuses(*peer)).count();
+        let refusing = self.links.keys().copied().filter(|peer| refuses(*peer)).count();
         let hearing = self
             .links
             .values()

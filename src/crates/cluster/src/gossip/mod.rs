@@ -36,7 +36,6 @@ mod tombstones;
 mod trie;
 
 pub use admit::{Drops, Refusal};
-pub use anchors::NearAnchors;
 pub use contacts::Contact;
 pub use index::RegistryState;
 pub use revocation::{RevocationStatus, Revocations};
@@ -45,16 +44,16 @@ pub use roster::{Roster, RosterNote};
 pub use arctic_core::wire::gossip::Facts;
 
 use arctic_core::{
-    model::{CollectMap, Endpoint, Mono, PeerId, PeerStatus, PublicKey, Rng, UnixTime},
+    model::{CollectMap, Endpoint, Mono, OLDEST_SUPPORTED, PeerId, PeerStatus, PublicKey, Rng, UnixTime, is_too_old},
     wire::{
-        gossip::{Digests, Heartbeat, Malformed, Op, Registry, Reply, Request, liveness::LivenessUpdates},
+        gossip::{Digests, Heartbeat, Malformed, Op, Registry, Reply, Request},
         record::{Record, RecordHead, RecordKey, RevocationBody, Voucher, kind},
     },
 };
 use compare::Comparisons;
 use index::{Entry, Index, Load};
 use instance::Copies;
-use link::{Link, Links};
+use link::Link;
 use quota::Quotas;
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -65,23 +64,13 @@ use timers::Timers;
 
 /// The time between two heartbeats to one peer, with a jitter of ± 20 %.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(10);
-/// The largest number of trusted peers for which every peer gets a heartbeat in each interval.
-pub const HEARTBEAT_ALL_PEERS: usize = 50;
-/// The number of random peers that get a heartbeat in each interval in a large cluster. The other peers rely on
-/// forwarded liveness updates.
-pub const HEARTBEAT_FANOUT_PEERS: usize = 16;
-/// A peer is unhealthy after being silent for this long. Large clusters allow more time; see [`Gossip::silence_limit`].
+/// A peer is unhealthy after being silent for this long.
 pub const SILENCE_LIMIT: Duration = Duration::from_secs(30);
 /// The debounce time for changes to this peer's records: gossip pushes them to other peers once no further change has
 /// been made for this long.
 pub const PUSH_QUIET: Duration = Duration::from_millis(100);
 /// The longest time for which further changes can delay the gossip push of a locally changed record.
 const PUSH_DELAY_MAX: Duration = Duration::from_secs(1);
-/// The largest cluster size, in peers, for which gossip pushes each changed record directly to every peer.
-pub const PUSH_ALL_PEERS: usize = 16;
-/// The number of random peers to which gossip pushes a changed record in a cluster of more than 16 peers. Each receiver
-/// that did not have the record yet forwards it to as many others.
-pub const PUSH_FANOUT_PEERS: usize = 4;
 /// How long gossip waits for a readmission record after it was told to trust a revoked peer. The record is committed
 /// together with the trust, but may reach gossip slightly later. If the record does not arrive in time, gossip reports
 /// the peer as revoked.
@@ -156,6 +145,8 @@ pub enum Event {
 pub enum Reject {
     #[error("gossip rejected: the sender is not a trusted peer")]
     NotTrusted,
+    #[error("gossip rejected: the sender runs a release before {OLDEST_SUPPORTED}")]
+    TooOld,
     #[error("gossip message is malformed: {0}")]
     Malformed(#[from] Malformed),
     #[error("gossip response does not match any pending request")]
@@ -205,15 +196,13 @@ pub struct Gossip {
     set_aside: Vec<Entry>,
     /// The latest revocations that were refused for an unknown issuer. They are accepted later if the issuers revoked each other.
     orphans: Vec<Arc<Record>>,
-    links: Links,
+    links: BTreeMap<PeerId, Link>,
     timers: Timers,
     contacts: contacts::Contacts,
     anchors: anchors::Anchors,
     roster: roster::OwnRoster,
     /// The earliest time at which a healthy peer can become unhealthy because it has been silent for too long.
     silence_at: Option<Mono>,
-    /// The peers whose liveness updates wait to be forwarded, each with the number of times that it has been sent.
-    liveness_queue: VecDeque<(PeerId, u8)>,
     comparisons: Comparisons,
     /// The revoked peers that gossip was told to trust, each with its key and the deadline by which the record that
     /// cancels its revocation must arrive.
@@ -247,11 +236,11 @@ impl Gossip {
         now: Mono,
     ) -> Self {
         let others = peers.iter().filter(|(peer, _)| **peer != local.peer_id);
-        let is_large = others.clone().count() > HEARTBEAT_ALL_PEERS;
-        let links = Links::from_links(others.map(|(peer, key)| {
+        let links = others.map(|(peer, key)| {
             let first = now + Duration::from_millis(rng.below(START_SPREAD_MS));
-            Link::new(*peer, *key, (!is_large).then_some(first), None)
-        }));
+            (*peer, Link::new(*peer, *key, first, None))
+        });
+        let links = links.collect_map();
         let id = local.peer_id.to_string();
         let mut gossip = Self {
             local,
@@ -269,7 +258,6 @@ impl Gossip {
             anchors: Default::default(),
             roster: Default::default(),
             silence_at: None,
-            liveness_queue: VecDeque::new(),
             comparisons: Comparisons::default(),
             withheld: BTreeMap::new(),
             discovered: BTreeMap::new(),
@@ -284,7 +272,6 @@ impl Gossip {
             rng,
             now,
         };
-        gossip.timers.beat_at = is_large.then_some(now);
         gossip.own.on_written(RecordKey { kind: kind::PEER.into(), id, owner: local.peer_id });
         for record in records {
             gossip.index_committed(record);
@@ -294,7 +281,7 @@ impl Gossip {
         gossip.apply_revocations(&revoking, now);
         gossip.events.extend(gossip.index.collect_tombstones());
         gossip.index.refresh_digests();
-        gossip.links.keys().collect::<Vec<_>>().into_iter().for_each(|peer| gossip.touch(peer));
+        gossip.links.keys().copied().collect::<Vec<_>>().into_iter().for_each(|peer| gossip.touch(peer));
         gossip
     }
 
@@ -304,6 +291,10 @@ impl Gossip {
             return Err(Reject::NotTrusted);
         }
         request.check()?;
+        let heartbeat = if let Request::Heartbeat(heartbeat) = request { Some(heartbeat) } else { None };
+        if self.is_too_old(from, heartbeat) {
+            return Err(Reject::TooOld);
+        }
         if self.events.len() >= EVENTS_MAX {
             return Err(Reject::Busy);
         }
@@ -320,8 +311,7 @@ impl Gossip {
         let reply = match request {
             Request::Heartbeat(heartbeat) => {
                 self.hear(from, heartbeat);
-                let lives = self.outgoing_liveness_updates(from);
-                Reply::Heartbeat(self.heartbeat(lives))
+                Reply::Heartbeat(self.heartbeat())
             }
             Request::Reconcile(request) => Reply::Reconcile(self.serve_step(from, request)),
             Request::Push(push) => Reply::Push(self.take_push(from, push)),
@@ -350,7 +340,9 @@ impl Gossip {
             }
         }
         self.now = now;
+        let heartbeat = if let Ok(Reply::Heartbeat(heartbeat)) = reply { Some(heartbeat) } else { None };
         match reply {
+            Ok(_) if self.is_too_old(from, heartbeat) => self.request_failed(from, op, now),
             Ok(reply) => {
                 self.saw(from, reply.instance(), now);
                 self.was_accepted(from, op);
@@ -417,7 +409,7 @@ impl Gossip {
     /// left out until the record that cancels its revocation arrives.
     pub fn handle_trust(&mut self, trusted: &BTreeMap<PeerId, PublicKey>, now: Mono) {
         self.now = now;
-        let gone: Vec<_> = self.links.keys().filter(|peer| !trusted.contains_key(peer)).collect();
+        let gone: Vec<_> = self.links.keys().copied().filter(|peer| !trusted.contains_key(peer)).collect();
         gone.into_iter().for_each(|peer| {
             self.unlink(peer);
             self.forget_untrusted(peer);
@@ -457,7 +449,7 @@ impl Gossip {
     /// ignore the responses. The peers count this instance as stopped even if a later message arrives.
     pub fn last_words(&mut self, now: Mono) -> Vec<Transmit> {
         self.now = now;
-        let last = Heartbeat { stopping: true, ..self.heartbeat(LivenessUpdates::default()) };
+        let last = Heartbeat { stopping: true, ..self.heartbeat() };
         let hears = |link: &&Link| {
             (link.is_healthy() && self.hearsay(link.peer()).is_none()) || self.copies.is_refused_by(link.peer())
         };
@@ -477,7 +469,7 @@ impl Gossip {
     pub fn handle_sync(&mut self, now: Mono) {
         self.roster.compares_until = now + HEARTBEAT_INTERVAL;
         self.now = now;
-        for peer in self.links.keys().collect::<Vec<_>>() {
+        for peer in self.links.keys().copied().collect::<Vec<_>>() {
             if let Some(link) = self.links.get_mut(&peer) {
                 let work = link.work_mut();
                 (work.heartbeat_at, work.is_asked) = (Some(now), true);
@@ -566,7 +558,12 @@ impl Gossip {
 
     /// Returns whether no gossip request is pending and no gossip message is waiting to be sent.
     pub fn is_idle(&self) -> bool {
-        is_idle_except(self, &[])
+        self.is_idle_except(&[])
+    }
+
+    /// Like [`Self::is_idle`], but ignores what is pending for the peers `ignored`.
+    pub fn is_idle_except(&self, ignored: &[PeerId]) -> bool {
+        self.transmits.is_empty() && self.links.values().all(|link| link.is_idle() || ignored.contains(&link.peer()))
     }
 
     /// Returns the highest version of this peer's own records that gossip has been given. The caller uses it to find
@@ -615,10 +612,10 @@ impl Gossip {
     fn link(&mut self, peer: PeerId, key: PublicKey, now: Mono) {
         self.discovered.remove(&peer);
         self.unlink(peer);
-        self.links.insert(Link::new(peer, key, Some(now), Some(now)));
+        self.links.insert(peer, Link::new(peer, key, now, Some(now)));
         self.restore_set_aside();
         self.touch(peer);
-        let silent_at = now + self.silence_limit();
+        let silent_at = now + SILENCE_LIMIT;
         self.silence_at = Some(self.silence_at.map_or(silent_at, |known| known.min(silent_at)));
         self.events.push_back(self.status_event(peer));
     }
@@ -646,7 +643,7 @@ impl Gossip {
         self.copies.forget(peer);
         self.anchors.forget(peer);
         let was_linked = self.links.remove(&peer).is_some();
-        if self.links.len() == 0 {
+        if self.links.is_empty() {
             self.silence_at = None;
         }
         was_linked
@@ -656,7 +653,20 @@ impl Gossip {
         let ours = self.index.shared_digests();
         let Some(link) = self.links.get_mut(&from) else { return };
         link.hear(heartbeat, &ours, self.now);
-        self.take_liveness_updates(from, &heartbeat.lives, self.now);
+    }
+
+    /// Returns whether a peer's messages are refused for its release. Its signed record decides, unless its latest heartbeat
+    /// shows an upgrade, because the new record has to arrive by gossip.
+    fn is_too_old(&self, peer: PeerId, heartbeat: Option<&Heartbeat>) -> bool {
+        let heard = heartbeat
+            .map(|heartbeat| &heartbeat.facts)
+            .or(self.links.get(&peer).and_then(|link| Some(&link.heard()?.facts)));
+        heard.is_none_or(|facts| is_too_old(&facts.version)) && self.has_old_record(peer)
+    }
+
+    fn has_old_record(&self, peer: PeerId) -> bool {
+        let record = self.record(&RecordKey { kind: kind::PEER.into(), id: peer.to_string(), owner: peer });
+        record.and_then(|record| record.body["version"].as_str()).is_some_and(is_too_old)
     }
 
     fn is_known(&self, peer: PeerId) -> bool {
@@ -666,11 +676,6 @@ impl Gossip {
     fn status_event(&self, peer: PeerId) -> Event {
         Event::PeerStatus { peer, status: self.links.get(&peer).map_or(PeerStatus::Unhealthy, status_of) }
     }
-}
-
-/// Like [`Gossip::is_idle`], but ignores what is pending for the peers `ignored`.
-pub fn is_idle_except(gossip: &Gossip, ignored: &[PeerId]) -> bool {
-    gossip.transmits.is_empty() && gossip.links.values().all(|link| link.is_idle() || ignored.contains(&link.peer()))
 }
 
 fn status_of(link: &Link) -> PeerStatus {

@@ -1,34 +1,21 @@
 //! The timers of the gossip state machine. Only peers with pending gossip work are in the timer queue, so the cost of
 //! an event depends on the peers that it affects, not on the cluster size.
 
-use super::{Gossip, HEARTBEAT_FANOUT_PEERS, HEARTBEAT_INTERVAL, Transmit};
+use super::{Gossip, HEARTBEAT_INTERVAL, Transmit};
 use arctic_core::{
     model::{Mono, PeerId, Rng},
     wire::gossip::Op,
 };
 use std::{collections::BTreeSet, time::Duration};
 
-/// The limit on random draws when gossip looks for a healthy peer to send a heartbeat to, or for an unhealthy peer to
-/// probe. If no draw matches, the heartbeat goes to the last peer drawn.
-const DRAWS_MAX: u32 = 8;
-/// In a large cluster, one in this many heartbeats goes to a peer that appears dead, if there is one. These probes
-/// never stop, so a network partition heals without intervention.
-const PROBE_EVERY_BEATS: u64 = 8;
-
 #[derive(Debug, Clone, Default)]
 pub(super) struct Timers {
     queue: BTreeSet<(Mono, PeerId)>,
-    /// When the next heartbeat to a random peer is due. It is `None` in a small cluster, in which every peer has its
-    /// own heartbeat timer.
-    pub beat_at: Option<Mono>,
-    beats: u64,
 }
 
 impl Timers {
     pub fn next(&self) -> Option<(Mono, &'static str)> {
-        let link = self.queue.first().map(|(at, _)| (*at, "link"));
-        let beat = self.beat_at.map(|at| (at, "heartbeat"));
-        [link, beat].into_iter().flatten().min()
+        self.queue.first().map(|(at, _)| (*at, "link"))
     }
 }
 
@@ -82,8 +69,6 @@ impl Gossip {
     /// Queues the gossip requests that are due and marks silent peers as unhealthy.
     pub(super) fn drive(&mut self, now: Mono) {
         self.resolve_withheld(now);
-        self.update_schedule(now);
-        self.draw_heartbeats(now);
         while let Some((at, peer)) = self.timers.queue.first().copied()
             && at <= now
         {
@@ -104,58 +89,8 @@ impl Gossip {
         self.touch(peer);
     }
 
-    /// Switches the heartbeat schedule when the cluster becomes, or stops being, too large for heartbeats to every
-    /// peer. A small cluster has one timer per peer, and a large cluster draws peers at random.
-    pub(super) fn update_schedule(&mut self, now: Mono) {
-        if self.is_large() == self.timers.beat_at.is_some() {
-            return;
-        }
-        let is_large = self.is_large();
-        self.timers.beat_at = is_large.then_some(now);
-        for peer in self.links.keys().collect::<Vec<_>>() {
-            let Some(link) = self.links.get_mut(&peer) else { continue };
-            if is_large {
-                link.busy_mut().into_iter().for_each(|work| work.heartbeat_at = None);
-            } else if link.work().is_none_or(|work| work.heartbeat_at.is_none()) {
-                let wait = Duration::from_millis(self.rng.below(HEARTBEAT_INTERVAL.as_millis() as u64));
-                link.work_mut().heartbeat_at = Some(now + wait);
-            }
-            self.touch(peer);
-        }
-        self.silence_at = Some(now);
-    }
-
-    /// Selects a random peer for the next heartbeat in a large cluster. The heartbeats are spread over the interval, so
-    /// that liveness updates can propagate between them.
-    fn draw_heartbeats(&mut self, now: Mono) {
-        if self.timers.beat_at.is_none_or(|at| now < at) {
-            return;
-        }
-        self.timers.beat_at = Some(now + jittered(&mut self.rng) / HEARTBEAT_FANOUT_PEERS as u32);
-        self.timers.beats += 1;
-        let wants_healthy = !self.timers.beats.is_multiple_of(PROBE_EVERY_BEATS);
-        if let Some(peer) = self.draw_at_random(wants_healthy) {
-            self.schedule_heartbeat_now(peer, now);
-        }
-    }
-
-    /// Selects a random peer that is healthy or unhealthy, as requested. After `DRAWS_MAX` tries without a match, it
-    /// returns the last peer tried.
-    fn draw_at_random(&mut self, wants_healthy: bool) -> Option<PeerId> {
-        let mut drawn = None;
-        for _ in 0..DRAWS_MAX {
-            let at = self.rng.below(self.links.len() as u64) as usize;
-            let link = self.links.nth(at)?;
-            drawn = Some(link.peer());
-            if link.is_healthy() == wants_healthy {
-                break;
-            }
-        }
-        drawn
-    }
-
-    pub(super) fn next_heartbeat(&mut self, now: Mono) -> Option<Mono> {
-        (!self.is_large()).then(|| now + jittered(&mut self.rng))
+    pub(super) fn next_heartbeat(&mut self, now: Mono) -> Mono {
+        now + jittered(&mut self.rng)
     }
 
     pub(super) fn request_failed(&mut self, peer: PeerId, op: Op, now: Mono) {

@@ -1,10 +1,12 @@
-//! The checks that a peer must pass in a handshake: identity, license, customer, node limit and `peer` record. The
-//! cheap checks run first.
+//! The checks that a peer must pass in a handshake: identity, license, customer, node limit, `peer` record and version.
+//! The cheap checks run first.
 
 use super::failure::{Reason, Refusal};
 use super::{Accepted, Here};
 use crate::license::State;
-use arctic_core::model::{ClusterId, CustomerId, Endpoint, LicenseId, PeerId, PublicKey, SigningKey, words};
+use arctic_core::model::{
+    ClusterId, CustomerId, Endpoint, LicenseId, PeerId, PublicKey, SigningKey, is_too_old, words,
+};
 use arctic_core::wire::handshake::{Identity, Init, InitiatorPart};
 use arctic_core::wire::record::{PeerBody, Record, Voucher, kind};
 use arctic_core::wire::sign::{Domain, Transcript};
@@ -230,6 +232,14 @@ pub fn is_let_in(here: Here<'_>, peer: &PeerId, key: &PublicKey) -> bool {
         || held.ground_for(peer, key).is_some()
 }
 
+/// Refuses a peer whose release is too old to share a cluster with this one.
+pub(super) fn version(version: &str) -> Result<(), Refusal> {
+    if is_too_old(version) {
+        return Err(Refusal::because(Reason::TooOld, format!("the peer runs {version:?}")));
+    }
+    Ok(())
+}
+
 /// Rejects a new peer early in the handshake if the cluster has already reached the node limit of the local license.
 pub(super) fn check_capacity(here: Here<'_>, peer: PeerId, prior: PriorTrust) -> Result<(), Reason> {
     node_limit(here, peer, prior, &[], u32::MAX)
@@ -359,6 +369,7 @@ impl Licensed {
             return Err(malformed("the peer record contains a different key than the peer used in the handshake"));
         }
         record.verify(&claim.public_key).map_err(|e| malformed(&e.to_string()))?;
+        version(&body.version)?;
         Ok(body)
     }
 

@@ -1,6 +1,6 @@
 //! Handshake failures: their texts, their error codes, and how a refusal is sent to the other agent (cluster.md §4, api.md §1).
 
-use arctic_core::model::{Code, Endpoint, Refused, Signature, SigningKey, words};
+use arctic_core::model::{Code, Endpoint, Refused, Signature, SigningKey, UPGRADE_HINT, words};
 use arctic_core::wire::handshake::{ErrorBody, Init, MessageError, REFUSAL_SIGNATURE, refusal_transcript};
 use serde_json::{Value, json};
 
@@ -48,9 +48,9 @@ words! {
         Revoked, "handshake failed: peer has been removed from the cluster";
         AwaitingApproval, "handshake failed: this host is waiting for approval by an operator of the other cluster";
         Rejected, "handshake failed: an operator of the other cluster has rejected this host";
-        /// The responder runs an older release that accepts only the secret license itself instead of a proof, and this
-        /// agent refuses to send the license to an unverified host.
-        OlderRelease, "handshake failed: the peer runs an older release, which must be sent the secret license first";
+        /// The other agent runs a release before [`OLDEST_SUPPORTED`](arctic_core::model::OLDEST_SUPPORTED). An agent shows only
+        /// texts that it knows, and gives up on this one, so the text is that of `UnsupportedProtocol`.
+        TooOld, "handshake failed: unsupported protocol";
         InvitationUnknown, "the invitation is unknown: it is of another cluster, or the member was restarted since";
         InvitationUsed, "the invitation was used by another host: each is good for one";
         InvitationExpired, "the invitation has expired: it is good for 1 hour";
@@ -65,10 +65,7 @@ impl Reason {
             Reason::NotAnotherHost => "handshake failed: the endpoint is not the address of another host",
             Reason::UnexpectedAnswer => "handshake failed: the endpoint sent an unexpected response",
             Reason::UnexpectedPeer => "handshake failed: the endpoint belongs to a different peer than expected",
-            Reason::OlderRelease => {
-                "handshake failed: the peer runs an older release that requires the secret license, and this agent \
-                 refuses to send the license to an unverified host"
-            }
+            Reason::TooOld => "handshake failed: the peer runs a release before 0.7.0, and must be upgraded first",
             Reason::InvitationUnknown => {
                 "the invitation is unknown: it was revoked, belongs to another cluster, or was lost by its agent"
             }
@@ -119,10 +116,7 @@ impl Reason {
             Reason::Rejected => {
                 Some("ask an operator of the other cluster to create an invitation with `arctic peers invite`")
             }
-            Reason::OlderRelease => Some(
-                "upgrade the peer, or add it with --public-key and a credential that has the admin scope; to \
-                     see the peer's key, run `arctic cluster identity` on its host",
-            ),
+            Reason::TooOld => Some(UPGRADE_HINT),
             _ => None,
         }
     }
@@ -193,7 +187,7 @@ words! {
 
 /// One side's decision to abort a handshake, with its reason.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{reason}")]
+#[error("{}", .reason.message())]
 pub struct Refusal {
     pub reason: Reason,
     pub direction: Direction,
@@ -240,7 +234,8 @@ impl Refusal {
 
 impl From<Refusal> for Refused {
     fn from(r: Refusal) -> Self {
-        Refused::new(r.reason.code(), r.reason.text()).with_details(r.details())
+        let refused = Refused::new(r.reason.code(), r.reason.text()).with_details(r.details());
+        if r.reason == Reason::TooOld { refused.with_hint(UPGRADE_HINT) } else { refused }
     }
 }
 
@@ -415,6 +410,7 @@ mod tests {
             let expected = match reason {
                 Reason::KeyChanged => Reason::InvalidSignature,
                 Reason::AlreadyExists => Reason::UnexpectedAnswer,
+                Reason::TooOld => Reason::UnsupportedProtocol,
                 other => other,
             };
             assert_eq!((tried.reason, tried.direction), (expected, Direction::Reverse));

@@ -29,7 +29,7 @@ pub use initiator::{
 pub use invitations::fuzzing;
 pub use invitations::{
     Asking, INVITATION_LIFETIME, INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, INVITATIONS_MAX, InvitationBook,
-    InvitationTerms, Invitations, Inviter, IssuedInvitation,
+    InvitationTerms, Inviter, IssuedInvitation,
 };
 pub use responder::{PendingReverse, REVERSE_BUDGET, ReverseAnswer};
 pub use sessions::{

@@ -1,12 +1,8 @@
 //! Stores new peers: as trusted peers after a handshake, or as candidates for a handshake after a voucher
 //! (cluster.md §3, §4).
 
-use super::{
-    Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, has_restricted_members,
-    ledger::tunnel_keys,
-};
+use super::{Author, Ledger, Own, PeerRow, cluster, context::handshake_context, end_approval, ledger::tunnel_keys};
 use crate::handshake::{self, Accepted, Reason};
-use crate::policy::compat::{enforces_cluster_policy, has_cluster_policy};
 use arctic_core::{
     model::{Code, Endpoint, PeerId, Refused, UnixTime},
     wire::{
@@ -55,16 +51,6 @@ pub fn accept<L: Ledger>(ledger: &L, own: Own<'_>, acceptance: &Acceptance) -> R
     if acceptance.begun == By::Peer && !handshake::is_let_in(here, &accepted.peer_id, &accepted.public_key) {
         return Err(refused(Reason::AwaitingApproval));
     }
-    let enforces = accepted.record.body_as::<PeerBody>().is_ok_and(|body| body.enforces_restrictions);
-    if !enforces && !context.held.trusts(&accepted.peer_id) && has_restricted_members(ledger).map_err(Into::into)? {
-        let text = "handshake failed: the cluster has restricted members, and the new peer's release cannot enforce their limits";
-        return Err(Refused::new(Code::HandshakeFailed, text).with_hint("upgrade Arctic on the new peer"));
-    }
-    let enforces = accepted.record.body_as().is_ok_and(|body| enforces_cluster_policy(&body));
-    if !enforces && !context.held.trusts(&accepted.peer_id) && has_cluster_policy(ledger).map_err(Into::into)? {
-        let text = "handshake failed: the cluster has a policy, and the new peer's release cannot enforce it";
-        return Err(Refused::new(Code::HandshakeFailed, text).with_hint("upgrade Arctic on the new peer"));
-    }
     store(ledger, own, &context.local, acceptance).map_err(Into::into)
 }
 
@@ -89,9 +75,6 @@ fn store<L: Ledger>(
     ledger.put_peer(&row)?;
     ledger.put_verified(&accepted.record)?;
     end_approval(ledger, author, key)?;
-    if peer.is_restricted() {
-        tunnel_keys::witness(ledger, author, *now)?;
-    }
     let voucher = if we_answered {
         accepted.voucher.clone()
     } else {

@@ -2,7 +2,7 @@
 
 use super::{
     Author, ClusterFacts, Ledger, PeerRow,
-    ledger::tunnel_keys::{accepts_tcp_packets, has_proof, publish_peer},
+    ledger::tunnel_keys::{has_proof, publish_peer},
 };
 use crate::license::LicenseDocument;
 use arctic_core::{
@@ -62,9 +62,6 @@ impl BootstrapRecords {
                 version: VERSION.to_owned(),
                 license_id: license.license_id(),
                 created_at: now,
-                enforces_admission: true,
-                accepts_channels: true,
-                enforces_restrictions: true,
             },
             cluster: ClusterBody {
                 cluster_id: if author.peer_id.is_restricted() { cluster_id.yielding() } else { cluster_id },
@@ -121,9 +118,6 @@ pub fn publish_settings<L: Ledger>(
         api_access: settings.api_access,
         version: VERSION.to_owned(),
         license_id,
-        enforces_admission: true,
-        accepts_channels: true,
-        enforces_restrictions: true,
         ..body.clone()
     };
     if !settings.endpoints.is_empty() {
@@ -131,7 +125,7 @@ pub fn publish_settings<L: Ledger>(
         own.endpoints.clone_from(&settings.endpoints);
         ledger.put_peer(&own)?;
     }
-    if current != body || !has_proof(ledger, &own)? || !accepts_tcp_packets(ledger, &own)? {
+    if current != body || !has_proof(ledger, &own)? {
         publish_peer(ledger, author, current)?;
     }
     Ok(())

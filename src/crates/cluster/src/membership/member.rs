@@ -10,8 +10,8 @@
 
 use super::{
     Acceptance, Attempts, Author, By, IDENTITY_CONFLICT_HINT, Ledger, LedgerView, Own, accept, approval, discovered,
-    forget, forget_unvouched, ledger::tunnel_keys, merge_records, peer_was_revoked, remove_peer, renew_vouchers,
-    resume_writing, retire_revoked_credentials, rewrite_record, take_grounds, trim_tombstones, withdraw_trust,
+    forget, forget_unvouched, merge_records, peer_was_revoked, remove_peer, renew_vouchers, resume_writing,
+    retire_revoked_credentials, rewrite_record, take_grounds, trim_tombstones, withdraw_trust,
 };
 use crate::{
     gossip::{Event, Facts, Gossip, Local, Reject},
@@ -19,7 +19,7 @@ use crate::{
     license::median_time,
 };
 use arctic_core::{
-    model::{Code, CollectMap, Endpoint, Mono, PeerId, Refused, Rng, UnixTime, VERSION, clip},
+    model::{Code, CollectMap, Endpoint, Mono, PeerId, Refused, Rng, UPGRADE_HINT, UnixTime, VERSION, clip},
     wire::record::{AdmissionMode, Record, RevocationBody, kind},
 };
 use serde_json::json;
@@ -193,7 +193,6 @@ impl Member {
             tracing::debug!(count, "renewed vouchers for trusted peers");
         }
         approval::expire_approvals(ledger, own.author, now)?;
-        tunnel_keys::witness(ledger, own.author, now)?;
         trim_tombstones(ledger, own.author)?;
         forget_unvouched_candidates(ledger, own, now)
     }
@@ -330,6 +329,7 @@ impl From<Reject> for Refused {
         match reject {
             Reject::NotTrusted => refused(Code::Unauthorized),
             Reject::Malformed(_) | Reject::Unexpected => refused(Code::InvalidRequest),
+            Reject::TooOld => refused(Code::Forbidden).with_hint(UPGRADE_HINT),
             Reject::IdentityConflict => refused(Code::IdentityConflict).with_hint(IDENTITY_CONFLICT_HINT),
             Reject::Busy | Reject::OverQuota | Reject::Unsettled => {
                 refused(Code::RateLimited).with_details(json!({"retry_after_s": 1}))

@@ -31,7 +31,6 @@ mod pacing;
 mod reached;
 mod readmission;
 mod removal;
-mod renamed;
 mod sites;
 #[cfg(test)]
 mod tests;
@@ -61,7 +60,6 @@ pub use grants::{Grants, grants, grants_to_copy, set_grant};
 pub use held::{Verdicts, held_outside, protected_offers};
 pub use ledger::{
     Author, IDENTITY_CONFLICT_HINT, IdentityConflict, Ledger, LedgerView, Origin, PeerRow, Put, read_service,
-    tunnel_keys::accepts_tcp_packets,
 };
 pub use member::{FollowUp, Member, facts};
 pub use new_cluster::{creator_of, start_new_cluster};
@@ -72,7 +70,6 @@ pub use readmission::{readmit, readmitted_by, removals_in_force};
 pub use removal::{
     Departure, delete_service_of_departed, grounds, leave, peer_was_revoked, remove_peer, take_grounds, withdraw_trust,
 };
-pub use renamed::*;
 pub use sites::{
     AutomaticPlan, OfferState, PlanOptions, plan_automatic_services, published_policy, routed_by_administrators,
     site_record, sites, surplus_services,

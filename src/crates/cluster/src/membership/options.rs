@@ -40,7 +40,7 @@ pub fn write_service<L: Ledger>(ledger: &L, author: &Author, record: ServiceReco
     let lacks_proxy = options.lacks_proxy && !options.tcp_as_packets;
     let options = ServiceOptions { routes, kinds, lacks_proxy, ..options };
 
-    // A target of version 0.5.0 knows only the operator's setting.
+    // The stored form sets `tcp_as_packets` for either cause, and `lacks_proxy` tells them apart.
     let announced = ServiceOptions { tcp_as_packets: options.tcp_as_packets || lacks_proxy, ..options.clone() };
     let written =
         ledger.put_own(author, kind::SERVICE, &id.to_string(), &WholeBody { body: &body, options: &announced })?;

@@ -84,13 +84,11 @@ pub fn trim_tombstones<L: Ledger>(ledger: &L, author: &Author) -> Result<(), L::
     if ledger.is_contested()? {
         return Ok(());
     }
-    let (held, is_ours) = own_floor(ledger, author)?.unwrap_or_default();
+    let (held, _) = own_floor(ledger, author)?.unwrap_or_default();
     let mut tombstones = ledger.records_since(author.peer_id, held.version())?;
     tombstones.retain(|record| record.deleted);
-    let is_many = tombstones.len() > TOMBSTONES_MAX;
-    let last = tombstones.iter().rev().nth(TOMBSTONES_MAX / 2).filter(|_| is_many);
-    let floor = FloorBody::at(last.map_or(held.version(), |record| record.version));
-    if is_many || is_ours && held.has_old_format() {
+    if tombstones.len() > TOMBSTONES_MAX {
+        let floor = FloorBody::at(tombstones[tombstones.len() - 1 - TOMBSTONES_MAX / 2].version);
         ledger.put_own(author, kind::FLOOR, &author.peer_id.to_string(), &floor)?;
     }
     Ok(())

@@ -1,10 +1,7 @@
 //! Paces the automatic handshakes of a fleet, most of which pass through the same anchor.
 
 use super::Member;
-use arctic_core::{
-    model::{Endpoint, Mono, OrderBy, PeerId},
-    wire::gossip::liveness::Tail,
-};
+use arctic_core::model::{Endpoint, Mono, OrderBy, PeerId};
 use std::time::Duration;
 
 /// The limit on concurrent handshakes with peers that no anchor reports as alive. Such peers are probably offline.
@@ -35,7 +32,7 @@ impl Member {
             pacing.paused_until = now + (now - began).saturating_sub(USUAL_TIME).min(PAUSE_MAX);
         }
         // Both members of a pair draw the same number, which decides who begins and when.
-        let draw = |peer| Tail::of(*id).0 ^ Tail::of(peer).0;
+        let draw = |peer| random_part(*id) ^ random_part(peer);
         let yields = |peer| (*id > peer) == draw(peer).count_ones().is_multiple_of(2);
         let mut waiting = attempts.waiting(now);
         waiting.order_by_key(|(peer, _)| (yields(*peer), draw(*peer)));
@@ -64,4 +61,9 @@ impl Member {
         }
         due
     }
+}
+
+/// Returns the last 48 bits of a peer id, which are random.
+fn random_part(peer: PeerId) -> u64 {
+    u128::from_be_bytes(peer.to_bytes()) as u64 & ((1 << 48) - 1)
 }

@@ -1,12 +1,8 @@
-//! Remembers where each peer last responded, which determines the order in which its endpoints are tried
-//! (cluster.md §6).
+//! Remembers how a handshake reached a host that responded at none of its endpoints (cluster.md §6).
 
-use arctic_core::model::{Endpoint, Mono, PeerId};
+use arctic_core::model::{Mono, PeerId};
 use std::{collections::BTreeMap, time::Duration};
 
-/// How long requests keep going to the endpoint at which a peer last responded, before the peer's endpoints are tried
-/// in their listed order again.
-const RETURN_TO_FIRST: Duration = Duration::from_secs(300);
 /// How long requests go over a reverse connection or via a relay before the peer's own endpoints are tried again.
 const RETURN_TO_ENDPOINTS: Duration = Duration::from_secs(60);
 
@@ -19,44 +15,27 @@ pub enum Detour {
     Relay(PeerId),
 }
 
-#[derive(Debug, Clone)]
-struct ReachedEndpoint {
-    endpoint: Endpoint,
-    /// When the peer started responding at this endpoint. Requests prefer the endpoint for `RETURN_TO_FIRST` from this
-    /// time.
-    since: Mono,
-    round_trip: Duration,
-}
-
 /// What is known about reaching a peer that responded at none of its endpoints.
 #[derive(Debug, Clone)]
 struct Silence {
     tried: Mono,
-    /// The reverse connection or relay over which the peer responded, with the RTT once that is known.
-    detour: Option<(Detour, Option<Duration>)>,
+    /// The reverse connection or relay over which the peer responded.
+    detour: Option<Detour>,
 }
 
 #[derive(Debug, Clone, Default)]
 pub struct Reached {
-    by_peer: BTreeMap<PeerId, ReachedEndpoint>,
     silent: BTreeMap<PeerId, Silence>,
 }
 
 impl Reached {
-    pub fn handle_answer(&mut self, peer: PeerId, endpoint: Endpoint, round_trip: Duration, now: Mono) {
-        let standing = self.by_peer.get(&peer).filter(|p| p.endpoint == endpoint && now - p.since < RETURN_TO_FIRST);
-        let since = standing.map_or(now, |place| place.since);
-        self.by_peer.insert(peer, ReachedEndpoint { endpoint, since, round_trip });
-        self.silent.remove(&peer);
-    }
-
     /// Records that all endpoints of `peer` were tried without a response.
     pub fn handle_silence(&mut self, peer: PeerId, now: Mono) {
         self.silent.entry(peer).or_insert(Silence { tried: now, detour: None }).tried = now;
     }
 
     /// Records the indirect path on which `peer` responded, or `None` if no indirect path worked either.
-    pub fn handle_detour(&mut self, peer: PeerId, served: Option<(Detour, Option<Duration>)>) {
+    pub fn handle_detour(&mut self, peer: PeerId, served: Option<Detour>) {
         if let Some(silence) = self.silent.get_mut(&peer) {
             silence.detour = served;
         }
@@ -69,7 +48,7 @@ impl Reached {
     }
 
     pub fn detour(&self, peer: PeerId) -> Option<Detour> {
-        self.silent.get(&peer)?.detour.map(|(detour, _)| detour)
+        self.silent.get(&peer)?.detour
     }
 
     /// Returns whether requests to `peer` should go over a reverse connection or via a relay without trying its
@@ -79,32 +58,8 @@ impl Reached {
         self.silent.get(&peer).is_some_and(served)
     }
 
-    /// Moves the endpoint at which a peer last responded to the front of `endpoints`. Every five minutes the order is
-    /// left unchanged, so that the peer's preferred endpoints are tried again.
-    pub fn in_order(&self, peer: PeerId, mut endpoints: Vec<Endpoint>, now: Mono) -> Vec<Endpoint> {
-        if let Some(place) = self.by_peer.get(&peer).filter(|place| now - place.since < RETURN_TO_FIRST)
-            && let Some(at) = endpoints.iter().position(|endpoint| *endpoint == place.endpoint)
-        {
-            endpoints[..=at].rotate_right(1);
-        }
-        endpoints
-    }
-
-    pub fn endpoint(&self, peer: PeerId) -> Option<Endpoint> {
-        self.by_peer.get(&peer).map(|place| place.endpoint.clone())
-    }
-
-    /// Returns the most recently measured RTT to `peer`.
-    pub fn round_trip(&self, peer: PeerId) -> Option<Duration> {
-        match self.silent.get(&peer).and_then(|silence| silence.detour) {
-            Some((_, round_trip)) => round_trip,
-            None => self.by_peer.get(&peer).map(|place| place.round_trip),
-        }
-    }
-
-    /// Forgets at which endpoint or over which indirect path a removed peer responded.
+    /// Forgets over which indirect path a removed peer responded.
     pub fn forget(&mut self, peer: PeerId) {
-        self.by_peer.remove(&peer);
         self.silent.remove(&peer);
     }
 }
@@ -119,19 +74,19 @@ mod tests {
         let peer = PeerId::mint(UnixTime::from_secs(1), &mut Rng::from_seed([1; 32]));
         let (mut reached, start, ms) = (Reached::default(), Mono::from_ms(0), Duration::from_millis(1));
         let later = start + RETURN_TO_ENDPOINTS;
-        reached.handle_detour(peer, Some((Detour::Reverse, None)));
+        reached.handle_detour(peer, Some(Detour::Reverse));
         assert!(
             !reached.is_silent(peer) && reached.detour(peer).is_none(),
             "the peer's endpoints have not been tried yet"
         );
         reached.handle_silence(peer, start);
         assert!(reached.is_silent(peer) && !reached.is_called_around(peer, start), "no indirect path is known yet");
-        reached.handle_detour(peer, Some((Detour::Reverse, None)));
+        reached.handle_detour(peer, Some(Detour::Reverse));
         assert!(reached.is_called_around(peer, start + (RETURN_TO_ENDPOINTS - ms)));
         assert!(!reached.is_called_around(peer, later));
         reached.handle_silence(peer, later);
         assert!(reached.is_called_around(peer, later), "the indirect path is still known");
-        reached.handle_answer(peer, Endpoint::new("a", 8080).unwrap(), ms, start);
+        reached.forget(peer);
         assert!(!reached.is_silent(peer) && reached.detour(peer).is_none());
     }
 }

@@ -53,8 +53,7 @@ pub fn readmitted_by<L: LedgerView>(
     };
     let Some((id, key)) = revocations.subjects().find(is_removed) else { return Ok(Ok(None)) };
     let is_newer = revocations.against(id, &key).iter().all(|revocation| invitation.readmits.contains(revocation));
-    // Only a signed request proves that it comes from the holder of the key.
-    let fits = is_newer && invitation.is_restricted == id.is_restricted() && ask.signature.is_some();
+    let fits = is_newer && invitation.is_restricted == id.is_restricted();
     let is_member = revocations.standing(inviter, None) == RevocationStatus::Clear;
     Ok(if fits && is_member { Ok(Some(id)) } else { Err(Reason::Revoked) })
 }

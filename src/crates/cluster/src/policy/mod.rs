@@ -3,12 +3,14 @@
 //! The rules form an observed-remove set: each carries the tags of the edits that wrote it, and a version vector says which
 //! edits a copy has seen. An edit therefore removes only what its author could see.
 
-pub mod compat;
 mod merge;
+mod migration;
+mod stamp;
 #[cfg(test)]
 mod tests;
 
 pub use merge::combine;
+pub use migration::WholePolicy;
 
 use arctic_core::model::{
     CollectMap, PeerId, Policy, PolicyPeer, PolicyRule, Ports, UnixTime,
@@ -77,9 +79,10 @@ pub fn removed_rules<'a>(old: &'a Policy, new: Option<&Policy>) -> Vec<&'a Polic
 /// Asks a peer to respond once it enforces an edit of the cluster's policy.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct PolicyApplied {
-    /// Release 0.3.0 sends and reads this in place of `edit`.
+    /// Nothing reads this, but version 0.7.0 cannot parse the request without it.
+    #[serde(default)]
     pub cluster_policy_at: UnixTime,
-    pub edit: Option<(EditId, Intent)>,
+    pub edit: (EditId, Intent),
     pub wait_ms: u64,
 }
 
@@ -113,7 +116,7 @@ impl From<Entry> for Row {
 pub struct PolicyState {
     /// The last edit of each writer that this copy includes.
     seen: BTreeMap<u32, u64>,
-    /// The host of each writer, except for those of release 0.3.0.
+    /// The host of each writer, except for those of a migrated [`WholePolicy`].
     hosts: BTreeMap<u32, PeerId>,
     rules: Option<Vec<Entry>>,
     peers: BTreeMap<PeerId, PolicyPeer>,
@@ -121,7 +124,7 @@ pub struct PolicyState {
     replacements: BTreeSet<EditId>,
     /// The rules deleted since the last replacement, oldest first. `None` conflicts with every simultaneously added `allow` rule.
     deletions: Vec<(EditId, Option<PolicyRule>)>,
-    /// The time and the author by which release 0.3.0 ranks this copy.
+    /// The time and the author by which a merge orders this copy.
     stamp: Option<(UnixTime, PeerId)>,
     pub log: BTreeSet<Change>,
     /// The hosts whose simultaneous changes were combined since the last edit.
@@ -150,7 +153,7 @@ impl PolicyState {
 
     /// Returns whether both copies descend from one edit, and therefore belong to one cluster.
     pub fn is_related_to(&self, other: &Self) -> bool {
-        self.seen.keys().any(|writer| *writer != compat::WRITER && other.seen.contains_key(writer))
+        self.seen.keys().any(|writer| *writer != migration::WRITER && other.seen.contains_key(writer))
     }
 
     /// Returns the hosts that have made edits which `other` lacks.
@@ -242,7 +245,7 @@ impl PolicyState {
         // Make room before inserting, so that the change stays in the log even if a slow clock makes it sort as the oldest.
         new.shorten_log(LOG_MAX - 1);
         new.log.insert(change.clone());
-        new.stamp_after(Some((compat::shifted(change.at), change.peer)));
+        new.stamp_after(Some((stamp::shifted(change.at), change.peer)));
         new
     }
 

@@ -1,4 +1,4 @@
-use super::{compat::ClusterPolicy, *};
+use super::*;
 use arctic_core::model::{Destination, Rng, SigningKey};
 use std::time::Duration;
 
@@ -75,20 +75,20 @@ fn a_revert_keeps_the_later_edits_of_others() {
 }
 
 #[test]
-fn an_old_administrator_replaces_only_what_it_has_seen() {
+fn a_migrated_policy_replaces_only_what_its_author_had_seen() {
     let base = first("a1-9 d1");
-    let old = |set_at, rules| ClusterPolicy { set_at, set_by: peer(5), policy: policy(rules) };
+    let old = |set_at, rules| WholePolicy { set_at, set_by: peer(5), policy: policy(rules) };
     let (next, later) = (base.stamp.unwrap().0.plus(Duration::from_millis(1)), NOW.plus(Duration::from_secs(1)));
-    for (mut state, old, joined_at, expected) in [
+    for (state, old, joined_at, expected) in [
         (base.clone(), old(next, "none"), None, "none"),
         (edit(&base, 1, "+d2"), old(next, "a1-9 d3"), None, "a1-9 d1 d2 d3"),
         (base.clone(), old(NOW, "a20"), Some(later), "a1-9 d1"),
+        (PolicyState::default(), old(NOW, "a1-9 d2"), None, "a1-9 d2"),
+        (base.clone(), old(next.plus(Duration::from_secs(86_400)), "a1-9 d4"), None, "a1-9 d1 d4"),
         (old(NOW, "a1 d2").without_history(), old(later, "a2"), None, "a2"),
         (old(later, "a2").without_history(), old(NOW, "a1 d2"), None, "a2"),
     ] {
-        state.absorb(&old, joined_at);
-        assert_rules(&state, expected);
-        assert!(state.stamp >= Some(old.stamp()), "an old member would enforce another policy");
+        assert_rules(&state.migrated(vec![old], |_| joined_at), expected);
     }
 }
 

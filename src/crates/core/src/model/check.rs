@@ -109,6 +109,7 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
     ("database.journal", Warn, "the database is on a local disk"),
     ("disk.free", Warn, "the disk that holds the database has enough free space"),
     ("gossip.convergence", Warn, "all peers are in sync"),
+    ("version.refused", Fail, "no member runs a release before 0.7.0"),
     ("version.skew", Warn, "all peers run the same version"),
     ("recovery.token", Warn, "a recovery token exists"),
     ("config.settings", Fail, "every setting of the agent is valid and in effect"),

@@ -2,37 +2,26 @@
 
 use std::borrow::Cow;
 
-const UTF8_MARK: &[u8] = b"\xEF\xBB\xBF";
-
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum EncodingError {
-    #[error("the file looks like UTF-16 but cannot be decoded: save it as UTF-8")]
-    Utf16,
-    #[error("line {line} is not UTF-8: save the file as UTF-8")]
-    NotUtf8 { line: usize },
+#[error("line {line} is not {encoding}: save the file as UTF-8")]
+pub struct EncodingError {
+    line: usize,
+    encoding: &'static str,
 }
 
 /// Decodes UTF-8, or UTF-16 with a byte-order mark. The byte-order mark is removed.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, EncodingError> {
-    let units = |from_bytes: fn([u8; 2]) -> u16| bytes[2..].as_chunks::<2>().0.iter().copied().map(from_bytes);
-    let utf16: Vec<u16> = match bytes {
-        [0xFF, 0xFE, ..] => units(u16::from_le_bytes).collect(),
-        [0xFE, 0xFF, ..] => units(u16::from_be_bytes).collect(),
-        // Text never begins with a NUL, so this byte is half of a UTF-16 character.
-        [0, _, ..] | [_, 0, ..] => return Err(EncodingError::Utf16),
-        _ => return utf8(bytes.strip_prefix(UTF8_MARK).unwrap_or(bytes)).map(Cow::Borrowed),
-    };
-    match String::from_utf16(&utf16) {
-        Ok(text) if bytes.len().is_multiple_of(2) => Ok(Cow::Owned(text)),
-        _ => Err(EncodingError::Utf16),
+    let (text, encoding, is_malformed) = encoding_rs::UTF_8.decode(bytes);
+    if is_malformed {
+        let readable = text.chars().take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+        return Err(EncodingError { line: 1 + readable.filter(|c| *c == '\n').count(), encoding: encoding.name() });
     }
+    Ok(text)
 }
 
-fn utf8(bytes: &[u8]) -> Result<&str, EncodingError> {
-    std::str::from_utf8(bytes).map_err(|e| {
-        let before = &bytes[..e.valid_up_to()];
-        EncodingError::NotUtf8 { line: 1 + before.iter().filter(|b| **b == b'\n').count() }
-    })
+/// Decodes like [`decode`], and replaces what is malformed. It serves text of which only a part is needed.
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    encoding_rs::UTF_8.decode(bytes).0
 }
 
 #[cfg(test)]
@@ -48,14 +37,14 @@ mod tests {
         for bytes in ["Zürich 🏢\n".as_bytes(), "\u{feff}Zürich 🏢\n".as_bytes(), &little, &big] {
             assert_eq!(decode(bytes).unwrap(), "Zürich 🏢\n");
         }
-        assert_eq!(decode(&little[..little.len() - 1]), Err(EncodingError::Utf16));
-        assert_eq!(decode(&little[2..]), Err(EncodingError::Utf16), "no byte-order mark");
-        assert_eq!(decode(b"\xFF\xFE\x00\xD8"), Err(EncodingError::Utf16), "an unpaired surrogate");
+        assert_eq!(decode(&little[..little.len() - 1]), Err(EncodingError { line: 1, encoding: "UTF-16LE" }));
+        assert!(decode(&little[2..]).is_err(), "no byte-order mark");
+        assert!(decode(b"\xFF\xFE\x00\xD8").is_err(), "an unpaired surrogate");
         assert_eq!(decode(b""), Ok("".into()));
     }
 
     #[test]
     fn other_encodings_are_rejected_with_the_line_number() {
-        assert_eq!(decode(b"a\nZ\xFCrich"), Err(EncodingError::NotUtf8 { line: 2 }));
+        assert_eq!(decode(b"a\nZ\xFCrich"), Err(EncodingError { line: 2, encoding: "UTF-8" }));
     }
 }

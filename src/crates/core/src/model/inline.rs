@@ -12,7 +12,7 @@ pub fn is_inline_service(body: &ServiceBody) -> bool {
     body.automatic && body.routes.is_empty()
 }
 
-/// The part of a `site` record that makes a host an inline server. Earlier releases ignore it.
+/// The part of a `site` record that makes a host an inline server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct InlineSettings {

@@ -8,7 +8,7 @@ use zeroize::Zeroizing;
 
 const PREFIX: &str = "inv_";
 const FORM: u8 = 1;
-/// The format version of an invitation for a restricted member, which earlier releases refuse.
+/// The format version of an invitation for a restricted member.
 const RESTRICTED_FORM: u8 = 2;
 const CHECKSUM_BYTES: usize = 4;
 /// The maximum number of characters that are parsed as one invitation. The limit is above the length of any valid

@@ -9,7 +9,6 @@ mod check;
 mod cidr;
 mod class;
 mod code;
-mod compat;
 mod credential;
 mod encoding;
 mod endpoint;
@@ -28,6 +27,7 @@ mod policy;
 mod ports;
 mod random;
 mod service;
+mod service_format;
 mod service_settings;
 mod site;
 mod sorting;
@@ -36,6 +36,7 @@ mod time;
 mod token_bucket;
 mod uplink;
 mod usage;
+mod version;
 mod way;
 
 pub use accounts::{Account, AccountPurpose, Accounts};
@@ -50,7 +51,7 @@ pub use cidr::{
 pub use class::TrafficClass;
 pub use code::{Code, Refused, with_causes};
 pub use credential::{Scope, ScopeSet, Secret, UnknownScope};
-pub use encoding::{EncodingError, decode};
+pub use encoding::{EncodingError, decode, decode_lossy};
 pub use endpoint::{DEFAULT_API_PORT, ENDPOINTS_MAX, Endpoint, EndpointError};
 pub use family::{Family, alias_network, onward_network};
 pub use finding::{Finding, Findings};
@@ -80,7 +81,6 @@ pub use service::{
     ServiceBody, ServiceState, TARGETS_PER_SERVICE_MAX, Transport, UnknownTransport, check_ends, check_route,
     default_priority, interface_name,
 };
-#[doc(hidden)]
 pub use service_settings::{RouteSettings, ServiceOptions, ServiceSettings};
 pub use site::SiteOptions;
 pub use sorting::{CollectMap, OrderBy};
@@ -90,14 +90,8 @@ pub use time::{Mono, TimeError, UnixTime};
 pub use token_bucket::TokenBucket;
 pub use uplink::{NamedUplink, UPLINKS_MAX, Uplink, UplinkPaths, UplinkRole, allowance_text, parse_allowance};
 pub use usage::{LossTotals, Usage, UsageByPeer, ip_header_bytes};
+pub use version::{OLDEST_SUPPORTED, UPGRADE_HINT, VERSION, is_older, is_too_old};
 pub use way::Way;
-
-/// The version of this build, with its leading `v` (spec README: `vMAJOR.MINOR.PATCH`).
-pub const VERSION: &str = concat!("v", env!("CARGO_PKG_VERSION"));
-
-/// Whether this library can sign with the simulator's insecure stand-ins for Ed25519. It cannot: their switch is not
-/// exported, and a release build does not contain them.
-pub const HAS_STUB_SIGNATURES: bool = false;
 
 /// Locks a mutex and ignores poisoning. No holder of these locks leaves its data half updated, so the data is still
 /// valid after a panic.

@@ -56,7 +56,7 @@ pub fn default_priority() -> u16 {
 /// A rule that selects traffic by CIDR. At least one CIDR is set, both have the same address family, and neither has
 /// host bits.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "super::compat::RecordedRoute", into = "super::compat::RecordedRoute")]
+#[serde(from = "super::service_format::RecordedRoute", into = "super::service_format::RecordedRoute")]
 pub struct Route {
     pub id: RouteId,
     pub source_cidr: Option<IpNet>,
@@ -77,7 +77,7 @@ pub struct ServiceBody {
     /// first fallback that responds is used.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fallback_peer_ids: Vec<PeerId>,
-    #[serde(flatten, with = "super::compat::recorded_transport")]
+    #[serde(flatten, with = "super::service_format::recorded_transport")]
     pub transport_type: Transport,
     pub requires_interface: bool,
     pub desired_ipv4_cidr: Option<IpNet>,
@@ -233,7 +233,7 @@ mod tests {
     use crate::model::Rng;
 
     #[test]
-    fn a_service_with_one_target_serializes_as_in_earlier_releases() {
+    fn a_service_with_one_target_keeps_its_stored_form() {
         let (now, mut rng) = (UnixTime::from_secs(1), Rng::from_seed([1; 32]));
         let [source, one, two] = [0; 3].map(|_| PeerId::mint(now, &mut rng));
         let plain = ServiceBody::plain("s", source, one, now);
@@ -242,7 +242,7 @@ mod tests {
         assert_eq!(serde_json::from_value::<ServiceBody>(written).unwrap(), plain);
         let auto = ServiceBody { transport_type: Transport::Auto, ..plain.clone() };
         let written = serde_json::to_value(&auto).unwrap();
-        assert_eq!(written["transport_type"], "tcp", "an earlier release reads this field");
+        assert_eq!(written["transport_type"], "tcp");
         assert_eq!(serde_json::from_value::<ServiceBody>(written).unwrap(), auto);
         let both = ServiceBody { fallback_peer_ids: vec![two], ..plain.clone() };
         let mut turned = both.clone();

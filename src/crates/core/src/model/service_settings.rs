@@ -21,7 +21,7 @@ macro_rules! service_settings {
             }
         }
 
-        /// The keys of a service's record besides those of [`ServiceBody`]. Older agents ignore them.
+        /// The keys of a service's record besides those of [`ServiceBody`].
         #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
         #[serde(default)]
         pub struct ServiceOptions {

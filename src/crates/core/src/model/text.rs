@@ -151,36 +151,16 @@ pub fn whole_number(max: u64) -> String {
 
 /// Returns the candidate that is closest to `typed`, if it is close enough for `typed` to be a typo.
 pub fn nearest<'a>(typed: &str, candidates: impl IntoIterator<Item = &'a str>) -> Option<&'a str> {
-    let typed = typed.to_lowercase();
+    // The text may come from a request, and the work grows with its length.
+    let typed = String::from_iter(typed.to_lowercase().chars().take(64));
     let limit = (typed.chars().count() / 3).max(1);
     let distinct: BTreeSet<&str> = candidates.into_iter().collect();
     distinct
         .into_iter()
-        .map(|c| (edit_distance(&typed, &c.to_lowercase()), c))
+        .map(|c| (strsim::osa_distance(&typed, &c.to_lowercase()), c))
         .filter(|(distance, _)| *distance <= limit)
         .min()
         .map(|(_, c)| c)
-}
-
-/// Counts the insertions, deletions, substitutions and adjacent swaps between two strings (optimal string alignment).
-fn edit_distance(a: &str, b: &str) -> usize {
-    let (a, b): (Vec<char>, Vec<char>) = (a.chars().take(64).collect(), b.chars().take(64).collect());
-    let mut rows = vec![vec![0; b.len() + 1]; a.len() + 1];
-    for i in 0..=a.len() {
-        for j in 0..=b.len() {
-            rows[i][j] = if i == 0 || j == 0 {
-                i + j
-            } else {
-                let same = usize::from(a[i - 1] != b[j - 1]);
-                let mut best = (rows[i - 1][j] + 1).min(rows[i][j - 1] + 1).min(rows[i - 1][j - 1] + same);
-                if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                    best = best.min(rows[i - 2][j - 2] + 1);
-                }
-                best
-            };
-        }
-    }
-    rows[a.len()][b.len()]
 }
 
 #[cfg(test)]

@@ -9,9 +9,6 @@ use serde::{Deserialize, Serialize};
 pub const HANDSHAKE_REVERSE_PATH: &str = "/v1/handshake/reverse";
 /// The HTTP path that asks the receiving agent to relay the connection to another peer.
 pub const RELAY_PATH: &str = "/v1/gossip/relay";
-/// An HTTP response header with which an agent tells the requesting peer that it cannot reach that peer's endpoints, and
-/// asks the peer to open reverse connections.
-pub const HEADER_CALL_BACK: &str = "x-arctic-call-back";
 /// An HTTP header in a request to relay a connection. It says that the connection will carry an API request between two
 /// agents rather than a client's flow.
 pub const HEADER_FOR_CALL: &str = "x-arctic-for-call";

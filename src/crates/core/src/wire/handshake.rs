@@ -121,7 +121,7 @@ pub struct Identity {
     pub license_id: Option<LicenseId>,
     #[serde(with = "empty_is_none")]
     pub cluster_id: Option<ClusterId>,
-    /// The software version as `vMAJOR.MINOR.PATCH`. It is informational, and no behaviour depends on it.
+    /// The software version as `vMAJOR.MINOR.PATCH`.
     pub version: String,
 }
 
@@ -339,12 +339,6 @@ pub fn refusal_transcript(init: &Init, error: &str) -> Transcript {
 /// of the peer `refused` (cluster.md §7).
 pub fn conflict_transcript(refused: PeerId, request: &[u8]) -> Transcript {
     Transcript::new(Domain::IdentityConflict).field(refused.to_string()).field(Sha256::digest(request))
-}
-
-/// Returns the transcript that an agent signs for its response to the heartbeat `request` of `caller` (cluster.md §7).
-pub fn heartbeat_answer_transcript(caller: PeerId, request: &[u8], answer: &[u8]) -> Transcript {
-    let transcript = Transcript::new(Domain::HeartbeatAnswer).field(caller.to_string());
-    transcript.field(Sha256::digest(request)).field(Sha256::digest(answer))
 }
 
 /// Returns the SHA-256 of the canonical JSON of the first handshake request followed by that of its response. Fields

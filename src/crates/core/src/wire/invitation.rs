@@ -11,18 +11,15 @@ pub const REDEEM_PATH: &str = "/v1/handshake/invitation";
 /// A new host's request to redeem an invitation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Redeem {
-    /// Identifies the invitation that a new host redeems, without revealing the invitation's secret. In a signed
-    /// request, it is a MAC over the request's `public_key` and `ephemeral` key, keyed with that secret. In the
-    /// unsigned request of an older release, it is a fixed ID that is derived from the secret.
+    /// Identifies the invitation without revealing its secret. It is a MAC over `public_key` and `ephemeral`, keyed with that
+    /// secret.
     pub invitation: InvitationId,
     /// The public key of the new host that redeems an invitation. Once the invitation has been redeemed, it is rejected
     /// for any other key.
     pub public_key: PublicKey,
     pub ephemeral: X25519Public,
-    /// The new host's signature, by its `public_key`, over its request to redeem an invitation
-    /// ([`request_transcript`]). Older releases neither send nor read it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub signature: Option<Signature>,
+    /// The signature of [`request_transcript`] by `public_key`.
+    pub signature: Signature,
 }
 
 /// The inviting peer's response to a new host that redeems an invitation. It contains the cluster's license in an

@@ -4,7 +4,6 @@
 pub mod applied;
 pub mod canonical;
 pub mod channel;
-mod compat;
 pub mod detour;
 pub mod gossip;
 pub mod handshake;

@@ -212,16 +212,6 @@ pub struct PeerBody {
     pub version: String,
     pub license_id: LicenseId,
     pub created_at: UnixTime,
-    /// Whether the peer enforces the cluster's admission mode when hosts ask to join (cluster.md §13). The old releases
-    /// 963e031 and 867fc11 do not, and omit this field.
-    #[serde(default)]
-    pub enforces_admission: bool,
-    /// Whether the peer accepts channels (cluster.md §12). Other peers then never send it a request in plain HTTP.
-    #[serde(default)]
-    pub accepts_channels: bool,
-    /// Whether the peer knows restricted members and delivery policies (sites.md).
-    #[serde(default)]
-    pub enforces_restrictions: bool,
 }
 
 /// The body of a `site` record, whose ID is its owner's peer ID (sites.md §1).
@@ -231,7 +221,7 @@ pub struct SiteBody {
     pub accept_routes: bool,
 }
 
-/// The whole body of a `site` record. Release 0.2.0 reads only the part in `site`.
+/// The whole body of a `site` record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteRecord {
     #[serde(flatten)]
@@ -247,7 +237,7 @@ pub struct SiteRecord {
     /// The owner's IPv4 addresses in the networks that another member offers too, each with its prefix length.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub addresses: Vec<ipnet::IpNet>,
-    /// The settings and addresses of an inline server. They are kept out of `advertise`, for which earlier releases add routes.
+    /// The settings and addresses of an inline server.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub inline: Option<crate::model::InlineSettings>,
 }
@@ -389,17 +379,13 @@ pub struct ApprovalBody {
 /// The body of a `floor` record, which says that its owner's tombstones up to a version have been discarded
 /// (cluster.md §7). The record's ID is the owner's peer ID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
 pub struct FloorBody {
-    #[serde(default)]
     tombstones: u64,
-    /// The version up to which a peer has discarded its tombstones, in the field that the old release 963e031 uses.
-    /// Later releases write 0 here, only because that release cannot parse a `floor` record without this field.
+    /// Holds the version in records that 0.1.0 stored, and is 0 otherwise.
     through: u64,
-    /// An unused field of a `floor` record. It is written as an empty string because the old release 963e031 cannot
-    /// parse the record without it.
+    /// This and the next field are always empty. Version 0.7.0 cannot parse the record without them.
     lineage: String,
-    /// An unused field of a `floor` record. It is written as an empty string because the old release 963e031 cannot
-    /// parse the record without it.
     instance: String,
 }
 

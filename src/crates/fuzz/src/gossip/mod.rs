@@ -73,7 +73,7 @@ impl Member {
             instance: format!("instance-{host}"),
             starts: 1,
             time: START,
-            version: "v0.1.0".into(),
+            version: arctic_core::model::VERSION.into(),
             endpoints: vec!["192.0.2.1:8080".parse().unwrap()],
             license_state: "valid".into(),
         };

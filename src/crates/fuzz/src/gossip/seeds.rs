@@ -40,12 +40,9 @@ fn records() -> Vec<Vec<Record>> {
             endpoints: endpoints.clone(),
             data_ports: Default::default(),
             api_access: Default::default(),
-            version: "v0.1.0".into(),
+            version: arctic_core::model::VERSION.into(),
             license_id,
             created_at: START,
-            enforces_admission: true,
-            accepts_channels: true,
-            enforces_restrictions: true,
         };
         about(host, kind::PEER, host, json!(body))
     };

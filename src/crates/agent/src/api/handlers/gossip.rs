@@ -14,11 +14,11 @@ use arctic_core::{
         channel::{HEADER_TICKET, HEADER_UNCHANGED},
         detour::{HEADER_FOR_CALL, HandshakeReverse, Relay},
         gossip::Op,
-        handshake::{MessageError, decode, heartbeat_answer_transcript},
-        request::{HEADER_SIGNATURE, HEADER_TIMESTAMP},
+        handshake::{MessageError, decode},
+        request::HEADER_TIMESTAMP,
     },
 };
-use hyper::header::{HeaderName, HeaderValue};
+use hyper::header::HeaderName;
 
 pub(in crate::api) async fn handshake_init(r: Request) -> ApiResult {
     ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
@@ -45,10 +45,7 @@ pub(in crate::api) async fn heartbeat(r: Request) -> ApiResult {
         gossip.take_roster_note(caller, &r.headers);
         return Ok(gossip.roster_note(caller).into_iter().fold(answer, |answer, (name, note)| answer.with(name, note)));
     }
-    let answer = r.node().gossip_message(caller, Op::Heartbeat, &r.body).await?;
-    let signature = heartbeat_answer_transcript(caller, &r.body, &answer).sign(&r.identity()?.key);
-    let signature = HeaderValue::try_from(signature.to_string()).map_err(Refused::internal)?;
-    Ok(ApiAnswer::encoded(answer).with(HeaderName::from_static(HEADER_SIGNATURE), signature))
+    gossip(r, Op::Heartbeat).await
 }
 
 pub(in crate::api) async fn roster(r: Request) -> ApiResult {

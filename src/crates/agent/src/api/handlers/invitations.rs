@@ -39,9 +39,6 @@ pub(in crate::api) async fn create_custom(r: Request) -> ApiResult {
 }
 
 async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiResult {
-    if is_restricted {
-        r.node().check_restrictions_enforced()?;
-    }
     if r.dry_run {
         return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None, id: None }));
     }

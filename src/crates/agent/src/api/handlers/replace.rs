@@ -84,7 +84,7 @@ pub(in crate::api) async fn replace(r: Request) -> ApiResult {
         for (request, routes) in &create {
             let mut new = draft(tx, request, author.peer_id, now, &mut rng)?;
             entitlement.document.check_features_of(&new.body)?;
-            check_tcp_as_packets(tx, &entitlement.document, None, &new)?;
+            check_tcp_as_packets(&entitlement.document, None, &new)?;
             check_mark_is_left(&tx.services()?, author.peer_id, mask)?;
             append_with_options(tx, &mut new, routes, now)?;
             made.push(tx.put_service_record(&author, new)?);

@@ -142,23 +142,6 @@ async fn validates_the_mode_and_names_peers_that_run_an_older_release() {
     assert_eq!(put("/v1/admission?dry_run=true", json!({"mode": "approval"})).await.expect(200)["mode"], "approval");
     assert_eq!(agent.caller.get("/v1/admission").await.expect(200)["mode"], "license");
     assert_eq!(put("/v1/admission", json!({"mode": "approval"})).await.expect(200)["warnings"], json!([]));
-
-    // Rewrite the peer record in the format of an older release.
-    let author = agent.node.identity().unwrap();
-    let id = author.peer_id;
-    let write = agent.node.store().write(move |tx| {
-        let key = tx.peer(id)?.unwrap().record_key();
-        let mut body = tx.record(&key)?.unwrap().body;
-        body.as_object_mut().unwrap().remove("enforces_admission").unwrap();
-        tx.put_own(&author, &key.kind, &key.id, &body)
-    });
-    write.await.unwrap();
-    let state = agent.caller.get("/v1/admission").await.expect(200);
-    assert_eq!(state["not_enforced_by"], json!([id]));
-    assert!(state["warnings"][0].as_str().unwrap().contains("older release: london"), "{state}");
-    let upgraded = agent.restarted(|_| {}).await;
-    let admin = Caller { token: Some(upgraded.admin_token()), ..upgraded.caller.clone() };
-    assert_eq!(admin.get("/v1/admission").await.expect(200)["not_enforced_by"], json!([]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -176,26 +159,4 @@ async fn an_identity_conflict_counts_only_if_the_peer_signed_it_for_this_request
     assert!(!counts(json!({})));
     assert!(!counts(signed(&key, b"an earlier heartbeat")));
     assert!(!counts(signed(&SigningKey::from_seed([9; 32]), b"heartbeat")));
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn only_a_signed_heartbeat_response_can_announce_a_new_instance_of_a_peer() {
-    use arctic_core::wire::{handshake::heartbeat_answer_transcript, request::HEADER_SIGNATURE};
-    let (a, b) = (LiveAgent::bootstrapped(1, 1).await, LiveAgent::bootstrapped(2, 1).await);
-    add(&a, &b).await.expect(201);
-    let counts = |signed: Option<(&SigningKey, &[u8])>| {
-        let mut headers = hyper::HeaderMap::new();
-        if let Some((key, request)) = signed {
-            let signature = heartbeat_answer_transcript(a.id(), request, b"answer").sign(key);
-            headers.insert(HEADER_SIGNATURE, signature.to_string().parse().unwrap());
-        }
-        let answer =
-            crate::node::PeerAnswer { status: 200, headers, body: "answer".into(), round_trip: Default::default() };
-        a.node.cluster().gossip.believes(b.id(), b"heartbeat", &answer, "another instance")
-    };
-    let key = b.node.identity().unwrap().key.clone();
-    assert!(counts(Some((&key, b"heartbeat"))));
-    assert!(!counts(None));
-    assert!(!counts(Some((&key, b"an earlier heartbeat"))));
-    assert!(!counts(Some((&SigningKey::from_seed([9; 32]), b"heartbeat"))));
 }

@@ -338,9 +338,6 @@ async fn an_unreachable_peer_is_retried_at_a_new_endpoint_from_gossip() {
         version: "v1.0.0".into(),
         license_id: LicenseId::mint(now, &mut Rng::from_seed([2; 32])),
         created_at: now,
-        enforces_admission: true,
-        accepts_channels: true,
-        enforces_restrictions: true,
     };
     let body = serde_json::to_value(body).unwrap();
     let record = Record::sign(&away_key, away, kind::PEER, &away.to_string(), 1, body).unwrap();

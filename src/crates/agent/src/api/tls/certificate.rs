@@ -2,6 +2,7 @@
 //! keeps in its data directory (operations.md §1).
 
 use crate::node::Config;
+use arctic_core::model::decode_lossy;
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
 use rcgen::{CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, KeyPair, SanType};
 use rustls::{
@@ -152,12 +153,10 @@ fn read(path: &Path) -> Result<Zeroizing<Vec<u8>>, String> {
     if bytes.len() as u64 > FILE_MAX_BYTES {
         return Err(format!("the file is larger than {FILE_MAX_BYTES} bytes; name the PEM file of this server only"));
     }
-    // PEM data is ASCII, so dropping zero and non-ASCII bytes decodes UTF-16. It also removes byte order marks, of which files
-    // that were joined with `cat` have one for each part.
-    let ascii =
-        Zeroizing::new(String::from_iter(bytes.iter().filter(|b| b.is_ascii() && **b != 0).map(|b| *b as char)));
+    // Files that were joined with `cat` have a byte-order mark for each part.
+    let text = Zeroizing::new(decode_lossy(&bytes).replace('\u{feff}', ""));
     // Restore the newline that may be missing between two joined files, and remove the indentation of text copied from YAML.
-    let parted = Zeroizing::new(ascii.replace("----------BEGIN", "-----\n-----BEGIN"));
+    let parted = Zeroizing::new(text.replace("----------BEGIN", "-----\n-----BEGIN"));
     Ok(Zeroizing::new(parted.lines().flat_map(|line| line.trim().bytes().chain(*b"\n")).collect()))
 }
 
@@ -215,7 +214,7 @@ mod tests {
         api_certificate(&Config { data_dir: dir.into(), ..Config::default() }, []).unwrap().cert.clone()
     }
 
-    fn supplied(certificate: &str, key: &str) -> Result<Vec<CertificateDer<'static>>, String> {
+    fn supplied(certificate: impl AsRef<[u8]>, key: &str) -> Result<Vec<CertificateDer<'static>>, String> {
         let dir = tempfile::tempdir().unwrap();
         let files = (dir.path().join("certificate"), dir.path().join("key"));
         fs::write(&files.0, certificate).unwrap();
@@ -253,10 +252,9 @@ mod tests {
     fn supplied_files_may_be_indented_in_utf16_or_joined_without_a_newline() {
         let ((_, certificate, key), (_, issuer, _)) = (created(), created());
         let chain = [certificate.trim_end(), &issuer].concat();
-        for text in
-            [format!("  {}", chain.replace('\n', "\n  ")), chain.chars().flat_map(|c| [c, '\0']).collect(), chain]
-        {
-            assert_eq!(supplied(&text, &key).unwrap().len(), 2);
+        let utf16 = Vec::from_iter(format!("\u{feff}{chain}").encode_utf16().flat_map(u16::to_le_bytes));
+        for bytes in [format!("  {}", chain.replace('\n', "\n  ")).into_bytes(), utf16, chain.into_bytes()] {
+            assert_eq!(supplied(bytes, &key).unwrap().len(), 2);
         }
     }
 

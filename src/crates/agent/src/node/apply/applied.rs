@@ -126,20 +126,16 @@ impl ApplyProgress {
             return self.ask(peer, json!(request), request.wait_ms).await;
         }
         let within = Duration::from_millis(request.wait_ms).min(Duration::from_secs(WAIT_MAX_S));
-        let state = || self.store.read(|v| v.policy_state_in_force()).ok();
-        let has_arrived = |state: PolicyState| match request.edit {
-            Some((edit, _)) => state.has_seen(edit),
-            None => state.stamp().is_some_and(|(set_at, _)| set_at >= request.cluster_policy_at),
-        };
+        let state = || self.store.read(|v| v.policy_state()).ok();
+        let (edit, intent) = request.edit;
+        let has_arrived = |state: PolicyState| state.has_seen(edit);
         let applied = async {
             let mut revision = self.store.revision();
             while !state().is_some_and(has_arrived) {
                 revision.changed().await.ok()?;
             }
             let (mut reply, policy) = (self.applied_all_here(within).await, state()?.policy());
-            reply
-                .waiting_for
-                .extend(request.edit.filter(|(_, intent)| !intent.is_met_by(policy.as_ref())).map(|_| overridden()));
+            reply.waiting_for.extend((!intent.is_met_by(policy.as_ref())).then(overridden));
             Some(reply)
         };
         let waiting_for = vec![pending(None, "OLD_REVISION", "the policy is not in force yet")];

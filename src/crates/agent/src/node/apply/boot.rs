@@ -2,7 +2,7 @@
 
 use crate::{
     node::process::{config::Config, identity},
-    reconcile::{self, Status, install_guards, stored_ruleset},
+    reconcile::{Status, install_guards, stored_ruleset},
     store::{Exclusions, GuardFile, Guards, Store},
 };
 use arctic_core::model::{Findings, with_causes};
@@ -67,11 +67,6 @@ fn guards_in_database(data_dir: &Path) -> Result<Option<Guards>, String> {
         return Ok(None);
     };
     Store::peek(&database, |v| v.guards(own.peer_id)).map_err(|e| with_causes(&e))
-}
-
-/// Removes the routing lock, which a release before 0.5.0 would leave behind. The firewall rules stay.
-pub async fn remove_routing_lock(kernel: &dyn Kernel) -> Result<(), KernelError> {
-    reconcile::remove_routing_lock(kernel).await
 }
 
 /// Saves the exclusions (the traffic that the guards let pass) whenever they change, for use at the next boot. Never returns.

@@ -1,9 +1,6 @@
 //! Runs the engines and the reconcilers, which turn the contents of the store into kernel state and a forwarding table.
 
-use super::{
-    boot::{keep_exclusions, remove_routing_lock},
-    without_proxy::announce_packets,
-};
+use super::{boot::keep_exclusions, without_proxy::announce_packets};
 use crate::{
     node::{
         process::{
@@ -201,15 +198,6 @@ impl Applier {
             () = engines => {}
             () = announce_packets(&self.store, &self.local, self.status.subscribe()) => {}
             () = keep_exclusions(&*env.kernel, &self.guards, self.status.subscribe()) => {}
-        }
-        if self.lifecycle.has_older_successor() {
-            match remove_routing_lock(&*env.kernel).await {
-                Ok(()) => tracing::info!("an older release takes over, so only the firewall rules keep routes closed"),
-                Err(e) => tracing::error!(
-                    error = %with_causes(&e),
-                    "cannot remove the routing lock for the older release that takes over; a reboot removes it"
-                ),
-            }
         }
         if self.lifecycle.phase().exit() == Some(Exit::Leave) {
             // A host that has left its cluster must keep none of the cluster's kernel state.

@@ -7,10 +7,7 @@ use crate::{
     reconcile::{Effect, Status},
     store::{Store, StoreError, View},
 };
-use arctic_cluster::{
-    license::{IP_TUNNEL, LicenseDocument},
-    membership::accepts_tcp_packets,
-};
+use arctic_cluster::license::{IP_TUNNEL, LicenseDocument};
 use arctic_core::model::{PeerId, ServiceBody, ServiceRecord};
 use arctic_host::kernel::{Intercept, Ruleset};
 use std::sync::Arc;
@@ -53,7 +50,7 @@ fn changes(
     for record in view.service_records()?.iter().filter(|record| record.body.source_peer_id == own) {
         let is_wanted = ruleset.tcp_lacks().is_some()
             && !record.options.tcp_as_packets
-            && obstacle_to_packets(view, &record.body, ruleset, license)?.is_none();
+            && obstacle_to_packets(&record.body, ruleset, license).is_none();
 
         // Another peer may have a newer version of a recovered record.
         if record.options.lacks_proxy != is_wanted && !view.recovered(own)?.contains(&record.id.to_string()) {
@@ -67,24 +64,15 @@ fn changes(
 
 /// Returns why a service of this host cannot carry TCP as packets.
 pub(crate) fn obstacle_to_packets(
-    view: &View<'_>,
     service: &ServiceBody,
     ruleset: &Ruleset,
     license: &LicenseDocument,
-) -> Result<Option<String>, StoreError> {
-    for target in service.targets() {
-        if let Some(peer) = view.peer(target)?
-            && !accepts_tcp_packets(view, &peer)?
-        {
-            return Ok(Some(format!("{} needs an upgrade to 0.5.0 or later", peer.display_name())));
-        }
-    }
-
-    Ok(if !license.features().allows(IP_TUNNEL) {
+) -> Option<String> {
+    if !license.features().allows(IP_TUNNEL) {
         Some(format!("the license needs the feature {IP_TUNNEL}"))
     } else if !ruleset.has_labels {
         Some("the kernel needs CONFIG_NF_CONNTRACK_LABELS".to_owned())
     } else {
         service.requires_interface.then(|| "the service must have no interface".to_owned())
-    })
+    }
 }

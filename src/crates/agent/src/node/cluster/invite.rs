@@ -98,21 +98,6 @@ impl Invites {
         stored.await
     }
 
-    /// Fails if any peer is not known to enforce restrictions, because it could treat a restricted member as an administrator.
-    pub fn check_restrictions_enforced(&self) -> Result<(), Refused> {
-        let peers = self.store.read(|v| v.peers())?;
-        let older: Vec<String> =
-            peers.iter().filter(|peer| !peer.enforces_restrictions()).map(|peer| peer.display_name()).collect();
-        if older.is_empty() {
-            return Ok(());
-        }
-        let text = format!(
-            "cannot admit a restricted member, because these peers are not known to enforce its limits: {}",
-            older.join(", ")
-        );
-        Err(Refused::new(Code::Conflict, text).with_hint("upgrade Arctic on those peers or delete them, and try again"))
-    }
-
     async fn reached_at(&self, called_at: Option<Endpoint>) -> Result<Vec<Endpoint>, Refused> {
         let configured = self.config.advertise_endpoints.clone();
         if !configured.is_empty() {
@@ -164,11 +149,8 @@ impl Invites {
         if cluster_id != cluster.cluster_id && !cluster.aliases.contains(&cluster_id) {
             return Err(invitation_refused(Reason::InvitationUnknown));
         }
-        // The cluster may have stopped enforcing restrictions since the invitation was created. The host then gets no license.
-        if is_restricted
-            && (self.check_restrictions_enforced().is_err()
-                || self.store.read(|v| membership::admission_mode(v))? != AdmissionMode::Approval)
-        {
+        // The cluster may have left the mode `approval` since the invitation was created. The host then gets no license.
+        if is_restricted && self.store.read(|v| membership::admission_mode(v))? != AdmissionMode::Approval {
             return Err(invitation_refused(Reason::InvitationExpired));
         }
         let inviter = Inviter { cluster_id, key: &participant.identity.key, license: license.as_value() };

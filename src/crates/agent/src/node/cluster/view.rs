@@ -14,7 +14,7 @@ use arctic_cluster::{
     membership::Detour,
 };
 use arctic_core::{
-    model::{Code, CollectMap, Endpoint, Mono, PeerId, PeerStatus, UnixTime, lock},
+    model::{Code, CollectMap, Endpoint, Mono, OLDEST_SUPPORTED, PeerId, PeerStatus, UnixTime, clip, lock},
     wire::{
         gossip::{Op, Registry},
         handshake::{ErrorBody, decode},
@@ -117,11 +117,13 @@ impl HealthView {
             };
         };
         let is_suspended = self.is_suspended(peer);
+        let refused = (view.status != PeerStatus::Healthy).then(|| self.refused_version(peer)).flatten();
         let digest = |r: Registry| view.registries.map(|d| (r.text().to_owned(), d.get(r).to_string()));
         PeerHealth {
             status,
             reason: match view.status {
                 _ if is_suspended => Some("its license is suspended".to_owned()),
+                _ if refused.is_some() => Some(format!("it must be upgraded to {OLDEST_SUPPORTED}")),
                 // Report clock skew first. An agent that restarts with a wrong clock is never heard, so it still seems stopped.
                 PeerStatus::Unhealthy => {
                     self.clocks_apart(peer).or_else(|| view.has_stopped.then(|| "stopped".to_owned()))
@@ -134,9 +136,14 @@ impl HealthView {
             detour,
             registries: registries.iter().copied().filter_map(digest).collect_map(),
             has_two_copies: view.has_two_copies,
-            version: view.heard.as_ref().map(|h| h.version.clone()),
+            version: refused.or(view.heard.as_ref().map(|h| h.version.clone())),
             license_state: is_suspended.then(|| State::Suspended.to_string()).or(view.heard.map(|h| h.license_state)),
         }
+    }
+
+    /// Returns the version of a peer whose release is too old.
+    fn refused_version(&self, peer: PeerId) -> Option<String> {
+        Some(clip(&self.reachability.row(peer).filter(|row| row.is_too_old())?.body?.version))
     }
 
     /// Returns whether a peer is silent because its license is suspended. Such a peer sends no heartbeats.

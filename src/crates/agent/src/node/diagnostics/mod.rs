@@ -40,7 +40,7 @@ impl Diagnostics {
             figures: Figures::new(shared, reachability, uplinks),
             liveness: Liveness::new(shared, reachability),
             pinger: Pinger::new(shared, reachability),
-            perf: PerfRunner::new(shared, reachability, health),
+            perf: PerfRunner::new(shared, reachability),
         }
     }
 }

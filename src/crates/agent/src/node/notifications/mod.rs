@@ -312,7 +312,10 @@ impl Notifier {
             let (version, message) = (*self.version.borrow(), || {
                 json!(Message { webhooks, journals: self.journals.lock().clone(), failing })
             });
-            courier.deliver(self.env.clock.mono(), self.reports.reporting().into_iter(), version, message);
+            let (reporting, mut peers) =
+                (self.reports.reporting(), self.store.read(|v| v.trusted_peers()).unwrap_or_default());
+            peers.retain(|peer| reporting.contains(&peer.peer_id));
+            courier.deliver(self.env.clock.mono(), &peers, version, message);
         }
         Ok(())
     }

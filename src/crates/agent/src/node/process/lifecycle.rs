@@ -18,7 +18,6 @@
 //!  Draining                The process exits after its last connection.
 //! ```
 
-use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -37,11 +36,7 @@ pub enum Phase {
     /// process. Its engines still carry the open connections.
     AwaitingSuccessor,
     /// The new process of a reload is serving, and the open connections of this old process run until they end.
-    Draining {
-        /// Whether the new process of a reload forwards the datagrams that arrive for the `kcp` sessions of this old
-        /// process.
-        forwards_udp: bool,
-    },
+    Draining,
 }
 
 /// Why the agent shuts down, which decides what happens to the kernel state. If several reasons apply, the variant that
@@ -67,9 +62,7 @@ pub enum Event {
     ExitRequested(Exit),
     /// The `Node` has been dropped, and the process has unlocked the data directory and the kernel state.
     Released,
-    SuccessorServes {
-        forwards_udp: bool,
-    },
+    SuccessorServes,
 }
 
 impl Phase {
@@ -86,7 +79,7 @@ impl Phase {
             // The stop signal and an exit request arrived together, and the request was handled first.
             (Self::ShuttingDown(exit), Event::StopSignal) => Self::Delivering(exit),
             (Self::ShuttingDown(Exit::Handover), Event::Released) => Self::AwaitingSuccessor,
-            (Self::AwaitingSuccessor, Event::SuccessorServes { forwards_udp }) => Self::Draining { forwards_udp },
+            (Self::AwaitingSuccessor, Event::SuccessorServes) => Self::Draining,
             _ => self,
         }
     }
@@ -96,7 +89,7 @@ impl Phase {
         match self {
             Self::Starting | Self::Serving => None,
             Self::Delivering(exit) | Self::ShuttingDown(exit) => Some(exit),
-            Self::AwaitingSuccessor | Self::Draining { .. } => Some(Exit::Handover),
+            Self::AwaitingSuccessor | Self::Draining => Some(Exit::Handover),
         }
     }
 
@@ -108,7 +101,7 @@ impl Phase {
     /// Returns whether this process has released the ports, the data directory and the kernel state, so that the new
     /// process of a reload can take them.
     pub fn has_released(self) -> bool {
-        matches!(self, Self::AwaitingSuccessor | Self::Draining { .. })
+        matches!(self, Self::AwaitingSuccessor | Self::Draining)
     }
 }
 
@@ -118,7 +111,6 @@ pub struct Lifecycle {
     /// A token that is cancelled when this process begins to hand over for a reload. It tells the reconcilers, which
     /// cannot see the lifecycle phase, to leave the kernel state in place.
     retiring: CancellationToken,
-    has_older_successor: AtomicBool,
 }
 
 impl Lifecycle {
@@ -149,15 +141,6 @@ impl Lifecycle {
     pub fn retiring_token(&self) -> CancellationToken {
         self.retiring.child_token()
     }
-
-    /// Records that the new process of a reload does not know the routing lock. Call this before the handover begins.
-    pub fn note_older_successor(&self) {
-        self.has_older_successor.store(true, Ordering::SeqCst);
-    }
-
-    pub fn has_older_successor(&self) -> bool {
-        self.has_older_successor.load(Ordering::SeqCst)
-    }
 }
 
 #[cfg(test)]
@@ -165,7 +148,7 @@ mod tests {
     use super::{Event::*, Exit::*, Phase::*, *};
     use std::task::{Context, Poll, Waker};
 
-    const EVENTS: [Event; 9] = [
+    const EVENTS: [Event; 8] = [
         ApiAnswers,
         StopSignal,
         Delivered,
@@ -173,8 +156,7 @@ mod tests {
         ExitRequested(Leave),
         ExitRequested(Handover),
         Released,
-        SuccessorServes { forwards_udp: false },
-        SuccessorServes { forwards_udp: true },
+        SuccessorServes,
     ];
 
     /// Applies the lifecycle events in order, and returns the phase of the process after each one.
@@ -211,12 +193,10 @@ mod tests {
 
     #[test]
     fn a_reload_releases_the_host_and_then_drains() {
-        for forwards_udp in [false, true] {
-            assert_eq!(
-                phases([ApiAnswers, ExitRequested(Handover), Released, SuccessorServes { forwards_udp }]),
-                [Serving, ShuttingDown(Handover), AwaitingSuccessor, Draining { forwards_udp }]
-            );
-        }
+        assert_eq!(
+            phases([ApiAnswers, ExitRequested(Handover), Released, SuccessorServes]),
+            [Serving, ShuttingDown(Handover), AwaitingSuccessor, Draining]
+        );
     }
 
     #[test]

@@ -5,9 +5,9 @@ use super::{
     data_dir::DataDirError,
     identity::{self, IdentityError},
 };
-use crate::store::{Store, StoreError};
+use crate::store::{PeerRow, Store, StoreError, names_of};
 use arctic_cluster::license::{LicenseDocument, LicenseError, TrustRoots};
-use arctic_core::model::PeerId;
+use arctic_core::model::{OLDEST_SUPPORTED, PeerId, VERSION, is_older};
 use serde_json::Value;
 use std::path::Path;
 
@@ -70,4 +70,24 @@ pub fn stored_membership(data_dir: &Path, roots: &TrustRoots) -> Result<Option<b
     identity.ok_or(StartError::IdentityMissing)?;
     verified_license(&document, roots)?;
     Ok(Some(true))
+}
+
+/// The members that keep this host from being upgraded, because this release would refuse them.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "these members run a release before {OLDEST_SUPPORTED}, which {VERSION} refuses: {0}; upgrade each of them to \
+     {OLDEST_SUPPORTED} first, or delete it with `arctic peers delete`"
+)]
+pub struct OldMembers(String);
+
+/// Fails if the data directory is that of an earlier release, and a member, which may be this host, is too old for this one.
+pub fn check_upgrade(data_dir: &Path) -> Result<(), OldMembers> {
+    // The agent's start reports a key or a database that it cannot read.
+    let Ok(Some(own)) = identity::load(data_dir) else { return Ok(()) };
+    let Ok(members) = Store::peek(&data_dir.join("arctic.db"), |v| v.trusted_peers()) else { return Ok(()) };
+
+    let mut versions = members.iter().filter_map(|member| Some((member.peer_id, &member.body.as_ref()?.version)));
+    let is_upgrade = versions.any(|(peer, version)| peer == own.peer_id && is_older(version, VERSION));
+    let old = Vec::from_iter(members.into_iter().filter(PeerRow::is_too_old));
+    if is_upgrade && !old.is_empty() { Err(OldMembers(names_of(&old))) } else { Ok(()) }
 }

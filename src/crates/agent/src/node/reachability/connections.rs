@@ -98,7 +98,7 @@ impl Reachability {
     /// application.
     pub(super) async fn connect_to_endpoint(&self, peer: PeerId, is_plain: bool) -> Result<Connection, RequestError> {
         let listed = self.store.read(|v| v.peer(peer)).ok().flatten().map(|row| row.all_endpoints());
-        let mut endpoints = self.reached().in_order(peer, listed.unwrap_or_default(), self.clock.mono());
+        let mut endpoints = listed.unwrap_or_default();
         if let Some(last) = self.links.get(peer).and_then(|link| link.read(|s| s.machine.endpoint().cloned())) {
             endpoints.retain(|endpoint| *endpoint != last);
             endpoints.insert(0, last);
@@ -216,7 +216,7 @@ impl Reachability {
             request.passed_on.push((HeaderName::from_static(HEADER_FOR_CALL), HeaderValue::from_static("1")));
         }
         let takes_reserve = self.is_on_reserve() && self.has_only_reserve(relay);
-        if takes_reserve && (purpose != Purpose::Request || peer.is_restricted() || !self.has_session(peer)) {
+        if takes_reserve && (purpose != Purpose::Request || peer.is_restricted()) {
             return Err(allowance_used_up());
         }
         let connecting = async {

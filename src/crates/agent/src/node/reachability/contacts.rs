@@ -86,8 +86,7 @@ impl Reachability {
             let known = self.links.get(id).map(|link| link.read(|s| (s.machine.can_dial(), s.machine.distance())));
             let (can_dial, distance) = known.unwrap_or_default();
             let is_public = can_dial.unwrap_or(contact == Contact::Reported { is_closed: false });
-            (is_public && self.member.is_healthy(id) && self.has_session(id))
-                .then_some((distance.unwrap_or(Duration::MAX), id))
+            (is_public && self.member.is_healthy(id)).then_some((distance.unwrap_or(Duration::MAX), id))
         }));
         found.sort();
         found.truncate(COMPARED_RELAYS_MAX);

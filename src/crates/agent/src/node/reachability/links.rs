@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     node::state::peers,
-    store::{PeerRow, Revision, has_session},
+    store::{PeerRow, Revision},
 };
 use arctic_cluster::{
     handshake::CONNECT_TIMEOUT,
@@ -24,7 +24,7 @@ use arctic_core::{
 use arctic_host::env::BoxStream;
 use arctic_host::log::peer_span;
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr},
     sync::{
@@ -77,8 +77,8 @@ pub type ProvenAddresses = BTreeMap<PeerId, Option<IpAddr>>;
 /// What the links need from the store. Reading it for each request would be slow in a large cluster.
 #[derive(Default)]
 struct Stored {
-    /// Each trusted peer, and whether its release supports sessions.
-    trusted: BTreeMap<PeerId, bool>,
+    /// The trusted peers, except those that are too old.
+    supported: BTreeSet<PeerId>,
     has_uplinks: bool,
     /// Whether peers reject this agent because another one has the same identity.
     is_contested: bool,
@@ -161,10 +161,6 @@ impl Links {
     }
 }
 
-fn accepts_channels(row: &PeerRow) -> bool {
-    row.body.as_ref().is_none_or(|body| body.accepts_channels)
-}
-
 impl Reachability {
     pub fn proven_addresses(&self) -> watch::Receiver<ProvenAddresses> {
         self.links.proven.subscribe()
@@ -177,24 +173,14 @@ impl Reachability {
         lock(&self.links.by_peer).values().for_each(|(link, _)| link.wake.notify_one());
     }
 
-    pub(super) fn row(&self, peer: PeerId) -> Option<PeerRow> {
+    pub fn row(&self, peer: PeerId) -> Option<PeerRow> {
         self.store.read(|v| v.peer(peer)).ok().flatten()
     }
 
-    /// Returns the link to a peer, starting it if needed, or `None` if the peer is unknown or its release has no channels.
+    /// Returns the link to a peer, starting it if needed, or `None` if the peer is not trusted.
     pub fn link(&self, peer: PeerId) -> Option<Arc<PeerLink>> {
         match self.row(peer) {
-            Some(row) if row.trusted && accepts_channels(&row) => Some(self.link_of(&row)),
-            Some(row) if row.trusted => {
-                // The record shows a release without channels. Keep the link if it has a channel anyway, because an upgraded peer
-                // dials before its new record arrives. Otherwise the peer was downgraded, so end the link.
-                let link = self.links.get(peer)?;
-                if link.read(|state| state.machine.chosen().is_none()) {
-                    self.links.end(peer);
-                    return None;
-                }
-                Some(link)
-            }
+            Some(row) if row.trusted => Some(self.link_of(&row)),
             _ => self.links.get(peer),
         }
     }
@@ -238,7 +224,7 @@ impl Reachability {
         let further = if relayed.is_some() { self.public_administrators(link.peer) } else { Vec::new() };
         let in_use = link.read(|state| Vec::from_iter(state.machine.relays_in_use()));
         in_use.into_iter().chain(relayed.map(|(relay, _)| relay)).for_each(|relay| self.stay_connected_to(relay));
-        let mut for_session: Vec<_> = members.into_iter().filter(|id| self.has_session(*id)).collect();
+        let mut for_session = members;
         link.update(|state, now| {
             // Sort the session's current relays ahead of new ones, so that varying RTTs do not change the choice.
             let place = |id: &PeerId| state.session_relays.iter().position(|given| given == id).unwrap_or(usize::MAX);
@@ -254,7 +240,7 @@ impl Reachability {
             state.offered.take_if(|offered| endpoints.contains(offered));
             endpoints.extend(state.offered.clone());
             state.machine.set_candidates(endpoints, relays, now);
-            state.machine.retain_relays(|relay| stored.trusted.contains_key(&relay), now);
+            state.machine.retain_relays(|relay| stored.supported.contains(&relay), now);
         });
     }
 
@@ -262,14 +248,9 @@ impl Reachability {
         few_of_each_role(&self.possible_relays(peer))
     }
 
-    /// Returns whether `peer` is trusted and its signed record shows a release that supports sessions.
-    pub fn has_session(&self, peer: PeerId) -> bool {
-        self.stored().trusted.get(&peer) == Some(&true)
-    }
-
     /// Returns the state of the session with a peer, and whether either end has named uplinks.
     fn session_with(&self, peer: PeerId) -> (SessionState, bool) {
-        let Some(engines) = self.engines.questions().filter(|_| self.has_session(peer)) else {
+        let Some(engines) = self.engines.questions() else {
             return Default::default();
         };
         // Ignore the session if two agents share an identity. It leads to the last one to open it, but TCP stays with the first.
@@ -287,7 +268,7 @@ impl Reachability {
         }
         let Ok(rows) = self.store.read(|v| v.trusted_peers()) else { return Arc::default() };
         let stored = Arc::new(Stored {
-            trusted: rows.iter().map(|row| (row.peer_id, has_session(row))).collect_map(),
+            supported: rows.iter().filter(|row| !row.is_too_old()).map(|row| row.peer_id).collect(),
             is_contested: peers::is_contested(&self.store),
             has_uplinks: self.store.read(|v| v.uplinks()).is_ok_and(|uplinks| !uplinks.is_empty()),
         });
@@ -415,7 +396,7 @@ async fn drive(this: Weak<Reachability>, link: Arc<PeerLink>) {
             && let Some(this) = this.upgrade()
         {
             refreshed = Some((now, chosen));
-            match this.row(link.peer).filter(|row| row.trusted && accepts_channels(row)) {
+            match this.row(link.peer).filter(|row| row.trusted) {
                 Some(row) => {
                     untrusted_since = None;
                     this.refresh(&link, &row);

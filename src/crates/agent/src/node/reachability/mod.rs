@@ -156,10 +156,7 @@ impl Reachability {
 
     pub fn view(&self, peer: PeerId) -> PathView {
         let Some(link) = self.links.get(peer) else {
-            let reached = self.reached();
-            let (endpoint, detour, round_trip) =
-                (reached.endpoint(peer), reached.detour(peer), reached.round_trip(peer));
-            return PathView { endpoint, detour, round_trip };
+            return PathView { endpoint: None, detour: self.reached().detour(peer), round_trip: None };
         };
         link.read(|state| PathView {
             endpoint: state.machine.endpoint().cloned(),

@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 /// The hint in the error for a request to a peer that was sent but got no response.
 pub const MAYBE_DONE_HINT: &str = "the request may have taken effect; check before you repeat it";
 
-const NO_LINK: &str = "it is not trusted, or runs a release before 0.7.0 and must be upgraded";
+const NO_LINK: &str = "it is not trusted";
 
 /// The most channels that one request tries. It may need several, because an address change breaks both directions' channels.
 const CHANNELS_TRIED_MAX: usize = 4;
@@ -72,8 +72,8 @@ impl Reachability {
     }
 
     fn check_trust(&self, peer: PeerId) -> Result<(), Refused> {
-        if self.store.read(|v| v.peer(peer))?.is_some_and(|p| p.trusted) {
-            return Ok(());
+        if let Some(row) = self.store.read(|v| v.peer(peer))?.filter(|row| row.trusted) {
+            return row.check_version();
         }
         let refused = Refused::new(Code::PeerUnreachable, format!("peer {peer} is not trusted"));
         Err(refused.with_details(json!({ "sent": false })))

@@ -72,8 +72,8 @@ impl PathWatcher {
                     link.update(|state, now| state.machine.set_target(false, now));
                 }
                 for peer in wanted {
-                    // The peer gains or loses its link when its record or its trust changes.
-                    let link = self.reachability.link(peer);
+                    // A target that the engines refuse is watched without its link, and so counts as down.
+                    let link = self.reachability.link(peer).filter(|_| current.peers.contains_key(&peer));
                     let is_same =
                         |known: &Target| known.link.as_ref().map(Arc::as_ptr) == link.as_ref().map(Arc::as_ptr);
                     if !targets.get(&peer).is_some_and(is_same) {

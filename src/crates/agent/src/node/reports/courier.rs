@@ -4,6 +4,7 @@ use crate::node::{
     reachability::{Reachability, link::Need, peer_client::PeerRequest},
     state::SharedMember,
 };
+use arctic_cluster::membership::PeerRow;
 use arctic_core::model::{Mono, PeerId};
 use bytes::Bytes;
 use serde_json::Value;
@@ -33,7 +34,6 @@ pub struct Courier {
 struct Recipient {
     instance: String,
     sent: Option<u64>,
-    is_too_old: bool,
     failures: u32,
     retry_at: Mono,
 }
@@ -45,23 +45,17 @@ impl Courier {
     }
 
     /// Starts a request to each administrator among `peers` that lacks `version`. It never waits for one.
-    pub fn deliver(
-        &mut self,
-        now: Mono,
-        peers: impl Iterator<Item = PeerId>,
-        version: u64,
-        message: impl FnOnce() -> Value,
-    ) {
+    pub fn deliver(&mut self, now: Mono, peers: &[PeerRow], version: u64, message: impl FnOnce() -> Value) {
         self.collect_responses(now);
         let body = LazyCell::new(|| Bytes::from(message().to_string()));
         let mut before = std::mem::take(&mut self.recipients);
-        for peer in peers.filter(|peer| !peer.is_restricted() && self.member.is_healthy(*peer)) {
-            let Some(heard) = self.member.status_and_view(peer).1.and_then(|view| view.heard) else { continue };
-            let known = before.remove(&peer).filter(|known| known.instance == heard.instance);
-            let recipient = known.unwrap_or(Recipient { instance: heard.instance, ..Recipient::default() });
+        for row in peers.iter().filter(|row| !row.peer_id.is_restricted()) {
+            let peer = row.peer_id;
+            let Some(instance) = self.instance_of(row) else { continue };
+            let known = before.remove(&peer).filter(|known| known.instance == instance);
+            let recipient = known.unwrap_or(Recipient { instance, ..Recipient::default() });
             let recipient = self.recipients.entry(peer).or_insert(recipient);
-            let is_due = recipient.sent != Some(version) && !recipient.is_too_old && recipient.retry_at <= now;
-            // A report is sent only over a link, because any other request would travel in unencrypted HTTP.
+            let is_due = recipient.sent != Some(version) && recipient.retry_at <= now;
             if is_due
                 && self.requests.len() < IN_FLIGHT_MAX
                 && let Some(link) = self.reachability.link(peer)
@@ -81,13 +75,22 @@ impl Courier {
         }
     }
 
+    /// Returns the running instance of an administrator, or `None` if it is to get no message now.
+    fn instance_of(&self, peer: &PeerRow) -> Option<String> {
+        // A refused peer is never heard. It gets the report all the same, because its `status` then says why it is refused.
+        if peer.is_too_old() {
+            return Some(String::new());
+        }
+        let heard = self.member.status_and_view(peer.peer_id).1?.heard?;
+        self.member.is_healthy(peer.peer_id).then_some(heard.instance)
+    }
+
     fn collect_responses(&mut self, now: Mono) {
         while let Some(Ok((peer, status))) = self.requests.try_join_next() {
             self.in_flight.remove(&peer);
             let Some(recipient) = self.recipients.get_mut(&peer) else { continue };
             match status {
                 Some(204) => recipient.failures = 0,
-                Some(404) => recipient.is_too_old = true,
                 _ => {
                     tracing::debug!(%peer, path = self.path, status, "an administrator did not take a message");
                     let pause = RETRY_FIRST.saturating_mul(2u32.saturating_pow(recipient.failures) - 1);

@@ -1,7 +1,7 @@
 //! Sends this host's problems to the administrators, and stores the reports of other hosts (operations.md §4).
 //!
-//! A report is a request and not a gossiped record. A host with a full disk could not write a record, release 0.2.0 would refuse
-//! that of a restricted member, and restricted members would learn the weaknesses of all others.
+//! A report is a request and not a gossiped record. A host with a full disk could not write a record, and
+//! restricted members would learn the weaknesses of all others.
 
 mod common_end;
 pub mod courier;
@@ -57,8 +57,7 @@ const FIGURES_INTERVAL: Duration = Duration::from_secs(10 * 60);
 /// How long the other hosts may take to notice that a host is back.
 const SETTLING_TIME: Duration = Duration::from_secs(30);
 /// The checks that have the same result on every host. Their problems are listed only for the first reachable host.
-const CLUSTER_WIDE: [&str; 5] =
-    ["license.state", "license.limits", "member.restricted", "identity.duplicate", "service.state"];
+const CLUSTER_WIDE: [&str; 4] = ["license.state", "license.limits", "identity.duplicate", "service.state"];
 
 /// A member of the cluster, with all that is known to be wrong with it.
 pub struct Host {
@@ -154,9 +153,6 @@ impl Reports {
     pub fn receive(&self, from: PeerId, body: &[u8]) -> Result<(), Refused> {
         let malformed = |_| Refused::new(Code::InvalidRequest, "the report is malformed");
         let message: Message = serde_json::from_slice(body).map_err(malformed)?;
-        if !self.reachability.has_session(from) {
-            return Err(Refused::new(Code::Conflict, "this agent has not learned of the caller's upgrade yet"));
-        }
         self.keep(from, Message { report: message.report.bounded(), ..message });
         Ok(())
     }
@@ -266,8 +262,8 @@ impl Reports {
 
     async fn report(&self, rounds: &mut Rounds, courier: &mut Courier) -> Result<(), Refused> {
         let (own, mut others) = (self.local.participant()?.identity.peer_id, self.store.read(|v| v.trusted_peers())?);
-        // Drop the reports of removed peers, and of downgraded peers, which would never withdraw theirs.
-        let reports = |id: &PeerId| others.iter().any(|peer| peer.peer_id == *id && crate::store::has_session(peer));
+        // Drop the reports of removed peers, and of refused ones, which cannot withdraw theirs.
+        let reports = |id: &PeerId| others.iter().any(|peer| peer.peer_id == *id && !peer.is_too_old());
         self.known.lock().reports.retain(|id, _| *id == own || reports(id));
         others.retain(|peer| peer.peer_id != own);
         let (report, now) = (self.examine(rounds, &others).await?, self.clock.mono());
@@ -276,7 +272,7 @@ impl Reports {
         let has_changed = !rounds.last.as_ref().is_some_and(holds);
         rounds.version += u64::from(has_changed);
         let message = Message { instance: self.local.instance().to_owned(), version: rounds.version, report };
-        courier.deliver(now, others.iter().map(|peer| peer.peer_id), rounds.version, || json!(message));
+        courier.deliver(now, &others, rounds.version, || json!(message));
         if has_changed {
             rounds.last = Some((now, message.report.clone()));
             self.keep(own, message);

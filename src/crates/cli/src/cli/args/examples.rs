@@ -152,7 +152,6 @@ const EXAMPLES: &[(&str, &[&str])] = &[
     ("backup restore", &["london.backup --dry-run", "london.backup --yes"]),
     ("agent supervise", &["", "--syslog"]),
     ("agent guard", &[""]),
-    ("agent prepare-downgrade", &[""]),
     ("agent reload", &[""]),
     ("agent check", &["", "-j"]),
     ("agent install", &["", "--env API_PORT=9090"]),

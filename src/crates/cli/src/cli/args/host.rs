@@ -47,8 +47,6 @@ pub enum AgentCommand {
     },
     /// Drop the traffic of this host's fail-closed routes until the agent starts; the service runs this at boot
     Guard,
-    /// Remove the routing lock and the boot service, which releases before 0.5.0 do not know; the firewall rules stay
-    PrepareDowngrade,
 }
 
 #[derive(Subcommand, Clone)]

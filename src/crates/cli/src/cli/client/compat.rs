@@ -5,7 +5,6 @@
 
 use super::ApiRequest;
 use crate::cli::{
-    commands::agent::systemd::property,
     errors::{CliError, Exit},
     session::CliSession,
     values::agent_url,
@@ -147,14 +146,6 @@ fn without_invitations(error: CliError) -> CliError {
         "upgrade the agent, or run `arctic bootstrap` on the new host and then `arctic peers add` on an \
              existing peer",
     )
-}
-
-/// Returns whether the last `systemctl reload` failed because the installed binary does not have the `agent reload`
-/// command.
-///
-/// Needed for release 963e031, which lacks that command.
-pub fn reload_is_unknown() -> bool {
-    property("ExecReload").is_some_and(|last| last.contains(&format!("status={}", Exit::Usage as u8)))
 }
 
 /// Replaces the 404 from a request about the admission mode with an error that says that the agent is too old.

@@ -49,7 +49,7 @@ async fn settings() -> (SocketAddr, PathBuf) {
         if let Ok(mut agent) = Other::reach(pid)
             && agent.is_of_root_or_own_user()
             && let Ok(Ok(state)) = timeout(RESPONSE_TIMEOUT, agent.state()).await
-            && let Some(running) = state.running.filter(|running| !running.is_retired)
+            && let Some(running) = Some(state.running).filter(|running| !running.is_retired)
         {
             return (running.api_bind, running.recovery_token_path);
         }

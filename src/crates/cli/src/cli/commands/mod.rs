@@ -104,7 +104,6 @@ pub async fn dispatch(globals: &Globals, command: &Command) -> Result<(), CliErr
         Command::Agent(AgentCommand::Prepare) => return install::prepare(globals),
         Command::Agent(AgentCommand::Clear) => Box::pin(install::clear(globals)),
         Command::Agent(AgentCommand::Guard) => Box::pin(boot_guard::guard(globals)),
-        Command::Agent(AgentCommand::PrepareDowngrade) => Box::pin(boot_guard::prepare_downgrade(globals)),
         Command::Agent(AgentCommand::Run { .. }) => {
             return Err(CliError::usage("only the arctic program itself can start `agent run`"));
         }

@@ -1,9 +1,9 @@
 //! Tests that simulated clusters converge after faults stop, and that they do so in time.
 
-use super::network::{Faults, Identity, Network};
-use crate::gossip::{HEARTBEAT_INTERVAL, SILENCE_LIMIT};
+use super::network::{Faults, Identity, Network, machine};
+use crate::gossip::{HEARTBEAT_INTERVAL, Reject, SILENCE_LIMIT};
 use arctic_core::{
-    model::PeerStatus,
+    model::{Mono, PeerStatus},
     wire::{
         gossip::{Op, Request},
         record::kind,
@@ -205,6 +205,34 @@ fn a_silent_peer_becomes_unhealthy_and_gets_heartbeats_until_it_responds() {
 }
 
 #[test]
+fn a_peer_with_an_old_release_is_refused_until_its_heartbeat_shows_an_upgrade() {
+    let (own, old) = (Identity::numbered(1), Identity::numbered(2));
+    let mut body = old.peer_record(1).body;
+    body["version"] = "v0.6.0".into();
+    let mut gossip = machine(&own, vec![old.record(kind::PEER, &old.id.to_string(), 1, body)], &[&old]);
+    let (now, sender) = (Mono::from_ms(5), machine(&old, vec![], &[&own]));
+    let heartbeat = |version: &str| {
+        let mut heartbeat = sender.heartbeat();
+        heartbeat.facts.version = version.into();
+        Request::Heartbeat(heartbeat)
+    };
+    let service = old.service("svc", 2);
+    let push = sender.push_message(own.id, vec![service.clone().into()], 0).request;
+
+    for request in [heartbeat("v0.6.0"), push.clone()] {
+        assert_eq!(gossip.handle_request(old.id, &request, now), Err(Reject::TooOld));
+    }
+    assert_eq!(gossip.peer_view(old.id).unwrap().status, PeerStatus::Unhealthy);
+    assert_eq!(gossip.record(&service.key), None);
+
+    for request in [heartbeat("v0.7.0"), push] {
+        gossip.handle_request(old.id, &request, now).unwrap();
+    }
+    assert_eq!(gossip.peer_view(old.id).unwrap().status, PeerStatus::Healthy);
+    assert_eq!(gossip.record(&service.key), Some(&service));
+}
+
+#[test]
 fn compares_registries_larger_than_one_response_in_parts() {
     let mut network = Network::new(2, 1, Faults::NONE);
     network.run_for(Duration::from_secs(15));
@@ -247,7 +275,7 @@ fn peers_in_sync_exchange_only_small_heartbeats() {
     let now = network.now;
     network.nodes[1].gossip.handle_sync(now);
     let request = std::iter::from_fn(|| network.nodes[1].gossip.poll_transmit()).find(|t| t.to == a).unwrap().request;
-    assert!(matches!(&request, Request::Heartbeat(h) if h.lives.is_empty()));
+    assert!(matches!(&request, Request::Heartbeat(_)));
     let from = network.nodes[1].who.id;
     let reply = network.nodes[0].gossip.handle_request(from, &request, now).unwrap();
     assert!(request.encode().len() + reply.encode().len() <= 1600);

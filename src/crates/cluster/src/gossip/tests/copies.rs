@@ -4,7 +4,7 @@ use super::network::{Faults, Identity, Network, facts, machine};
 use crate::gossip::{Event, Facts, Gossip, Reject, SILENCE_LIMIT};
 use arctic_core::{
     model::{Mono, PeerStatus, UnixTime},
-    wire::gossip::{Heartbeat, Op, PushRequest, Reply, Request, liveness::LivenessUpdates},
+    wire::gossip::{Heartbeat, Op, PushRequest, Reply, Request},
 };
 use std::time::Duration;
 
@@ -16,7 +16,7 @@ fn copy(instance: &str, starts: u64) -> Facts {
 fn beat(who: &Identity, facts: Facts, to: &Gossip, peer: &Identity) -> Heartbeat {
     let mut sender = machine(who, vec![], &[peer]);
     sender.handle_facts(facts, Mono::default());
-    Heartbeat { digests: to.digests(), ..sender.heartbeat(LivenessUpdates::default()) }
+    Heartbeat { digests: to.digests(), ..sender.heartbeat() }
 }
 
 struct Scene {
@@ -168,7 +168,7 @@ fn the_shutdown_notice_goes_to_healthy_peers_and_older_agents_can_read_it() {
     assert_eq!(words.iter().map(|word| word.to).collect::<Vec<_>>(), [scene.peer.id]);
     let Request::Heartbeat(word) = &words[0].request else { panic!("the shutdown notice is not a heartbeat") };
     assert!(word.stopping);
-    let usual = Request::Heartbeat(scene.gossip.heartbeat(LivenessUpdates::default())).encode();
+    let usual = Request::Heartbeat(scene.gossip.heartbeat()).encode();
     assert!(
         !String::from_utf8(usual).unwrap().contains("stopping"),
         "an ordinary heartbeat has no field that older agents do not know"

@@ -217,7 +217,7 @@ fn a_change_spreads_through_a_large_lossy_cluster() {
 
 /// No running peer is marked unhealthy, and every peer detects a dead one (simulation.md N5, scaled down).
 #[test]
-fn forwarded_liveness_detects_a_dead_peer_everywhere_without_false_alarms() {
+fn a_dead_peer_is_detected_everywhere_without_false_alarms() {
     let mut fleet = Fleet::new(60, 2);
     fleet.loss_percent = 5;
     fleet.run_for(Duration::from_secs(40));
@@ -235,8 +235,7 @@ fn forwarded_liveness_detects_a_dead_peer_everywhere_without_false_alarms() {
     );
 }
 
-/// A network partition heals in time (simulation.md N2), even in a cluster that is too large for heartbeats to every
-/// peer.
+/// A network partition heals in time (simulation.md N2).
 #[test]
 fn a_partition_of_a_large_cluster_heals_automatically() {
     let mut fleet = Fleet::new(60, 3);

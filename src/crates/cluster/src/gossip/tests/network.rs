@@ -55,12 +55,9 @@ impl Identity {
             endpoints: vec![Endpoint::new("10.0.0.1", 8080).unwrap()],
             data_ports: DataPorts::default(),
             api_access: ApiAccess::Public,
-            version: "v0.1.0".into(),
+            version: arctic_core::model::VERSION.into(),
             license_id: LicenseId::mint(UnixTime::from_ms(1), &mut Rng::from_seed([1; 32])),
             created_at: UnixTime::from_ms(1),
-            enforces_admission: true,
-            accepts_channels: true,
-            enforces_restrictions: true,
         };
         self.record(kind::PEER, &self.id.to_string(), version, serde_json::to_value(body).unwrap())
     }
@@ -81,7 +78,7 @@ pub fn facts() -> Facts {
     Facts {
         instance: "0123456789abcdef0123456789abcdef".into(),
         starts: 1,
-        version: "v0.1.0".into(),
+        version: arctic_core::model::VERSION.into(),
         endpoints: vec![Endpoint::new("10.0.0.1", 8080).unwrap(), Endpoint::new("agent.example.net", 8080).unwrap()],
         license_state: "valid".into(),
         time: UnixTime::from_secs(1_790_000_000),

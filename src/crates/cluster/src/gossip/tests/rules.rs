@@ -10,7 +10,6 @@ use arctic_core::{
         gossip::{
             ASKED_MAX_BRANCHES, ASKED_MAX_PARTS, Digest, Op, PushReply, PushRequest, ReconcileReply, ReconcileRequest,
             Records, Registry, Reply, Request, VERSION_MAX,
-            liveness::{LIVENESS_UPDATES_MAX, LivenessUpdate, LivenessUpdates, Tail},
             range::{FANOUT, LEAF_MAX_RECORDS, Part, Prefix, Salt, Short, ShortHead, TriePath},
         },
         record::{AnsweredRevocation, RECORD_MAX_BYTES, ReadmissionBody, Record, RevocationReason, Voucher, kind},
@@ -510,11 +509,6 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
         let transmit = gossip.poll_transmit().unwrap();
         if let Request::Heartbeat(h) = transmit.request { h } else { panic!("the first request must be a heartbeat") }
     };
-    let update = |hops| LivenessUpdate { of: Tail::of(c.b.id), age: std::time::Duration::ZERO, hops };
-    let mut lively = heartbeat.clone();
-    lively.lives = LivenessUpdates(vec![update(1); LIVENESS_UPDATES_MAX + 1]);
-    let mut own_word = heartbeat.clone();
-    own_word.lives = LivenessUpdates(vec![update(0)]);
     let mut long = heartbeat.clone();
     long.facts.license_state = "x".repeat(65);
     let mut crowded = heartbeat.clone();
@@ -523,8 +517,6 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
         (0..count).map(|i| part(&[i / 256, i / 16 % 16, i % 16])).collect::<Vec<_>>()
     };
     let bad = vec![
-        Request::Heartbeat(lively),
-        Request::Heartbeat(own_word),
         Request::Heartbeat(long),
         Request::Heartbeat(crowded),
         services(vec![leaf(&[2]), leaf(&[1])]),
@@ -558,7 +550,7 @@ fn hostile_request() -> impl Strategy<Value = (bool, Request)> {
 fn comparing(c: &Cast) -> Gossip {
     let mut gossip = c.machine();
     gossip.handle_timeout(Mono::from_ms(1000));
-    let theirs = gossip.heartbeat(LivenessUpdates::default());
+    let theirs = gossip.heartbeat();
     let request = Request::Heartbeat(theirs);
     let Reply::Heartbeat(mut answer) = c.machine().handle_request(c.a.id, &request, T).unwrap() else { panic!() };
     answer.digests.services = Digest([1; 32]);

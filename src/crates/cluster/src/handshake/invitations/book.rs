@@ -1,8 +1,7 @@
 //! The invitations that an agent has created, in the form in which it stores them (cluster.md §11).
 
-use super::{
-    DirectionKey, Ephemeral, INVITATION_LIFETIME, INVITATIONS_MAX, Inviter, Reason, compat, id_of, mac_of, proof_of,
-};
+use super::{DirectionKey, Ephemeral, INVITATION_LIFETIME, INVITATIONS_MAX, Inviter, id_of, mac_of, proof_of};
+use crate::handshake::Reason;
 use arctic_core::{
     model::{ClusterId, Invitation, PublicKey, Rng, UnixTime},
     wire::{
@@ -20,6 +19,8 @@ pub const INVITATION_USES_MAX: usize = 1000;
 pub const INVITATION_LIFETIME_MAX: Duration = Duration::from_secs(366 * 24 * 60 * 60);
 /// The most valid invitations that serve several hosts or last longer than an hour.
 const LASTING_MAX: usize = 256;
+/// The last bytes of every secret, which keeps 96 random bits. Without them, version 0.7.0 would not sign its request.
+const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
 
 #[derive(Clone, Serialize, Deserialize)]
 pub struct InvitationTerms {
@@ -77,11 +78,10 @@ impl IssuedInvitation {
         self.used_by.len() >= self.terms.uses
     }
 
-    /// Records that the requesting host has used the invitation, and returns whether that took up a use. Repeating a signed
-    /// request takes none, because the response may have been lost. An unsigned request always takes one, as it does not prove
-    /// its key.
+    /// Records that the requesting host has used the invitation, and returns whether that took up a use. Repeating a
+    /// request takes none, because the response may have been lost.
     pub fn take_use(&mut self, ask: &Redeem, now: UnixTime) -> Result<bool, Reason> {
-        let is_new = ask.signature.is_none() || !self.used_by.contains(&ask.public_key);
+        let is_new = !self.used_by.contains(&ask.public_key);
         if is_new && self.is_used_up() {
             return Err(Reason::InvitationUsed);
         }
@@ -125,7 +125,8 @@ impl InvitationBook {
         while self.0.len() - staying >= INVITATIONS_MAX {
             self.0.remove(self.0.iter().position(|old| !stays(old))?);
         }
-        compat::mark_for_signed_requests(invitation);
+        let mark_at = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
+        invitation.secret[mark_at..].copy_from_slice(SIGNED_REQUESTS_MARK);
         self.0.push(IssuedInvitation {
             id: id_of(invitation),
             proof: *proof_of(invitation),
@@ -140,14 +141,9 @@ impl InvitationBook {
     }
 
     pub fn find(&mut self, ask: &Redeem) -> Result<&mut IssuedInvitation, Reason> {
-        let fits = |issued: &&mut IssuedInvitation| match ask.signature {
-            Some(_) => mac_of(&issued.proof, ask).0.ct_eq(&ask.invitation.0).into(),
-            // Multi-use and long-lived invitations need a signature, or an eavesdropper could replay the request with its key.
-            None => !issued.terms.is_lasting() && issued.id.0.ct_eq(&ask.invitation.0).into(),
-        };
+        let fits = |issued: &&mut IssuedInvitation| mac_of(&issued.proof, ask).0.ct_eq(&ask.invitation.0).into();
         let issued = self.0.iter_mut().find(fits).ok_or(Reason::InvitationUnknown)?;
-        let is_genuine =
-            ask.signature.is_none_or(|signature| request_transcript(ask).verify(&ask.public_key, &signature));
+        let is_genuine = request_transcript(ask).verify(&ask.public_key, &ask.signature);
         if is_genuine { Ok(issued) } else { Err(Reason::InvalidSignature) }
     }
 }
@@ -182,7 +178,7 @@ mod tests {
         ] {
             let ask = Asking::new(&lasting, &key(host), &mut rng).ask;
             assert_eq!(book.find(&ask).unwrap().take_use(&ask, day(on)), expected, "host {host} on day {on}");
-            assert!(book.find(&Redeem { invitation: id_of(&lasting), signature: None, ..ask }).is_err());
+            assert!(book.find(&Redeem { invitation: id_of(&lasting), ..ask }).is_err());
         }
     }
 }

@@ -6,9 +6,8 @@ pub mod fuzzing;
 
 pub use book::{INVITATION_LIFETIME_MAX, INVITATION_USES_MAX, InvitationBook, InvitationTerms, IssuedInvitation};
 
-use super::failure::Reason;
 use super::seal::{DirectionKey, Ephemeral, derive_key};
-use arctic_core::model::{ClusterId, Invitation, Mono, Rng, SigningKey, UnixTime};
+use arctic_core::model::{ClusterId, Invitation, Rng, Signature, SigningKey, X25519Public};
 use arctic_core::wire::handshake::{InvitationId, decode};
 use arctic_core::wire::invitation::{LicensePart, Redeem, Redeemed, request_transcript, transcript};
 use serde_json::Value;
@@ -19,68 +18,11 @@ pub const INVITATION_LIFETIME: Duration = Duration::from_secs(60 * 60);
 /// The limit on remembered invitations, not counting valid multi-use or long-lived ones. Beyond it, the oldest is dropped.
 pub const INVITATIONS_MAX: usize = 64;
 
-/// Release 867fc11 neither sends nor accepts signed requests, so an invitation must say whether the agent that created
-/// it accepts them.
-mod compat {
-    use arctic_core::model::Invitation;
-
-    /// The marker in an invitation that says that its creator accepts signed requests to redeem it. It replaces the
-    /// last bytes of the secret, so that the older release 867fc11 can still parse the invitation. The secret keeps 96
-    /// random bits.
-    const SIGNED_REQUESTS_MARK: &[u8] = b"sig1";
-
-    pub(super) fn mark_for_signed_requests(invitation: &mut Invitation) {
-        let start = invitation.secret.len() - SIGNED_REQUESTS_MARK.len();
-        invitation.secret[start..].copy_from_slice(SIGNED_REQUESTS_MARK);
-    }
-
-    pub(super) fn accepts_signed_requests(invitation: &Invitation) -> bool {
-        invitation.secret.ends_with(SIGNED_REQUESTS_MARK)
-    }
-}
-
 /// The cluster id, signing key and license of the agent that created an invitation.
 pub struct Inviter<'a> {
     pub cluster_id: ClusterId,
     pub key: &'a SigningKey,
     pub license: &'a Value,
-}
-
-/// Single-use invitations that are valid for one hour. They are kept in memory and timed by the monotonic clock.
-#[derive(Default)]
-pub struct Invitations(InvitationBook);
-
-impl Invitations {
-    /// Stores a new invitation, and adds the marker which tells its recipient that this agent accepts signed requests.
-    pub fn add(&mut self, invitation: &mut Invitation, now: Mono) {
-        self.0.add(invitation, InvitationTerms::default(), as_date(now));
-    }
-
-    pub fn redeem(
-        &mut self,
-        inviter: &Inviter<'_>,
-        ask: &Redeem,
-        now: Mono,
-        rng: &mut Rng,
-    ) -> Result<Redeemed, Reason> {
-        let issued = self.0.find(ask)?;
-        let answer = issued.answer(inviter, ask, rng)?;
-        issued.take_use(ask, as_date(now)).map(|_| answer)
-    }
-
-    /// Returns whether this request is for an invitation that has already been redeemed.
-    pub fn is_repeated(&mut self, ask: &Redeem) -> bool {
-        self.0.find(ask).is_ok_and(|issued| !issued.used_by.is_empty())
-    }
-
-    /// Returns whether this request is for an invitation that admits only a restricted member.
-    pub fn is_restricted(&mut self, ask: &Redeem) -> bool {
-        self.0.find(ask).is_ok_and(|issued| issued.is_restricted)
-    }
-}
-
-fn as_date(now: Mono) -> UnixTime {
-    UnixTime::from_ms(0).plus(now.since_start())
 }
 
 /// The state of a new host's request to exchange an invitation for the cluster's license.
@@ -94,17 +36,7 @@ impl<'a> Asking<'a> {
     /// Builds the request to redeem `invitation`. `own` is the key of the new host.
     pub fn new(invitation: &'a Invitation, own: &SigningKey, rng: &mut Rng) -> Self {
         let ephemeral = Ephemeral::mint(rng);
-        let mut ask = Redeem {
-            invitation: id_of(invitation),
-            public_key: own.public(),
-            ephemeral: ephemeral.public(),
-            signature: None,
-        };
-        if compat::accepts_signed_requests(invitation) {
-            // The fixed id is not sent, so an eavesdropper learns nothing with which it could redeem the invitation.
-            ask.invitation = mac_of(&proof_of(invitation), &ask);
-            ask.signature = Some(request_transcript(&ask).sign(own));
-        }
+        let ask = signed_request(invitation, own, ephemeral.public());
         Self { invitation, ask, ephemeral }
     }
 
@@ -120,6 +52,19 @@ impl<'a> Asking<'a> {
         let plain = key.open(&answer.sealed, ask.public_key.as_bytes())?;
         decode::<LicensePart>(&plain).ok().map(|part| part.license)
     }
+}
+
+/// The request has a MAC instead of the invitation's id, so an eavesdropper learns nothing with which it could redeem it.
+fn signed_request(invitation: &Invitation, own: &SigningKey, ephemeral: X25519Public) -> Redeem {
+    let mut ask = Redeem {
+        invitation: InvitationId([0; 32]),
+        public_key: own.public(),
+        ephemeral,
+        signature: Signature([0; 64]),
+    };
+    ask.invitation = mac_of(&proof_of(invitation), &ask);
+    ask.signature = request_transcript(&ask).sign(own);
+    ask
 }
 
 fn id_of(invitation: &Invitation) -> InvitationId {
@@ -142,16 +87,17 @@ fn proof_of(invitation: &Invitation) -> Zeroizing<[u8; 32]> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::handshake::Reason;
     use arctic_core::model::UnixTime;
     use serde_json::json;
 
-    const NOW: Mono = Mono::from_ms(5_000);
+    const NOW: UnixTime = UnixTime::from_secs(1_800_000_000);
 
     struct Member {
         cluster_id: ClusterId,
         key: SigningKey,
         license: Value,
-        made: Invitations,
+        made: InvitationBook,
         rng: Rng,
     }
 
@@ -162,19 +108,21 @@ mod tests {
                 cluster_id: ClusterId::mint(UnixTime::from_ms(1), &mut rng),
                 key: SigningKey::from_seed(rng.bytes()),
                 license: json!({"license_id": "lic_1", "max_nodes": 3}),
-                made: Invitations::default(),
+                made: InvitationBook::default(),
                 rng,
             }
         }
-        fn invite(&mut self, now: Mono) -> Invitation {
+        fn invite(&mut self, now: UnixTime) -> Invitation {
             let at = vec!["10.0.0.1".parse().unwrap()];
             let mut invitation = Invitation::mint(self.cluster_id, self.key.public(), at, &mut self.rng);
-            self.made.add(&mut invitation, now);
+            self.made.add(&mut invitation, InvitationTerms::default(), now);
             invitation
         }
-        fn answer(&mut self, ask: &Redeem, now: Mono) -> Result<Redeemed, Reason> {
+        fn answer(&mut self, ask: &Redeem, now: UnixTime) -> Result<Redeemed, Reason> {
             let inviter = Inviter { cluster_id: self.cluster_id, key: &self.key, license: &self.license };
-            self.made.redeem(&inviter, ask, now, &mut self.rng)
+            let issued = self.made.find(ask)?;
+            issued.take_use(ask, now)?;
+            issued.answer(&inviter, ask, &mut self.rng)
         }
     }
 
@@ -183,30 +131,19 @@ mod tests {
         Asking::new(invitation, &SigningKey::from_seed([seed; 32]), &mut Rng::from_seed([seed; 32]))
     }
 
-    /// Returns a test host that holds an invitation, like the function `host`, but that runs an older release.
-    fn older_host(seed: u8, invitation: &Invitation) -> Asking<'_> {
-        let mut asking = host(seed, invitation);
-        (asking.ask.invitation, asking.ask.signature) = (id_of(invitation), None);
-        asking
-    }
-
     #[test]
     fn a_used_invitation_rejects_a_host_that_claims_the_first_hosts_key() {
-        for first in [host, older_host] {
-            let mut member = Member::new(1);
-            let invitation = member.invite(NOW);
-            let asking = first(7, &invitation);
-            let public_key = asking.ask.public_key;
-            let answer = member.answer(&asking.ask, NOW).unwrap();
-            assert_eq!(asking.license_in(&answer), Some(member.license.clone()));
+        let mut member = Member::new(1);
+        let invitation = member.invite(NOW);
+        let asking = host(7, &invitation);
+        let public_key = asking.ask.public_key;
+        let answer = member.answer(&asking.ask, NOW).unwrap();
+        assert_eq!(asking.license_in(&answer), Some(member.license.clone()));
 
-            let unsigned = Redeem { public_key, ..older_host(8, &invitation).ask };
-            assert_eq!(member.answer(&unsigned, NOW), Err(Reason::InvitationUsed));
-            let mut signed = Redeem { public_key, ..host(8, &invitation).ask };
-            signed.invitation = mac_of(&proof_of(&invitation), &signed);
-            signed.signature = Some(request_transcript(&signed).sign(&SigningKey::from_seed([8; 32])));
-            assert_eq!(member.answer(&signed, NOW), Err(Reason::InvalidSignature));
-        }
+        let mut forged = Redeem { public_key, ..host(8, &invitation).ask };
+        forged.invitation = mac_of(&proof_of(&invitation), &forged);
+        forged.signature = request_transcript(&forged).sign(&SigningKey::from_seed([8; 32]));
+        assert_eq!(member.answer(&forged, NOW), Err(Reason::InvalidSignature));
     }
 
     #[test]
@@ -214,18 +151,11 @@ mod tests {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         let (overheard, key) = (host(7, &invitation).ask, SigningKey::from_seed([8; 32]));
-        let mut copy = Redeem { public_key: key.public(), signature: None, ..overheard.clone() };
+        let mut copy = Redeem { public_key: key.public(), ..overheard.clone() };
         assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
-        copy.signature = Some(request_transcript(&copy).sign(&key));
+        copy.signature = request_transcript(&copy).sign(&key);
         assert_eq!(member.answer(&copy, NOW), Err(Reason::InvitationUnknown));
         assert!(member.answer(&overheard, NOW).is_ok());
-    }
-
-    #[test]
-    fn an_invitation_of_an_older_release_is_redeemed_by_its_fixed_id() {
-        let Member { cluster_id, key, mut rng, .. } = Member::new(1);
-        let invitation = Invitation::mint(cluster_id, key.public(), Vec::new(), &mut rng);
-        assert_eq!(host(7, &invitation).ask, older_host(7, &invitation).ask);
     }
 
     #[test]
@@ -245,8 +175,8 @@ mod tests {
         let mut member = Member::new(1);
         let invitation = member.invite(NOW);
         let ask = host(7, &invitation).ask;
-        assert_eq!(member.answer(&ask, NOW + INVITATION_LIFETIME), Err(Reason::InvitationExpired));
-        assert!(member.answer(&ask, NOW + (INVITATION_LIFETIME - Duration::from_millis(1))).is_ok());
+        assert_eq!(member.answer(&ask, NOW.plus(INVITATION_LIFETIME)), Err(Reason::InvitationExpired));
+        assert!(member.answer(&ask, NOW.plus(INVITATION_LIFETIME - Duration::from_millis(1))).is_ok());
         assert_eq!(Member::new(2).answer(&ask, NOW), Err(Reason::InvitationUnknown));
     }
 
@@ -255,7 +185,7 @@ mod tests {
         let (mut member, mut other) = (Member::new(1), Member::new(2));
         let mut invitation = member.invite(NOW);
         // An attacker who has read the invitation knows its secret, but not the inviter's private key.
-        other.made.add(&mut invitation, NOW);
+        other.made.add(&mut invitation, InvitationTerms::default(), NOW);
         let asking = host(7, &invitation);
         let forged = other.answer(&asking.ask, NOW).unwrap();
         assert_eq!(asking.license_in(&forged), None);
@@ -280,8 +210,8 @@ mod tests {
     fn drops_the_oldest_invitations_beyond_the_limit() {
         let mut member = Member::new(1);
         let invitations: Vec<Invitation> =
-            (0..=INVITATIONS_MAX as u64).map(|ms| member.invite(NOW + Duration::from_millis(ms))).collect();
-        assert_eq!(member.made.0.0.len(), INVITATIONS_MAX);
+            (0..=INVITATIONS_MAX as u64).map(|ms| member.invite(NOW.plus(Duration::from_millis(ms)))).collect();
+        assert_eq!(member.made.0.len(), INVITATIONS_MAX);
         let mut is_known = |i: usize| member.answer(&host(7, &invitations[i]).ask, NOW).is_ok();
         assert_eq!([0, 1, INVITATIONS_MAX].map(&mut is_known), [false, true, true]);
     }

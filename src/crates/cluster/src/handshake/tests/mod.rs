@@ -131,9 +131,6 @@ impl Agent {
             version: "v1.4.0".into(),
             license_id: local.license_id,
             created_at: WALL,
-            enforces_admission: true,
-            accepts_channels: true,
-            enforces_restrictions: true,
         };
         let body = serde_json::to_value(body).unwrap();
         let id = local.peer_id.to_string();

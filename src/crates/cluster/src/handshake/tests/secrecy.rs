@@ -14,8 +14,8 @@ fn reply_to(world: &mut World, machine: &mut Initiator, reply: Result<Reply, Rea
     machine.handle_reply(here, reply, now, &mut agent.rng);
 }
 
-/// Runs a handshake from agent 0 to a mock responder that has the key of agent 1. The mock poses as an older release
-/// and rejects every license. Returns whether the mock received the license's secret signature, and why the handshake
+/// Runs a handshake from agent 0 to a mock responder that has the key of agent 1. The mock rejects
+/// every license. Returns whether the mock received the license's secret signature, and why the handshake
 /// failed.
 fn call_mock(world: &mut World, mut machine: Initiator) -> (bool, Reason) {
     let (mock, mut rng) = (world.agents[1].local.clone(), Rng::from_seed([45; 32]));
@@ -53,39 +53,52 @@ fn call_mock(world: &mut World, mut machine: Initiator) -> (bool, Reason) {
 }
 
 #[test]
-fn an_unknown_responder_gets_the_license_only_from_an_admin_if_pinned_or_private() {
-    for case in 0..8 {
-        let [is_admin, is_pinned, is_private] = [1, 2, 4].map(|bit| case & bit != 0);
+fn an_unknown_responder_never_gets_the_license() {
+    for is_pinned in [false, true] {
         let mut world = World::of(2);
         let pinned_key = is_pinned.then(|| world.agents[1].local.key.public());
-        let target = Target { purpose: Purpose::Add, pinned_key, ..world.target(1) };
-        let mut machine = Initiator::new(target, world.now).with_license_fallback(is_admin);
-        machine.set_private_network(is_private);
-        let expected = match is_admin && (is_pinned || is_private) {
-            true => (true, Reason::LicenseInvalid),
-            false => (false, Reason::OlderRelease),
-        };
-        assert_eq!(call_mock(&mut world, machine), expected, "{is_admin} {is_pinned} {is_private}");
+        let machine = Initiator::new(Target { purpose: Purpose::Add, pinned_key, ..world.target(1) }, world.now);
+        assert_eq!(call_mock(&mut world, machine), (false, Reason::LicenseInvalid));
     }
-}
-
-#[test]
-fn a_former_member_of_an_older_release_can_be_readmitted() {
-    let mut world = World::of(2);
-    let (id, key) = (world.id(1), world.agents[1].local.key.public());
-    world.agents[0].held.revoke(id, key);
-    let machine = Initiator::new(Target { purpose: Purpose::Add, ..world.target(1) }, world.now);
-    assert!(call_mock(&mut world, machine).0);
 }
 
 #[test]
 fn a_signed_refusal_of_the_proof_does_not_reveal_the_license() {
     let mut world = World::of(2);
     world.agents[1].vendor = Vendor::new("someone else");
-    let mut machine = Initiator::new(world.target(1), world.now).with_license_fallback(true);
-    machine.set_private_network(true);
+    let mut machine = Initiator::new(world.target(1), world.now);
     let ended = std::iter::repeat_with(|| world.step(0, &mut machine)).flatten().next().unwrap();
     assert_eq!((failure(ended).reason, world.calls.len()), (Reason::LicenseInvalid, 3));
+}
+
+#[test]
+fn an_agent_before_the_oldest_supported_release_is_refused_in_both_roles() {
+    for (old, expected) in [(1, Reason::TooOld), (0, Reason::UnsupportedProtocol)] {
+        let mut world = World::of(2);
+        let local = &mut world.agents[old].local;
+        let mut body = local.record.body.clone();
+        body["version"] = "v0.6.0".into();
+        local.record =
+            Record::sign(&local.key, local.peer_id, kind::PEER, &local.peer_id.to_string(), 2, body).unwrap();
+
+        let mut machine = Initiator::new(world.target(1), world.now);
+        let ended = std::iter::repeat_with(|| world.step(0, &mut machine)).flatten().next().unwrap();
+        let failed = failure(ended);
+        assert_eq!((failed.reason, failed.attempts, failed.ends_trust(false)), (expected, 1, false));
+    }
+}
+
+#[test]
+fn an_old_responder_is_sent_nothing_and_the_error_names_the_step() {
+    let mut world = World::of(2);
+    let old = Identity { version: "v0.6.0".into(), ..world.agents[1].identity() };
+    let mut machine = Initiator::new(world.target(1), world.now);
+    machine.poll_transmit().unwrap();
+    reply_to(&mut world, &mut machine, Ok(Reply::Identity(old)));
+
+    assert_eq!(machine.poll_transmit(), None);
+    let refused = arctic_core::model::Refused::from(&failure(machine.poll_event().unwrap()));
+    assert!(refused.text.contains("before 0.7.0") && refused.hint.unwrap().contains("upgrade every host"));
 }
 
 /// Makes agent 0 renew its trust in agent 1 while `forge` may replace each response.

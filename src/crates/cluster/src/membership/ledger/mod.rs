@@ -6,7 +6,8 @@ use super::ClusterFacts;
 use crate::gossip::{RevocationStatus, Revocations};
 use arctic_core::{
     model::{
-        Code, Endpoint, LicenseId, PeerId, PublicKey, Refused, Service, ServiceBody, ServiceId, SigningKey, UnixTime,
+        Code, Endpoint, LicenseId, OLDEST_SUPPORTED, PeerId, PublicKey, Refused, Service, ServiceBody, ServiceId,
+        SigningKey, UPGRADE_HINT, UnixTime, VERSION, clip, is_too_old,
     },
     wire::record::{PeerBody, Record, RecordError, RecordHead, RecordKey, kind},
 };
@@ -94,9 +95,21 @@ impl PeerRow {
         !self.trusted && self.license_id.is_none()
     }
 
-    /// Returns whether the peer is known to enforce the limits of restricted members.
-    pub fn enforces_restrictions(&self) -> bool {
-        self.body.as_ref().is_some_and(|body| body.enforces_restrictions)
+    /// Returns whether the peer's signed record shows a release that this agent refuses. Such a peer stays a member, but gets
+    /// no traffic and may make no request until it is upgraded.
+    pub fn is_too_old(&self) -> bool {
+        self.body.as_ref().is_some_and(|body| is_too_old(&body.version))
+    }
+
+    /// Fails for a peer that [is too old](Self::is_too_old).
+    pub fn check_version(&self) -> Result<(), Refused> {
+        let Some(body) = self.body.as_ref().filter(|_| self.is_too_old()) else { return Ok(()) };
+        let text = format!(
+            "{} runs Arctic {}, and an agent before {OLDEST_SUPPORTED} cannot work with {VERSION}",
+            self.display_name(),
+            clip(&body.version)
+        );
+        Err(Refused::new(Code::Conflict, text).with_hint(UPGRADE_HINT))
     }
 
     /// Returns the record key (kind, id and owner) under which the peer's `peer` record is stored.

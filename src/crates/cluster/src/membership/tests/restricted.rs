@@ -30,7 +30,7 @@ fn peer_record(agent: &Agent) -> Record {
     agent.handshake_context().local.record
 }
 
-/// Writes an agent's `peer` record as version 0.2.0 does.
+/// Writes an agent's `peer` record without the proof of its X25519 key.
 fn drop_proof(agent: &Agent) {
     let body = agent.ledger.peer(agent.id()).unwrap().unwrap().body;
     agent.ledger.put_own(&agent.author, kind::PEER, &agent.id().to_string(), &body).unwrap();
@@ -51,13 +51,9 @@ fn holders(at: &Agent, key: X25519Public) -> Vec<PeerId> {
 
 #[test]
 fn a_copied_x25519_key_stays_with_its_owner_whichever_record_arrives_first() {
-    let cases = [(2, 1, false), (2, 1, true), (2, 3, false), (3, 2, false), (2, 3, true), (3, 2, true), (1, 2, false)];
-    for (thief, victim, is_released) in cases {
+    for (thief, victim) in [(2, 1), (2, 3), (3, 2), (1, 2)] {
         let world = hosts();
         let [first, thief, victim, late] = [0, thief, victim, 4].map(|n| &world.agents[n]);
-        if is_released {
-            [thief, victim].into_iter().for_each(drop_proof);
-        }
         join(&world);
         copy_key(thief, victim);
         // A later administrator meets the thief before the victim.
@@ -74,7 +70,7 @@ fn a_copied_x25519_key_stays_with_its_owner_whichever_record_arrives_first() {
 }
 
 #[test]
-fn an_upgrade_settles_a_key_that_no_administrator_has_witnessed() {
+fn nobody_keeps_a_copied_key_until_its_owner_publishes_a_proof() {
     let world = hosts();
     let [first, thief, victim] = [0, 2, 3].map(|n| &world.agents[n]);
     join(&world);

@@ -1,7 +1,6 @@
 //! Gossip messages, which are JSON over peer-signed HTTP (cluster.md §6). Every list has a maximum length, and unknown
 //! fields are ignored.
 
-pub mod liveness;
 pub mod range;
 
 pub use crate::model::ENDPOINTS_MAX;
@@ -10,7 +9,6 @@ use super::canonical::MAX_SAFE_INTEGER;
 use super::record::{RECORD_MAX_BYTES, Record, kind};
 use crate::model::{Endpoint, UnixTime, hex, json_words, words};
 use base64::{Engine, engine::general_purpose::STANDARD as BASE64};
-use liveness::LivenessUpdates;
 use range::{Part, Salt};
 use serde::{
     Deserialize, Deserializer, Serialize, Serializer,
@@ -217,10 +215,6 @@ pub struct Heartbeat {
     #[serde(flatten)]
     pub facts: Facts,
     pub digests: Digests,
-    /// The reports in a heartbeat of how long ago other peers were last known to be alive. They are sent only in
-    /// clusters that are too large for every peer to send heartbeats to every other.
-    #[serde(default, skip_serializing_if = "LivenessUpdates::is_empty")]
-    pub lives: LivenessUpdates,
     /// Whether this is the sender's last heartbeat before it shuts down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
@@ -242,8 +236,7 @@ impl Content for Heartbeat {
         for text in [instance, version, license_state] {
             bound(text.len() <= TEXT_MAX_BYTES, "a text field of the heartbeat is too long")?;
         }
-        bound(endpoints.len() <= ENDPOINTS_MAX, "too many endpoints")?;
-        self.lives.check()
+        bound(endpoints.len() <= ENDPOINTS_MAX, "too many endpoints")
     }
 
     fn instance(&self) -> Option<&str> {
@@ -382,8 +375,7 @@ impl Serialize for Records {
 
 impl<'de> Deserialize<'de> for Records {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let list = super::compat::unwrap_record_list(Value::deserialize(d)?);
-        let Value::Array(list) = list else { return Err(D::Error::custom("records are not a list")) };
+        let list = Vec::<Value>::deserialize(d)?;
         let mut records = Records::default();
         for value in list {
             match Record::deserialize(value) {

@@ -3,7 +3,6 @@
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, not_found},
-        compat,
         request::Request,
         requests::{Settable, cluster::AdmissionRequest},
         responses::{AdmissionView, WaitingHostListView, WaitingHostView, sorted},
@@ -13,7 +12,7 @@ use crate::{
 };
 use arctic_cluster::{
     handshake::WaitingHost,
-    membership::{self, LedgerView, ModeChange, PeerRow},
+    membership::{self, LedgerView, ModeChange},
 };
 use arctic_core::{
     model::{PeerId, Refused},
@@ -48,7 +47,6 @@ pub(in crate::api) fn summary(r: &Request) -> Result<(AdmissionMode, Vec<String>
 
 struct State {
     change: Option<ModeChange>,
-    members: Vec<PeerRow>,
     has_restricted_members: bool,
 }
 
@@ -56,7 +54,6 @@ impl State {
     fn read(ledger: &impl LedgerView<Error = StoreError>) -> Result<Self, StoreError> {
         Ok(Self {
             change: membership::mode_change(ledger)?,
-            members: ledger.trusted_peers()?,
             has_restricted_members: membership::has_restricted_members(ledger)?,
         })
     }
@@ -82,7 +79,6 @@ impl State {
         if self.mode() == AdmissionMode::License {
             return warnings;
         }
-        warnings.extend(compat::admission_warning(&self.members));
         if waiting > 0 {
             let hosts = if waiting == 1 { "1 host is".to_owned() } else { format!("{waiting} hosts are") };
             warnings.push(format!("{hosts} waiting for approval at this agent; see `arctic peers pending`"));
@@ -99,7 +95,7 @@ fn shown(r: &Request, state: State) -> Result<Value, Refused> {
         changed_by: state.change.as_ref().map(|change| change.by),
         changed_at: state.change.as_ref().map(|change| change.body.changed_at),
         waiting,
-        not_enforced_by: compat::without_admission(&state.members).map(|peer| peer.peer_id).collect(),
+        not_enforced_by: vec![],
         warnings: state.warnings(waiting),
     }))
 }

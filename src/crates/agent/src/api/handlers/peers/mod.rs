@@ -108,7 +108,7 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     // sends `Prefer: join` to say that this agent does.
     let _joining =
         (r.prefers("join") && r.caller.scopes().grants(Scope::Admin)).then(|| crate::node::joining(r.node()));
-    let Added { peer, warnings } = r.node().add_peer_with(wanted, r.caller.scopes().grants(Scope::Admin)).await?;
+    let Added { peer, warnings } = r.node().add_peer(wanted).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was being added")))?;
     Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))

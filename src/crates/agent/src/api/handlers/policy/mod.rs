@@ -81,26 +81,21 @@ pub(in crate::api) async fn put_of_cluster(r: Request) -> ApiResult {
         let (policy, intent, summary) = edit.apply(tx, old.clone())?;
         let id = tx.edit_cluster_policy(&author, editor, (policy.clone(), intent, summary)).map_err(not_stored)?;
         tx.keep_changed_policy(&requester, old)?;
-        Ok((policy, (id, intent), tx.trusted_peers()?, tx.members_without_cluster_policy()?))
+        Ok((policy, (id, intent), tx.trusted_peers()?))
     });
-    let (policy, edit, mut absent, too_old) = written.await?;
+    let (policy, edit, mut absent) = written.await?;
     r.node().cluster().sites.save_guards();
     let late = enforce(&r).await;
     absent.retain(|peer| {
         matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
     });
-    let notices = [
-        (absent, "do not respond, and keep the earlier policy until they have caught up"),
-        (
-            if policy.is_some() { too_old } else { vec![] },
-            "ignore the policy for the traffic that they deliver, until they are upgraded",
-        ),
-    ];
-    let notices = notices
-        .into_iter()
-        .filter(|(peers, _)| !peers.is_empty())
-        .map(|(peers, what)| format!("these peers {what}: {}", names_of(&peers)));
-    wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notices.chain(late)), edit).await
+    let notice = (!absent.is_empty()).then(|| {
+        format!(
+            "these peers do not respond, and keep the earlier policy until they have caught up: {}",
+            names_of(&absent)
+        )
+    });
+    wait_for_cluster_policy(&r, with_notices(shown(&r, None, policy)?, notice.into_iter().chain(late)), edit).await
 }
 
 /// Waits until this host enforces the change, so that a connection after the response meets the new rules.

@@ -100,7 +100,7 @@ pub(in crate::api) async fn create(r: Request) -> ApiResult {
         entitlement.document.check_services(services.len() + 1)?;
         check_mark_is_left(&services, author.peer_id, mask)?;
         check_options(&new)?;
-        check_tcp_as_packets(tx, &entitlement.document, None, &new)?;
+        check_tcp_as_packets(&entitlement.document, None, &new)?;
         Ok(tx.put_service_record(&author, new)?)
     });
     let made = made.await?;
@@ -173,7 +173,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
             check_name_is_free(tx.services()?.iter().filter(|s| s.id != current.id), &new.body.name)?;
         }
         entitlement.document.check_features_of(&newly_requested(&current.body, &new.body))?;
-        check_tcp_as_packets(tx, &entitlement.document, Some(&current), &new)?;
+        check_tcp_as_packets(&entitlement.document, Some(&current), &new)?;
         new.body.updated_at = now;
         Ok(tx.put_service_record(&author, new)?)
     });

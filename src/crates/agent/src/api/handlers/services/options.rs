@@ -1,45 +1,30 @@
 //! Checks the options of a service and its routes, and says where they have no effect.
 
-use crate::{
-    api::{
-        answer::{ApiAnswer, invalid},
-        request::Request,
-        responses::{NoticesView, sorted},
-    },
-    store::View,
+use crate::api::{
+    answer::{ApiAnswer, invalid},
+    request::Request,
+    responses::{NoticesView, sorted},
 };
-use arctic_cluster::{
-    license::{IP_TUNNEL, KCP, LicenseDocument},
-    membership::accepts_tcp_packets,
+use arctic_cluster::license::{IP_TUNNEL, KCP, LicenseDocument};
+use arctic_core::{
+    model::{Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word},
+    routing::is_default_route,
 };
-use arctic_core::model::{Code, Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word};
-use arctic_core::routing::is_default_route;
 
 pub(in crate::api) fn check_options(record: &ServiceRecord) -> Result<(), Refused> {
     let ServiceRecord { service: Service { body, .. }, options } = record;
     options.contradiction(body.fail_closed, body.requires_interface).map_or(Ok(()), |reason| Err(invalid(reason)))
 }
 
-/// Checks that the license and the targets of a service let it carry TCP as packets. What `old` already has is not checked
-/// again, so that a service can still be changed after a downgrade of its target.
+/// Checks that the license lets a service carry TCP as packets. What `old` already has is not checked again.
 pub(in crate::api) fn check_tcp_as_packets(
-    view: &View<'_>,
     license: &LicenseDocument,
     old: Option<&ServiceRecord>,
     new: &ServiceRecord,
 ) -> Result<(), Refused> {
     let old = old.filter(|old| old.options.tcp_as_packets);
-    let is_new = |target: &_| new.options.tcp_as_packets && old.is_none_or(|old| !old.body.has_end(*target));
-    for target in new.body.targets().filter(is_new) {
+    if new.options.tcp_as_packets && new.body.targets().any(|target| old.is_none_or(|old| !old.body.has_end(target))) {
         license.check_feature(IP_TUNNEL)?;
-        if let Some(row) = view.peer(target)?
-            && !accepts_tcp_packets(view, &row)?
-        {
-            let name = row.display_name();
-            let text = format!("peer {name} runs an earlier release, which cannot carry TCP as packets");
-            let hint = format!("run `arctic agent upgrade --from ./arctic` on {name}");
-            return Err(Refused::new(Code::Conflict, text).with_hint(hint));
-        }
     }
     Ok(())
 }

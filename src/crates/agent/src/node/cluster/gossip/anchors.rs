@@ -5,7 +5,7 @@ use crate::node::{
     reachability::{link::Need, peer_client::PeerRequest},
     state::not_bootstrapped,
 };
-use arctic_cluster::gossip::{NearAnchors, Roster, RosterNote};
+use arctic_cluster::gossip::{Roster, RosterNote};
 use arctic_core::model::{Code, PeerId, Refused};
 use hyper::header::{HeaderMap, HeaderName, HeaderValue};
 use serde::{Deserialize, Serialize};

@@ -6,19 +6,14 @@ mod unchanged;
 use super::{decisions::Decisions, join::Handshakes, upkeep::StoreUpkeep, view::HealthView};
 use crate::{
     node::{
-        compat,
         events::Events,
-        reachability::{
-            Reachability,
-            link::Need,
-            peer_client::{PeerAnswer, PeerRequest},
-        },
+        reachability::{Reachability, link::Need, peer_client::PeerRequest},
         state::{LocalPeer, Participant, STORE_RETRY, Shared, SharedMember, not_bootstrapped},
     },
     store::{Store, StoreError, Tx},
 };
 use arctic_cluster::{
-    gossip::{self, Event, Reject, RequestFailed, Transmit, is_idle_except},
+    gossip::{self, Event, Reject, RequestFailed, Transmit},
     license::{Entitlement, State},
     membership::{self, JOINS_AT_ONCE_MAX, Member},
 };
@@ -26,9 +21,9 @@ use arctic_core::{
     model::{Code, LicenseId, Mono, PeerId, Refused},
     wire::{
         gossip::{Op, Reply, Request},
-        handshake::{ErrorBody, REFUSAL_SIGNATURE, conflict_transcript, decode, heartbeat_answer_transcript},
+        handshake::{ErrorBody, REFUSAL_SIGNATURE, conflict_transcript, decode},
         record::{Record, RecordKey, kind},
-        request::{HEADER_SIGNATURE, REVOCATIONS},
+        request::REVOCATIONS,
     },
 };
 use arctic_host::env::Env;
@@ -295,14 +290,8 @@ impl GossipDriver {
             _ => self.reachability.gossip(to, link.as_deref(), Need::Any, &outgoing).await,
         };
         self.health.note_answer(to, answered.as_ref().ok());
-        let is_proven = |answer, instance: &str| link.is_some() || self.believes(to, &outgoing.body, answer, instance);
         let reply = match &answered {
-            Ok(answer) if answer.status == 200 => match Reply::decode(op, &answer.body) {
-                Ok(Reply::Heartbeat(heard)) if !is_proven(answer, &heard.facts.instance) => {
-                    Err("the response does not have a valid signature from the peer".to_owned())
-                }
-                reply => reply.map_err(|e| e.to_string()),
-            },
+            Ok(answer) if answer.status == 200 => Reply::decode(op, &answer.body).map_err(|e| e.to_string()),
             Ok(answer) => {
                 if answer.status == Code::Unauthorized.http_status() {
                     self.take_unauthorized(to, &answer.body).await;
@@ -322,23 +311,6 @@ impl GossipDriver {
             RequestFailed { op }
         });
         (to, reply)
-    }
-
-    /// Returns whether a heartbeat response in plain HTTP from `peer` can be trusted. If two agents use that peer's identity, the
-    /// response decides which of them is accepted, so a forged response could get the real agent rejected.
-    ///
-    /// The response must therefore be signed, unless the peer's release does not sign responses. An unsigned response
-    /// is also accepted if it names the only known running instance of the peer, because the peer may have been
-    /// downgraded to such a release.
-    pub fn believes(&self, peer: PeerId, request: &[u8], answer: &PeerAnswer, instance: &str) -> bool {
-        let (Ok(Some(row)), Some(own)) = (self.store.read(|v| v.peer(peer)), self.local.identity()) else {
-            return true;
-        };
-        let signature = answer.headers.get(HEADER_SIGNATURE).and_then(|text| text.to_str().ok()?.parse().ok());
-        let transcript = heartbeat_answer_transcript(own.peer_id, request, &answer.body);
-        !compat::signs_heartbeat_answers(&row)
-            || signature.is_some_and(|signature| transcript.verify(&row.public_key, &signature))
-            || self.member.with(|member, _| member.gossip.is_only_copy(peer, instance)) == Some(true)
     }
 
     /// Returns whether `answer` rejects `request` because another agent uses this agent's identity, and carries a valid
@@ -456,7 +428,7 @@ impl GossipDriver {
             let elapsed = self.env.clock.mono() - started;
             let silent = silent_peers();
             let is_over = silent.iter().all(|peer| elapsed >= OPTIONAL_PEER_TIMEOUT && optional.contains(peer))
-                && self.member.lock().as_ref().is_none_or(|member| is_idle_except(&member.gossip, &silent));
+                && self.member.lock().as_ref().is_none_or(|member| member.gossip.is_idle_except(&silent));
             if is_over || elapsed >= within {
                 return peers.len() - silent.len();
             }

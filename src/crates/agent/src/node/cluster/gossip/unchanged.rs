@@ -30,7 +30,7 @@ impl GossipDriver {
     /// Returns the heartbeat that a peer would send if nothing had changed since it was last heard.
     fn expected_heartbeat(&self, peer: PeerId) -> Option<Heartbeat> {
         let view = self.member.with(|member, _| member.gossip.peer_view(peer))??;
-        Some(Heartbeat { facts: view.heard?, digests: view.registries?, lives: Default::default(), stopping: false })
+        Some(Heartbeat { facts: view.heard?, digests: view.registries?, stopping: false })
     }
 
     /// Sends `heartbeat` as a fingerprint if possible, or else as the request `whole`. The result is always the full response.
@@ -48,9 +48,7 @@ impl GossipDriver {
             Ok(answer)
         };
         let expected = self.expected_heartbeat(link.peer);
-        let Some(expected) =
-            expected.filter(|theirs| heartbeat.lives.is_empty() && theirs.digests == heartbeat.digests)
-        else {
+        let Some(expected) = expected.filter(|theirs| theirs.digests == heartbeat.digests) else {
             return send(whole).await;
         };
         let mut short = PeerRequest::post(Op::Heartbeat.path(), "");

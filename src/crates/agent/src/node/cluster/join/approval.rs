@@ -38,7 +38,7 @@ impl Handshakes {
         self.responder().waiting.set_rejected(host.peer_id, false);
         let request = AddPeer { endpoints: host.endpoints.clone(), name: None, public_key: Some(key) };
         // The host proved that it has the license when it asked to join, so it may be sent the license.
-        let added = self.add_peer_with(request, true).await;
+        let added = self.add_peer(request).await;
         Ok(if peers::is_trusted(&self.store, host.peer_id) { Ok(()) } else { added.map(drop) })
     }
 

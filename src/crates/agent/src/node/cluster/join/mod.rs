@@ -7,7 +7,6 @@ pub mod examine;
 use super::{addresses::AddressTracker, decisions::Decisions};
 use crate::{
     node::{
-        compat,
         events::{Events, audit::AuditLog},
         process::config::Config,
         reachability::{
@@ -165,14 +164,12 @@ impl Handshakes {
         lock(&self.responder)
     }
 
-    /// Adds a peer for `peers add`, and returns when the handshake has succeeded or its last attempt has failed. Set
-    /// `may_reveal_license` if the API client may read the secret license. This agent may then send the license itself
-    /// to an agent of an older release, which cannot verify a proof of the license (cluster.md §4).
-    pub async fn add_peer_with(self: &Arc<Self>, request: AddPeer, may_reveal_license: bool) -> Result<Added, Refused> {
+    /// Adds a peer for `peers add`, and returns when the handshake has succeeded or its last attempt has failed.
+    pub async fn add_peer(self: &Arc<Self>, request: AddPeer) -> Result<Added, Refused> {
         let target = self.target_of(&request, Purpose::Add).await?;
         // An agent without peers has not published an address change yet, so do that first.
         self.addresses.follow_host(&request.endpoints).await;
-        self.handshake(target, request.name, may_reveal_license).await
+        self.handshake(target, request.name).await
     }
 
     /// Converts an operator's request to add a peer into the description of the agent to run a handshake with. Fails if
@@ -220,7 +217,7 @@ impl Handshakes {
         let this = self.clone();
         // Run the handshake in its own task, so that even a panic is recorded as its end. Otherwise the attempt would
         // count as running forever.
-        let handshake = async move { this.handshake(target, None, false).await };
+        let handshake = async move { this.handshake(target, None).await };
         let handshake = AbortOnDropHandle::new(tokio::spawn(handshake.instrument(peer_span(peer))));
         let outcome = handshake.await.map_err(Refused::internal).and_then(|ended| ended);
         // The peer may have begun its own handshake at the same time, and that one may have succeeded.
@@ -230,28 +227,18 @@ impl Handshakes {
         self.member.wake_driver();
     }
 
-    async fn handshake(
-        self: &Arc<Self>,
-        target: Target,
-        name: Option<String>,
-        may_reveal_license: bool,
-    ) -> Result<Added, Refused> {
+    async fn handshake(self: &Arc<Self>, target: Target, name: Option<String>) -> Result<Added, Refused> {
         let clock = &self.clock;
         let mut rng = self.ids.fork_rng();
         let initiator_id = self.local.participant()?.identity.peer_id;
         let joined = target.expected_peer.filter(|_| target.purpose == Purpose::Join);
-        let mut machine = self.initiator(target)?.with_license_fallback(may_reveal_license);
+        let mut machine = self.initiator(target)?;
         let mut called_host = String::new();
         loop {
             if let Some(event) = machine.poll_event() {
-                let revealed = machine.has_revealed_license_blindly().then(|| compat::LICENSE_REVEALED.to_owned());
-                if revealed.is_some() {
-                    tracing::warn!(host = called_host, "{}", compat::LICENSE_REVEALED);
-                }
                 return match event {
                     Event::Done(accepted) => {
-                        let (peer, mut warnings) = (accepted.peer_id, self.warnings(&accepted));
-                        warnings.extend(revealed);
+                        let (peer, warnings) = (accepted.peer_id, self.warnings(&accepted));
                         let begun = if joined.is_some() { By::Agent } else { By::Operator(name) };
                         self.accept(*accepted, begun, called_host).await?;
                         Ok(Added { peer, warnings })
@@ -267,10 +254,7 @@ impl Handshakes {
                                 .decide(move |tx, own, now| Member::withdraw_trust(tx, own, peer, now))
                                 .await?;
                         }
-                        let refused = Refused::from(&failure);
-                        let hints =
-                            refused.hint.iter().cloned().chain(revealed).reduce(|a, b| format!("{a}. Note: {b}"));
-                        Err(Refused { hint: hints, ..refused })
+                        Err(Refused::from(&failure))
                     }
                 };
             }
@@ -291,11 +275,6 @@ impl Handshakes {
                     }
                     _ => self.send_handshake_request(&outgoing, joined).await,
                 };
-                if matches!((&outgoing.request, &reply), (Request::Finish(_), Ok(Reply::Refused(_)))) {
-                    let is_private =
-                        compat::is_on_private_network(&*self.net, &outgoing.endpoint, RESOLVE_TIMEOUT).await;
-                    machine.set_private_network(is_private);
-                }
                 outgoing.endpoint.host().clone_into(&mut called_host);
                 self.take_handshake_reply(&mut machine, reply, &mut rng)?;
             } else if let Some((due, _)) = machine.poll_timeout() {
@@ -352,7 +331,7 @@ impl Handshakes {
             self.reachability.reached().handle_silence(peer, clock.mono());
         }
         let connected = self.reachability.connect_around(peer, Use::Request).await;
-        self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| (*detour, None)));
+        self.reachability.reached().handle_detour(peer, connected.as_ref().ok().map(|(_, detour)| *detour));
         connected.map(|(connection, _)| connection).map_err(|e| failed.unwrap_or(e))
     }
 

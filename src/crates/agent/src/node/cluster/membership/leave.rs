@@ -12,10 +12,7 @@ use crate::{
     },
     store::StoreError,
 };
-use arctic_cluster::{
-    gossip::PUSH_ALL_PEERS,
-    membership::{self, Departure},
-};
+use arctic_cluster::membership::{self, Departure};
 use arctic_core::{
     model::{PeerId, Refused},
     wire::{
@@ -26,6 +23,8 @@ use arctic_core::{
 use std::{sync::Arc, time::Duration};
 use tokio::task::JoinSet;
 
+/// With more peers than this, the announcement of a departure may be forwarded.
+const FORWARDED_FROM_PEERS: usize = 16;
 /// How long this peer waits for the other peers to acknowledge that it is leaving the cluster.
 const ANNOUNCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the agent keeps running after it has left its cluster, so that it can still send its response to `peers
@@ -90,7 +89,8 @@ impl Membership {
         let Some(digests) = digests else { return Ok(()) };
         let peers = self.store.read(|v| v.trusted_peers())?;
         let others: Vec<PeerId> = peers.iter().map(|p| p.peer_id).filter(|id| *id != identity.peer_id).collect();
-        let hops = if others.len() > PUSH_ALL_PEERS { PUSH_HOPS_MAX } else { 0 };
+        // Anchors pass the announcement on to the members that this host does not reach in time.
+        let hops = if others.len() > FORWARDED_FROM_PEERS { PUSH_HOPS_MAX } else { 0 };
         // The departure announcement has no instance ID, so peers accept it even if two agents use this identity and
         // they consider the other one real.
         let instance = String::new();

@@ -103,7 +103,6 @@ impl InlineReport {
 
     fn explain_bar(&self, name: &str, address: IpAddr, bar: &InlineBar) -> Cause {
         let (reason, fix) = match bar {
-            InlineBar::Older => (format!("{name} runs a release before 0.7.0"), format!("Upgrade Arctic on {name}.")),
             InlineBar::NotGranted => (
                 format!("{name} is a restricted member without a grant for it"),
                 format!(

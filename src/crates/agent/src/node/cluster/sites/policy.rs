@@ -1,7 +1,7 @@
 //! Keeps the policies in line with the members of the cluster, and checks their rules for `arctic doctor`.
 
 use super::{Sites, publish_policy};
-use crate::store::{StoreError, View, names_of};
+use crate::store::{StoreError, View};
 use arctic_cluster::membership::{offerers, published_policy};
 use arctic_core::model::{Check, CollectMap, Finding, PeerId, PeerStatus, Policy, PolicyPeer, clip};
 use arctic_core::routing::Offerers;
@@ -91,7 +91,7 @@ impl Sites {
         Ok(is_in_sync == Some(true))
     }
 
-    /// Runs the checks `policy.rules` and `policy.cluster`.
+    /// Runs the check `policy.rules`.
     pub(super) fn rule_checks(&self, own: PeerId) -> Result<Vec<Check>, StoreError> {
         let (of_host, of_cluster) =
             self.store.read::<_, StoreError>(|v| Ok((v.policy_in_force(own)?, v.cluster_policy()?)))?;
@@ -103,12 +103,6 @@ impl Sites {
         }
         if checks.is_empty() {
             checks.push(Check::passed("policy.rules"));
-        }
-        if of_cluster.is_some() {
-            let earlier = names_of(&self.store.read(|v| v.members_without_cluster_policy())?);
-            let cause = format!("these peers run a release that ignores the policy of the cluster: {earlier}");
-            let finding = Finding::new("policy.cluster", cause, "Upgrade Arctic on them, or delete them.");
-            checks.push(if earlier.is_empty() { Check::passed("policy.cluster") } else { finding.into() });
         }
         Ok(checks)
     }

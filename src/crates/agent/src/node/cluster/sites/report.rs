@@ -109,12 +109,14 @@ impl Sites {
                 checks.push(Check::skipped("policy.open", cause));
             }
         }
-        for peer in peers.iter().filter(|peer| has_restricted && !peer.enforces_restrictions()) {
-            let cause =
-                format!("{} runs a release that treats restricted members as administrators", peer.display_name());
-            checks.push(
-                Finding::new("member.restricted", cause, "Upgrade Arctic on that peer, or delete the peer.").into(),
+        // Every supported release enforces both, and `version.refused` reports the members that run another.
+        if peers.iter().any(PeerRow::is_too_old) {
+            checks.extend(
+                ["member.restricted", "policy.cluster"]
+                    .map(|id| Check::skipped(id, "a member runs a refused release".to_owned())),
             );
+        } else if of_cluster.is_some() {
+            checks.push(Check::passed("policy.cluster"));
         }
         let grants = self.store.read(|v| membership::grants(v))?;
         if let Some((granted, site)) = grants.get(&own).zip(sites.get(&own)) {
@@ -124,15 +126,6 @@ impl Sites {
                 let fix = "Withdraw the offer, or have an administrator add it to the grant with `arctic sites grant`.";
                 checks.push(Finding::new("site.offers", cause, fix).into());
             }
-        }
-        let has_grants = !grants.is_empty();
-        let ignores_grants = |peer: &&PeerRow| peer.body.as_ref().is_some_and(|body| body.version.starts_with("v0.2."));
-        for peer in peers.iter().filter(|_| has_grants).filter(ignores_grants) {
-            let cause = format!(
-                "{} runs a release that ignores which networks a restricted member may offer",
-                peer.display_name()
-            );
-            checks.push(Finding::new("member.restricted", cause, "Upgrade Arctic on that peer.").into());
         }
         Ok(checks)
     }

@@ -121,6 +121,9 @@ impl Doctor {
     }
 
     pub fn silence_of(&self, peer: &PeerRow) -> Finding {
+        if let Some(finding) = super::refused_release(peer) {
+            return finding;
+        }
         let advice = self.silent_peer_advice(peer, &self.store.read(|v| v.peers()).unwrap_or_default());
         let state = if self.health.is_suspended(peer.peer_id) { "has a suspended license" } else { "does not respond" };
         Finding::new("path.api", format!("{} {state}", peer.display_name()), advice)

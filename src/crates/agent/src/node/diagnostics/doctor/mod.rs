@@ -30,7 +30,10 @@ use arctic_cluster::{
     membership::{IDENTITY_CONFLICT_HINT, PeerRow},
 };
 use arctic_core::{
-    model::{Check, Finding, Findings, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict, shell_word},
+    model::{
+        Check, Finding, Findings, OLDEST_SUPPORTED, PeerId, PeerStatus, Refused, Service, Transport, VERSION, Verdict,
+        is_older, shell_word,
+    },
     routing::{CompiledRoute, sort_routes},
 };
 use arctic_host::{
@@ -215,7 +218,9 @@ impl Doctor {
         for peer in peers {
             let (health, name) = (self.health.brief_health(peer.peer_id), peer.display_name());
             let is_silent = matches!(health.status, PeerStatus::Unhealthy | PeerStatus::Unreachable);
-            if is_silent && (has_listened || health.last_seen.is_some()) {
+            if let Some(finding) = refused_release(peer) {
+                found.push(finding);
+            } else if is_silent && (has_listened || health.last_seen.is_some()) {
                 let reason = health.reason.iter().map(|reason| format!(": {reason}")).collect::<String>();
                 let cause = format!("peer {name} is {}{reason}", health.status.text());
                 found.push(Finding::new("path.api", cause, self.silent_peer_advice(peer, peers)));
@@ -270,7 +275,7 @@ impl Doctor {
                 found.push(Check::from(Finding::new("path.api", cause, fix)).as_bad_as(Verdict::Warn));
             }
             let version = self.health.peer_health(peer.peer_id).version;
-            if let Some(version) = version.filter(|version| version != VERSION) {
+            if let Some(version) = version.filter(|version| version != VERSION && !peer.is_too_old()) {
                 let cause = format!("{name} runs version {version}, but this host runs {VERSION}");
                 let (host, newer) =
                     if is_older(&version, VERSION) { (&*name, VERSION) } else { ("this host", &*version) };
@@ -434,11 +439,13 @@ async fn resolution_checks(net: &Arc<dyn Net>, peers: &[PeerRow], own: Option<Pe
     found.into_iter().map(Check::from).collect()
 }
 
-/// Compares two versions of the form `v1.10.2`.
-fn is_older(version: &str, than: &str) -> bool {
-    let numbers =
-        |text: &str| -> Vec<u64> { text.split(|c: char| !c.is_ascii_digit()).flat_map(str::parse::<u64>).collect() };
-    numbers(version) < numbers(than)
+/// Reports a member that this agent refuses for its release.
+fn refused_release(peer: &PeerRow) -> Option<Finding> {
+    let refused = peer.check_version().err()?;
+    let name = peer.display_name();
+    let fix =
+        format!("Upgrade Arctic on {name} to {OLDEST_SUPPORTED}, or delete that peer. Until then, it gets no traffic.");
+    Some(Finding::new("version.refused", refused.text, fix))
 }
 
 /// Returns advice for clock skew. It names both hosts, because this host cannot tell which clock is wrong.

@@ -42,7 +42,7 @@ pub(super) struct ServiceOnTcp {
 }
 
 impl Doctor {
-    /// Runs the checks `path.mtu` and `path.loss`. They leave out peers of earlier releases, which answer no probes.
+    /// Runs the checks `path.mtu` and `path.loss`.
     pub async fn path_checks(&self, services: &[Service], own: Option<PeerId>) -> Vec<Check> {
         let (Some(engines), Some(own)) = (self.engines.questions(), own) else { return vec![] };
         let mut others = BTreeSet::new();

@@ -51,8 +51,7 @@ impl Doctor {
         let mut warnings = Vec::from_iter(missing.iter().map(|Finding { cause, fix, .. }| format!("{cause}. {fix}")));
 
         if let Some(entitlement) = self.local.entitlement().filter(|_| ruleset.tcp_lacks().is_some()) {
-            let obstacle =
-                self.store.read(|v| obstacle_to_packets(v, &service.body, &ruleset, &entitlement.document))?;
+            let obstacle = obstacle_to_packets(&service.body, &ruleset, &entitlement.document);
             warnings.extend(obstacle.map(|why| format!("this route drops TCP; to carry it as packets, {why}")));
         }
         Ok(warnings)

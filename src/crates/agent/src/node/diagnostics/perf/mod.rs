@@ -10,8 +10,6 @@ pub use call::{Load, MeasuredCall};
 use super::transports;
 use crate::{
     node::{
-        cluster::view::HealthView,
-        compat,
         reachability::{
             Reachability,
             peer_client::{Connection, PeerRequest, RequestError},
@@ -30,7 +28,7 @@ use arctic_core::{
         perf::{Arrived, BLOCK_BYTES, PERF_PATH, Perf, Sent},
     },
 };
-use arctic_host::env::{BoxStream, Clock, EchoError, Engines, MeasuredStream, UsageMeter, port_holder};
+use arctic_host::env::{BoxStream, Clock, Engines, MeasuredStream, UsageMeter, port_holder};
 use arrivals::Arrivals;
 use serde::Serialize;
 use std::{io, pin::pin, sync::Arc, time::Duration};
@@ -222,14 +220,13 @@ pub struct PerfRunner {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
-    health: Arc<HealthView>,
     usage: Arc<UsageMeter>,
     /// The lock that is held during a throughput measurement, so that only one runs at a time.
     measuring: Arc<Mutex<()>>,
 }
 
 impl PerfRunner {
-    pub fn new(shared: &Shared, reachability: &Arc<Reachability>, health: &Arc<HealthView>) -> Arc<Self> {
+    pub fn new(shared: &Shared, reachability: &Arc<Reachability>) -> Arc<Self> {
         Arc::new(Self {
             clock: shared.env.clock.clone(),
             data_plane: shared.env.engines.clone(),
@@ -237,7 +234,6 @@ impl PerfRunner {
             local: shared.local.clone(),
             engines: shared.engines.clone(),
             reachability: reachability.clone(),
-            health: health.clone(),
             usage: shared.usage.clone(),
             measuring: Arc::default(),
         })
@@ -327,10 +323,8 @@ impl PerfRunner {
         let compared = [direct(false), direct(true), Over::Carrier(Transport::Tcp), Over::Carrier(Transport::Kcp)];
         let mut ways = Vec::<Measured>::new();
         for over in compared.into_iter().filter(|over| options.compare || *over == Over::Carrier(chosen)) {
-            // Skip the tuned direct connection if the first direct connection failed, or was no different.
-            let differs =
-                |way: &Measured| self.has_large_buffers(peer, options) || way.congestion.as_deref() != Some("bbr");
-            if over == direct(true) && !ways.iter().any(|way| way.status == "ok" && differs(way)) {
+            // Skip the tuned direct connection if the first direct connection failed.
+            if over == direct(true) && !ways.iter().any(|way| way.status == "ok") {
                 continue;
             }
             let way = match over {
@@ -405,7 +399,6 @@ impl PerfRunner {
         let request = PeerRequest::post(PERF_PATH, serde_json::to_vec(&told).unwrap_or_default());
         let switched = self.reachability.switch(peer, connection, request).await;
         switched.map_err(|e| match e {
-            RequestError::Denied { status: 404, .. } => Failure::Refused(self.too_old_to_measure(peer)),
             RequestError::Denied { status: 400, .. } if bbr => Failure::Absent,
             RequestError::Denied { status: 409, text } => {
                 Failure::Refused(Refused::new(Code::Conflict, format!("{}: {text}", peers::name_of(&self.store, peer))))
@@ -438,7 +431,7 @@ impl PerfRunner {
         let (Arrived { bytes, micros }, sent) = transferred.map_err(|e| Failure::Transport(e.to_string()))?;
         let by_kernel = !sent.congestion.is_empty();
         Ok(Measured {
-            large_buffers: bbr && self.has_large_buffers(peer, options),
+            large_buffers: bbr,
             congestion: by_kernel.then_some(sent.congestion),
             mbps: Some((bytes as f64 * 80.0 / micros.max(1) as f64).round() / 10.0),
             segments: by_kernel.then_some(sent.segments),
@@ -487,18 +480,8 @@ impl PerfRunner {
             self.engines.questions().ok_or_else(|| Failure::Transport("the data plane is not running".to_owned()))?;
         match questions.call(peer, transport).await {
             Ok(stream) => Ok(Connection::to(peer, stream)),
-            Err(EchoError::TooOld) => Err(Failure::Refused(self.too_old_to_measure(peer))),
             Err(e) => Err(Failure::Transport(e.to_string())),
         }
-    }
-
-    /// Returns whether the sender of the test data gives the direct connection with BBR large buffers.
-    fn has_large_buffers(&self, peer: PeerId, options: PerfOptions) -> bool {
-        options.reverse || compat::measures_with_large_buffers(self.health.peer_health(peer).version.as_deref())
-    }
-
-    fn too_old_to_measure(&self, peer: PeerId) -> Refused {
-        compat::too_old_to_measure(&peers::name_of(&self.store, peer), self.health.peer_health(peer).version)
     }
 }
 

@@ -99,7 +99,6 @@ impl ProbeRunner {
         let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         let read = match answer.status {
             200 => serde_json::from_value(body).map_err(|e| format!("its response is malformed: {e}")),
-            404 | 405 => Err("it runs an earlier release".to_owned()),
             status => {
                 Err(body["error"].as_str().map_or(format!("it has responded with HTTP status {status}"), str::to_owned))
             }

@@ -22,8 +22,7 @@ const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
 pub struct Other(pub(super) BufStream<UnixStream>);
 
 impl Other {
-    /// Connects to the control socket of the agent that runs as process `pid`. This fails for the old release 963e031,
-    /// which has no control socket.
+    /// Connects to the control socket of the agent that runs as process `pid`.
     pub fn reach(pid: u32) -> io::Result<Self> {
         Ok(Self(BufStream::new(connect(pid, None)?)))
     }
@@ -46,7 +45,7 @@ impl Other {
     /// Asks the running agent to hand over for a reload, and returns once that agent has released its ports, its data
     /// directory and its control of the kernel state. It has no timeout, because the request cannot be taken back.
     pub async fn retire(&mut self) -> io::Result<()> {
-        if self.state().await?.knows_routing_lock {
+        if self.state().await?.needs_keep_routing_lock {
             self.ask::<()>(&Request::KeepRoutingLock).await?;
         }
         self.send(&Request::Retire).await?;

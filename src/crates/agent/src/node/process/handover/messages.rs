@@ -1,5 +1,5 @@
-//! The messages on an agent's local control socket, which is used for reloads. The older release 867fc11 sends and
-//! reads them too, so their serialized form must not change.
+//! The messages on an agent's local control socket, which is used for reloads. The previous release sends and
+//! reads them too.
 
 use arctic_core::{
     model::{CollectMap, DataPorts, PeerId, PublicKey, ServiceId},
@@ -30,11 +30,9 @@ pub enum Request {
     /// Asks the agent to hand over to the new process of a reload. The agent responds once it has released the ports,
     /// the data directory and the kernel state.
     Retire,
-    /// Tells the agent that the sender of the next `Retire` takes care of the routing lock. Otherwise the agent removes
-    /// that lock when it hands over, because a release before 0.5.0 would leave parts of it behind.
+    /// Keeps an agent of version 0.7.0 from removing the routing lock at the next `Retire`. Later agents never remove it.
     KeepRoutingLock,
-    /// Tells the old process of a reload that the new process, once it owns the UDP ports, will forward the datagrams
-    /// of the old process's `kcp` sessions to it.
+    /// Tells an agent of version 0.7.0 that the new process will forward the datagrams of its sessions. Later agents assume that.
     WillReach,
     /// Turns this connection to the control socket into a channel between the engines of the old and the new process of
     /// a reload. There is no response.
@@ -57,17 +55,12 @@ pub struct State {
     pub ending: u64,
     /// The environment variables that the agent got from systemd, and that the new process of a reload needs.
     pub of_systemd: BTreeMap<String, String>,
-    /// The process IDs of the agent processes that are still draining after earlier reloads. An agent of an older
-    /// release omits this field, which shows that it does not understand the request [`Request::WillReach`].
-    #[serde(default)]
-    pub(super) retired_before: Option<Vec<u32>>,
-    /// The running agent's API address, ports and other details that a reload needs. The older release 867fc11 does not
-    /// report them.
-    #[serde(default)]
-    pub running: Option<Running>,
-    /// Whether the agent understands the request [`Request::KeepRoutingLock`].
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub(super) knows_routing_lock: bool,
+    /// The process IDs of the agent processes that are still draining after earlier reloads.
+    pub(super) retired_before: Vec<u32>,
+    pub running: Running,
+    /// Whether the agent needs the request [`Request::KeepRoutingLock`].
+    #[serde(rename = "knows_routing_lock", default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) needs_keep_routing_lock: bool,
 }
 
 /// What the new process of a reload and local CLI commands need to know about a running agent.

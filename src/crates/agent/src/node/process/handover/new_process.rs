@@ -26,11 +26,9 @@ impl NewProcess {
     /// this process can start its `Node`.
     pub async fn take_over(mut predecessor: Other, pid: u32) -> io::Result<Self> {
         let earlier = predecessor.state().await?.retired_before;
-        if earlier.is_some() {
-            predecessor.ask::<()>(&Request::WillReach).await?;
-        }
+        predecessor.ask::<()>(&Request::WillReach).await?;
         predecessor.retire().await?;
-        let retired = earlier.map(|earlier| [vec![pid], earlier].concat()).unwrap_or_default();
+        let retired = [vec![pid], earlier].concat();
         Ok(Self { predecessor, retired })
     }
 

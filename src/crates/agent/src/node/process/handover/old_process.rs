@@ -89,23 +89,11 @@ impl OldProcess {
         }
         let mut stream = BufStream::new(stream);
         let mut requester = None;
-        let mut forwards_udp = false;
-        let mut keeps_routing_lock = false;
         while let Ok(request) = read_message(&mut stream).await {
             let answered = match request {
                 Request::State => write_message(&mut stream, &self.state()).await,
-                Request::WillReach => {
-                    forwards_udp = true;
-                    write_message(&mut stream, &()).await
-                }
-                Request::KeepRoutingLock => {
-                    keeps_routing_lock = true;
-                    write_message(&mut stream, &()).await
-                }
+                Request::WillReach | Request::KeepRoutingLock => write_message(&mut stream, &()).await,
                 Request::Retire => {
-                    if !keeps_routing_lock {
-                        self.lifecycle.note_older_successor();
-                    }
                     requester.get_or_insert_with(|| {
                         self.requesters.send_modify(|count| *count += 1);
                         self.requesters.subscribe()
@@ -124,7 +112,7 @@ impl OldProcess {
                     if let Some(pid) = caller.pid() {
                         (self.announce_successor)(pid.cast_unsigned());
                     }
-                    self.lifecycle.handle(Event::SuccessorServes { forwards_udp });
+                    self.lifecycle.handle(Event::SuccessorServes);
                     write_message(&mut stream, &()).await
                 }
                 Request::Trusts(trusted) => {
@@ -146,15 +134,15 @@ impl OldProcess {
             serves: phase == Phase::Serving || phase.is_retiring(),
             ending: 0,
             of_systemd: SYSTEMD_VARIABLES.into_iter().filter_map(variable).collect_map(),
-            retired_before: Some(self.predecessors.still_running()),
-            knows_routing_lock: true,
-            running: Some(Running {
+            retired_before: self.predecessors.still_running(),
+            needs_keep_routing_lock: false,
+            running: Running {
                 api_bind: self.config.api_bind,
                 data_ports: self.config.data_ports,
                 recovery_token_path: std::path::absolute(token).unwrap_or_else(|_| token.clone()),
                 is_member: self.local.entitlement().is_some(),
                 is_retired: phase.is_retiring(),
-            }),
+            },
         }
     }
 
@@ -162,13 +150,13 @@ impl OldProcess {
         let engines = self.engines.take_retired();
         self.lifecycle.handle(Event::Released);
         let drained = async {
-            let phase = tokio::select! {
+            tokio::select! {
                 biased;
-                phase = self.lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })) => phase,
+                _ = self.lifecycle.wait_for(|phase| phase == Phase::Draining) => {}
                 () = self.abandoned() => return Err(Abandoned),
             };
-            if let (Phase::Draining { forwards_udp }, Some(engines)) = (phase, &engines) {
-                engines.finished(forwards_udp).await;
+            if let Some(engines) = &engines {
+                engines.finished(true).await;
             }
             Ok(())
         };

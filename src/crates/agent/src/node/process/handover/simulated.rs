@@ -35,7 +35,7 @@ impl SimulatedHandover {
     pub async fn drain(&self) -> Result<(), Abandoned> {
         let served = async {
             self.lifecycle.wait_for(Phase::has_released).await;
-            self.lifecycle.handle(Event::SuccessorServes { forwards_udp: true });
+            self.lifecycle.handle(Event::SuccessorServes);
         };
         tokio::join!(self.process.drain(CancellationToken::new()), served).0
     }

@@ -1,15 +1,15 @@
-//! `arctic agent guard` and `arctic agent prepare-downgrade` (operations.md §5): act on the guards while no agent runs.
+//! `arctic agent guard` (operations.md §5): installs the guards while no agent runs.
 
-use super::{install::Settings, running::refuse_other_targets, systemd::failed};
+use super::{install::Settings, running::refuse_other_targets};
 use crate::{
     cli::{
         args::Globals,
         errors::{CliError, Exit},
         session::{output_of, print_result},
     },
-    daemon::{self, DaemonError, boot_service},
+    daemon::{self, DaemonError},
 };
-use arctic_agent::node::{Config, install_stored_guards, remove_routing_lock};
+use arctic_agent::node::{Config, install_stored_guards};
 use arctic_core::model::with_causes;
 use arctic_linux::{HostClaim, LinuxKernel};
 use serde_json::json;
@@ -38,30 +38,6 @@ pub async fn guard(globals: &Globals) -> Result<(), CliError> {
         routes => format!("The traffic of {routes} fail-closed routes is dropped until the agent runs"),
     };
     print_result(&view, &text, json!({ "agent_running": false, "routes": installed.routes }))
-}
-
-pub async fn prepare_downgrade(globals: &Globals) -> Result<(), CliError> {
-    refuse_other_targets(globals)?;
-    let (view, _) = output_of(globals)?;
-    let is_removed = unlock_routing(&Settings::in_force()?.config).await?;
-    boot_service::remove().map_err(|e| failed("the boot service", &e))?;
-    let text = match is_removed {
-        true => "The routing lock and the boot service were removed",
-        false => {
-            "The boot service was removed. The running agent removes the routing lock when an older one takes over"
-        }
-    };
-    print_result(&view, text, json!({ "agent_running": !is_removed }))
-}
-
-/// Removes the routing lock, and returns `false` if it was left to a running agent.
-pub(super) async fn unlock_routing(config: &Config) -> Result<bool, CliError> {
-    let removed = async {
-        let Some((_claim, kernel)) = unclaimed_kernel(config)? else { return Ok(false) };
-        remove_routing_lock(&kernel).await?;
-        Ok::<_, DaemonError>(true)
-    };
-    removed.await.map_err(|e| CliError::internal(format!("cannot remove the routing lock: {}", with_causes(&e))))
 }
 
 /// Takes the lock on the host's kernel state. Returns `None` if an agent holds it.

@@ -1,7 +1,6 @@
 //! `arctic agent install|upgrade|uninstall` (operations.md §5): manages the agent as a systemd service on this host.
 
 use super::{
-    boot_guard::unlock_routing,
     running::{Running, reloadable_agent},
     service_user,
     systemd::{SERVICE, failed, started, systemctl},
@@ -23,6 +22,7 @@ use crate::{
     },
 };
 use arctic_agent::node::{self, Config, ConfigError, made_in};
+use arctic_core::model::{OLDEST_SUPPORTED, VERSION, is_older, is_too_old};
 use serde_json::json;
 use std::{
     collections::BTreeSet,
@@ -131,6 +131,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     }
     let settings = Settings::of_file()?.valid()?;
     settings.warn(log);
+    check_releases(new.trim_start_matches("arctic "), &settings.config)?;
     let mut running = Running::find(globals, &settings.config).await?;
     let cut = running.ending;
     let object = json!({ "from": old, "to": new, "connections_cut": cut });
@@ -153,14 +154,7 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
             return Err(e);
         }
     };
-    let outcome = async {
-        if !boot_service::is_known_to(&from).map_err(|e| failed(&from, &e))? {
-            unlock_routing(&settings.config).await?;
-        }
-        replace(PROGRAM, &program, 0o755)?;
-        running.begin()
-    };
-    if let Err(e) = outcome.await {
+    if let Err(e) = replace(PROGRAM, &program, 0o755).and_then(|()| running.begin()) {
         running.give_up();
         replace(PROGRAM, &before, 0o755)?;
         copy.restore()?;
@@ -175,13 +169,25 @@ pub async fn upgrade(globals: &Globals, from: Option<&Path>) -> Result<(), CliEr
     print_result(&view, &format!("The agent was upgraded: {text}"), object)
 }
 
-/// Makes the boot unit in `/etc` exist exactly while the program in `/usr/local/bin` is the installed one and has the
-/// command that the unit runs. Beside a package, the unit would hide the packaged one.
+/// Checks that the version `new` can take this host over, and would refuse none of the members.
+fn check_releases(new: &str, config: &Config) -> Result<(), CliError> {
+    if is_too_old(new) {
+        let error =
+            CliError::conflict(format!("cannot go back to {new}, which does not know this host's kernel state"));
+        return Err(error.with_hint(format!("install {OLDEST_SUPPORTED} first, and follow its guide from there")));
+    }
+    if is_older(new, VERSION) {
+        return Ok(());
+    }
+    node::check_upgrade(&config.data_dir).map_err(|old| CliError::conflict(old.to_string()))
+}
+
+/// Makes the boot unit in `/etc` exist exactly while the program in `/usr/local/bin` is the installed one.
+/// Beside a package, the unit would hide the packaged one.
 fn update_boot_unit() -> Result<(), CliError> {
     let is_standalone =
         [UNIT_FILE, PROGRAM].iter().all(|file| Path::new(file).exists()) && !Path::new(PACKAGED_UNIT).exists();
-    let is_wanted = is_standalone && boot_service::is_known_to(Path::new(PROGRAM)).map_err(|e| failed(PROGRAM, &e))?;
-    let updated = if is_wanted { boot_service::add_unit() } else { boot_service::remove_unit() };
+    let updated = if is_standalone { boot_service::add_unit() } else { boot_service::remove_unit() };
     updated.map_err(|e| failed(format!("the unit {GUARD_SERVICE}"), &e))
 }
 
@@ -273,7 +279,7 @@ pub fn prepare(globals: &Globals) -> Result<(), CliError> {
     let settings = Settings::in_force()?;
     settings.warn(Log::new(globals, None));
     service_user::prepare(&settings.config)?;
-    // The `agent upgrade` of an older release replaces only the program, and then reloads the service, which runs this.
+    // A package may have replaced the program in `/usr/local/bin`.
     update_boot_unit()
 }
 

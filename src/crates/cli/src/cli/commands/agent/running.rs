@@ -8,7 +8,7 @@ use super::{
 use crate::{
     cli::{
         args::Globals,
-        client::{ApiRequest, compat},
+        client::ApiRequest,
         errors::{CliError, Exit},
         session::{CliSession, agent_address, given, output_of, print_result},
     },
@@ -62,16 +62,11 @@ impl Running {
     }
 
     /// Starts the installed arctic binary as the systemd service, by a reload if possible.
-    pub fn begin(&mut self) -> Result<(), CliError> {
+    pub fn begin(&self) -> Result<(), CliError> {
         if self.drainable.is_none() {
             return started(systemctl(&["start", SERVICE]));
         }
-        let reloaded = systemctl(&["reload", SERVICE]);
-        if reloaded.is_err() && compat::reload_is_unknown() {
-            self.drainable = None;
-            return started(systemctl(&["restart", SERVICE]));
-        }
-        started(reloaded)
+        started(systemctl(&["reload", SERVICE]))
     }
 
     /// Stops systemd's attempts to restart a binary that failed to start.
@@ -92,8 +87,7 @@ async fn check_successor(config: &Config, state: &State, roots: &TrustRoots) -> 
     preflight::check(config, state, roots).await.map_err(|e| cannot_take_over(&e))
 }
 
-/// Builds the error for a new agent that cannot take over from the running agent. The error must not have the exit code
-/// of a usage error. [`Running::begin`] reads that code as "this binary cannot reload and needs a restart".
+/// Builds the error for a new agent that cannot take over from the running agent.
 fn cannot_take_over(reason: &dyn std::error::Error) -> CliError {
     host_unfit(format!("the new agent cannot start, so the running agent continues: {}", with_causes(reason)))
 }

@@ -1,12 +1,12 @@
-//! The parts of the data model that exist only for compatibility with earlier releases.
+//! The form in which signed `service` records store ports and the transport `auto`.
 
 use super::{Ports, Route, RouteId, UnixTime};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// A route as records store it. Earlier releases ignore unknown fields, so they would take a route with ports for one
-/// without. Such a route is therefore stored in `narrow`, and they see a route to a loopback address, which matches nothing.
+/// A route as records store it. A route with ports has its networks and ports in `narrow`, and a loopback address, which matches
+/// nothing, as its `dest_cidr`.
 #[derive(Serialize, Deserialize)]
 pub(super) struct RecordedRoute {
     id: RouteId,
@@ -44,8 +44,7 @@ impl From<RecordedRoute> for Route {
     }
 }
 
-/// Release 963e031 does not know the transport `auto`. Records therefore store it as `tcp` with the flag `any_transport`,
-/// and an agent of that release carries such a service over TCP.
+/// Records store the transport `auto` as `tcp` with the flag `any_transport`.
 pub(super) mod recorded_transport {
     use crate::model::Transport;
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
@@ -75,7 +74,7 @@ mod tests {
     use crate::model::never_captured;
 
     #[test]
-    fn an_earlier_release_reads_a_route_with_ports_as_one_that_matches_nothing() {
+    fn a_route_with_ports_is_stored_with_a_destination_that_matches_nothing() {
         let (source_cidr, dest_cidr) = ("10.1.0.0/16".parse().ok(), "10.2.0.0/16".parse().ok());
         let (ports, created_at) = ("tcp/873".parse().unwrap(), UnixTime::from_secs(1));
         let route = Route { id: 7, source_cidr, dest_cidr, ports, priority: 100, version: 1, created_at };

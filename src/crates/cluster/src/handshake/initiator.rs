@@ -1,7 +1,5 @@
 //! The initiator of a handshake. It makes up to three attempts, and each attempt tries all endpoints in order.
 
-mod compat;
-
 use super::admission::{self, Claim};
 use super::failure::{Failure, Reason, Refusal, Tried};
 use super::responder::bound_to_finish;
@@ -13,7 +11,6 @@ use arctic_core::wire::handshake::{
     PROTOCOL, ResponderPart, SessionId, bounded_endpoints, decode, initiator_transcript, refusal_transcript,
     responder_transcript,
 };
-use compat::LicenseFallback;
 use std::{collections::BTreeSet, time::Duration};
 
 /// The start time of each handshake attempt, relative to the first. An attempt that is still running delays the next.
@@ -125,7 +122,7 @@ enum Step {
     Waiting { due: Mono },
     Identity,
     Init { ephemeral: Ephemeral, claim: Claim, init: Box<Init> },
-    Finish { key: DirectionKey, session: SessionId, claim: Claim, init: Box<Init>, sent_proof: bool },
+    Finish { key: DirectionKey, session: SessionId, claim: Claim, init: Box<Init> },
     Finished,
 }
 
@@ -135,7 +132,6 @@ pub struct Initiator {
     moved: BTreeSet<PeerId>,
     /// Whether the responder is already trusted, so that this handshake only renews trust.
     is_renewal: bool,
-    fallback: LicenseFallback,
     started: Mono,
     attempt: usize,
     endpoint: usize,
@@ -154,7 +150,6 @@ impl Initiator {
             target,
             moved: BTreeSet::new(),
             is_renewal: false,
-            fallback: LicenseFallback::default(),
             started: now,
             attempt: 0,
             endpoint: 0,
@@ -220,7 +215,7 @@ impl Initiator {
         let step = std::mem::replace(&mut self.step, Step::Finished);
         let outcome = match (step, reply) {
             (_, Err(failure)) => Err(self.dial_reason(failure).into()),
-            (step, Ok(Reply::Refused(body))) => return self.take_refusal(here, &step, endpoint, &body, now),
+            (step, Ok(Reply::Refused(body))) => return self.take_refusal(&step, endpoint, &body, now),
             (Step::Identity, Ok(Reply::Identity(identity))) => self.take_identity(here, &identity, rng),
             (Step::Init { ephemeral, claim, init }, Ok(Reply::Init(response))) => {
                 self.take_init(here, ephemeral, claim, &init, &response, rng)
@@ -241,16 +236,10 @@ impl Initiator {
         }
     }
 
-    fn take_refusal(&mut self, here: Here<'_>, step: &Step, endpoint: Endpoint, body: &ErrorBody, now: Mono) {
+    fn take_refusal(&mut self, step: &Step, endpoint: Endpoint, body: &ErrorBody, now: Mono) {
         let mut tried = Tried::remote(endpoint, body);
         if let Step::Init { claim, init, .. } | Step::Finish { claim, init, .. } = step {
             tried.is_authentic = body.is_signed(&refusal_transcript(init, tried.reason.text()), &claim.public_key);
-        }
-        if let Some(claim) = compat::refused_proof(step, &tried) {
-            if self.fallback.begin(here, claim, self.target.pinned_key.is_some()) {
-                return self.begin_endpoint();
-            }
-            tried.reason = Reason::OlderRelease;
         }
         self.fail(tried, now);
     }
@@ -325,6 +314,7 @@ impl Initiator {
         if prior.trusted && self.is_operator_request() && !self.moved.contains(&peer_id) {
             return Err(Reason::AlreadyExists.into());
         }
+        admission::version(&identity.version)?;
         self.is_renewal = prior.trusted;
         admission::check_capacity(here, peer_id, prior)?;
 
@@ -384,15 +374,14 @@ impl Initiator {
         // Send the secret license itself only to a peer whose key is stored. Such a peer has already proved that it has the
         // license, to this agent or to a peer that vouches for it.
         let may_see_license = here.held.key_of(&claim.peer_id) == Some(&claim.public_key);
-        let sent_proof = !may_see_license && !self.fallback.reveals_to(claim.public_key);
-        if sent_proof {
+        if !may_see_license {
             let proof = here.licenses.prove(&part.license, admission::proof_challenge(&transcript).as_bytes());
             part.license = proof.map_err(|cause| Refusal::because(Reason::LicenseInvalid, cause))?;
         }
         let sealed = keys.to_responder.seal(&part, &bound_to_finish(&response.session, &signature), rng)?;
         let (session, init) = (response.session, Box::new(init.clone()));
         let finish = Box::new(Finish { session, signature, sealed });
-        self.send(Step::Finish { key: keys.to_initiator, session, claim, init, sent_proof }, Request::Finish(finish));
+        self.send(Step::Finish { key: keys.to_initiator, session, claim, init }, Request::Finish(finish));
         Ok(())
     }
 

@@ -1,4 +1,4 @@
-//! Keeps requests and saved plans in the formats of earlier releases.
+//! The settings that the format `arctic-plan/v1` stores outside its key `file`.
 
 use super::{
     model::{ClusterFile, SiteKeys},
@@ -6,18 +6,9 @@ use super::{
 };
 use arctic_core::model::{RouteKind, ServiceOptions};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value, json};
+use serde_json::json;
 use std::collections::BTreeMap;
 
-/// Removes `fail_closed` and `avoid_metered` from the request for a new service if they have their default values.
-///
-/// Needed for 963e031 and 867fc11, which reject an unknown field whatever its value.
-pub fn omit_default_flags(body: &mut Map<String, Value>) {
-    body.retain(|key, value| !["fail_closed", "avoid_metered"].contains(&key.as_str()) || *value == true);
-}
-
-/// The settings that a saved plan stores outside its key `file`. Release 0.2.0 would ignore them there and apply the rest,
-/// whereas it rejects a plan with an unknown key at the top.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SavedSettings {
     /// The options of each service by its name. A file's routes have no ids, so their indices stand in for those.
