@@ -65,14 +65,6 @@ if [ -d /run/systemd/system ] && systemctl daemon-reload; then
     fi
 fi
 
-%triggerprein -- arctic < 0.5.0
-# This also runs before an upgrade from such a release, whose program lacks the command.
-if [ -e /usr/lib/systemd/system/arctic-guard.service ]; then
-    [ ! -d /run/systemd/system ] || systemctl stop arctic-guard.service
-    /usr/bin/arctic agent prepare-downgrade >/dev/null ||
-        echo "arctic: the routing lock stays until the next reboot, for the reason above." >&2
-fi
-
 %preun
 if [ $1 -eq 0 ]; then
     systemctl disable --now arctic.service

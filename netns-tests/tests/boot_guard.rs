@@ -1,4 +1,4 @@
-//! Tests `arctic agent guard`, and what a downgrade leaves in the kernel. `scripts/boot-check` tests real boots.
+//! Tests `arctic agent guard`. `scripts/boot-check` tests real boots.
 
 use crate::untidy_sites::run;
 use anyhow::{Result, ensure};
@@ -10,10 +10,7 @@ use netns_tests::service::{TcpService, seen_from, seen_from_within};
 use netns_tests::topology::at;
 use netns_tests::world::{DEADLINE, DNS, MIRROR_PORT, PRODUCT, SHORT, eventually, wait};
 use std::fs;
-use std::io::{BufRead, BufReader, Write};
 use std::net::{IpAddr, Ipv4Addr};
-use std::os::linux::net::SocketAddrExt;
-use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::PathBuf;
 
 /// A server on the internet, which plain routing reaches from the branch.
@@ -188,27 +185,9 @@ fn a_host_without_fail_closed_routes_gets_no_rules_at_boot() {
 }
 
 #[test]
-fn only_a_downgrade_removes_the_routing_lock_and_the_firewall_rules_stay() {
+fn a_reload_keeps_the_routing_lock() {
     require!(PRODUCT);
-    let mut world = World::new("downgrade");
-    let gateway = world.branch.gateway.clone();
+    let mut world = World::new("reloaded");
     let _old = world.branch.agent.reload().unwrap();
-    assert!(has_routing_lock(&gateway) && !world.branch.agent.log().unwrap().contains("older release"));
-    assert!(world.agent("prepare-downgrade").unwrap().contains("The running agent removes"));
-    assert!(has_routing_lock(&gateway));
-
-    // This is how release 0.4.0 asks for a handover.
-    let name = SocketAddr::from_abstract_name(format!("arctic/agent/{}", world.branch.agent.process().pid())).unwrap();
-    let mut older = gateway.run(|| UnixStream::connect_addr(&name)).unwrap();
-    older.write_all(b"\"will_reach\"\n\"retire\"\n").unwrap();
-    assert_eq!(Vec::from_iter(BufReader::new(&older).lines().take(2).map(Result::unwrap)), ["null", "null"]);
-    assert!(!has_routing_lock(&gateway));
-    world.assert_closed();
-
-    world.lose_power();
-    world.agent("guard").unwrap();
-    assert!(has_routing_lock(&gateway));
-    world.agent("prepare-downgrade").unwrap();
-    assert!(!has_routing_lock(&gateway));
-    world.assert_closed();
+    assert!(has_routing_lock(&world.branch.gateway));
 }

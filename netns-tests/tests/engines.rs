@@ -9,10 +9,11 @@ use arctic_core::model::{PeerId, SigningKey};
 use arctic_dataplane::{Engine, Refusal};
 use arctic_host::env::{RunningEngines, TunnelState};
 use arctic_linux::datagram::{Buffers, Datagrams, Way};
+use arctic_linux::sockets;
 use netns_tests::lab::{Host, Lab};
 use netns_tests::probe::Feature;
 use netns_tests::topology::{Profile, TwoSites};
-use netns_tests::world::DEADLINE;
+use netns_tests::world::{DEADLINE, wait};
 use tokio::time::timeout;
 
 const NEEDS: [Feature; 4] = [Feature::Root, Feature::Veth, Feature::Tun, Feature::NftTproxy];
@@ -28,18 +29,18 @@ fn ipv6_datagrams_are_fragmented_and_gso_survives_a_lost_source_address() {
     let bind = |host: &Host| {
         host.run(|| {
             let _entered = runtime.enter();
-            Datagrams::bind(5555, 0).unwrap()
+            Datagrams::new(sockets::wan_datagrams(5555, 0).unwrap()).unwrap()
         })
     };
     let (london, tokyo) = (bind(&sites.london), bind(&sites.tokyo));
     let from = |local: &str| Way { remote: "[fd71:0::2]:5555".parse().unwrap(), local: Some(local.parse().unwrap()) };
     let arrived = runtime.block_on(async {
-        london.send(from("fd71:0::77"), &[7; 5000], 5000).await.unwrap();
+        london.send(None, from("fd71:0::77"), 0, &[7; 5000], 5000).unwrap();
         timeout(DEADLINE, tokyo.readable()).await.expect("the datagram arrives").unwrap();
         let mut lengths = vec![];
         let mut buffers = Buffers::default();
         tokyo.receive(&mut buffers).unwrap();
-        lengths.extend(buffers.datagrams().map(|(_, datagram)| datagram.len()));
+        lengths.extend(buffers.arrivals().map(|(.., datagram)| datagram.len()));
         lengths
     });
     assert_eq!(arrived, [5000]);
@@ -49,33 +50,31 @@ fn ipv6_datagrams_are_fragmented_and_gso_survives_a_lost_source_address() {
     sites.london.ip("address del fd71:0::77/64 dev to-tokyo").unwrap();
     // The socket checks the addresses of the namespace in which it is used.
     sites.london.run(|| {
-        runtime.block_on(london.send(from("fd71:0::77"), &[7; 5000], 1000)).expect_err("the address is gone");
+        london.send(None, from("fd71:0::77"), 0, &[7; 5000], 1000).expect_err("the address is gone");
     });
     assert_eq!(london.train_max(), train);
 }
 
 #[test]
-fn a_send_waits_for_buffer_space_and_a_reader_wakes_only_while_watching() {
+fn a_send_fails_while_the_buffer_is_full_and_a_reader_wakes_only_while_watching() {
     require!(NEEDS);
     let sites = TwoSites::build(Lab::new("room").unwrap(), Profile::CLEAN, 1).unwrap();
     // Datagrams that wait for neighbour discovery keep occupying the send buffer.
     sites.london.sysctl("net/ipv6/neigh/to-tokyo/unres_qlen_bytes", "100000000").unwrap();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-    let bind = |host: &Host| host.run(|| runtime.block_on(async { Datagrams::bind(5555, 0) })).unwrap();
+    let bind = |host: &Host| {
+        host.run(|| runtime.block_on(async { Datagrams::new(sockets::wan_datagrams(5555, 0).unwrap()) })).unwrap()
+    };
     let (london, mut tokyo) = (bind(&sites.london), bind(&sites.tokyo));
     let (way, mut buffers) = (Way::to("[fd71:0::77]:5555".parse().unwrap()), Buffers::default());
     let moment = Duration::from_millis(100);
     tokyo.watch(false).unwrap();
     runtime.block_on(async {
-        let send = || london.send(way, &[7; 60_000], 1000);
-        let mut trains = 0;
-        while let Ok(sent) = timeout(moment, send()).await {
-            sent.unwrap();
-            trains += 1;
-            assert!(trains < 1000, "the send buffer cannot hold 60 MB");
-        }
+        let send = || london.send(None, way, 0, &[7; 60_000], 1000);
+        let error = (0..1000).find_map(|_| send().err()).expect("the send buffer cannot hold 60 MB");
+        assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
         sites.tokyo.ip("address add fd71:0::77/64 dev to-london nodad").unwrap();
-        timeout(DEADLINE, send()).await.expect("the send buffer has space again").unwrap();
+        wait("the send buffer has space again", DEADLINE, || Ok(send()?));
 
         assert!(timeout(moment, tokyo.readable()).await.is_err());
         tokyo.watch(true).unwrap();

@@ -96,7 +96,9 @@ pub fn engine_setup(local: PeerId, key: SigningKey) -> EngineSetup {
         detours: Arc::new(()),
         known_paths: None,
         parity: true,
+        shows_dscp: true,
         usage: Arc::default(),
+        inline_status: Default::default(),
         retired: Arc::new(Vec::new),
     }
 }

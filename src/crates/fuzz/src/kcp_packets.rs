@@ -5,7 +5,6 @@
 use crate::{Target, steps};
 use arctic_core::model::Mono;
 use arctic_transport::{
-    Role,
     budget::Budget,
     multiplexer::{Duty, Multiplexer, PathId},
     packet::{
@@ -39,20 +38,17 @@ const PATH: u8 = 8;
 const OPERATIONS: u8 = 9;
 
 const ROUND_TRIP: Duration = Duration::from_millis(20);
-/// The ends 0 and 1 are those of a session with a released peer, and 2 and 3 those of a current one.
-const ENDS: u8 = 4;
 
 /// Runs one fuzz input, and returns the number of accepted packets. The input's first byte chooses which end of the
 /// session is tested, and the steps follow.
 fn run(input: &[u8]) -> usize {
     let Some((end, input)) = input.split_first() else { return 0 };
-    let mut host = Host::new(end % ENDS);
+    let mut host = Host::new(*end);
     steps::split(input, OPERATIONS).for_each(|(operation, body)| drop(host.step(operation, body)));
     host.accepted
 }
 
 struct Host {
-    is_two_way: bool,
     path: PathId,
     session: Multiplexer,
     now: Mono,
@@ -61,15 +57,11 @@ struct Host {
 
 impl Host {
     fn new(end: u8) -> Self {
-        let (now, budget, path) = (Mono::from_ms(1000), Budget::for_memory(1 << 30), PathId::BASE);
-        let mut session = match [Role::Source, Role::Exit].get(usize::from(end)) {
-            Some(role) => Multiplexer::new(now, *role, ROUND_TRIP, None, budget),
-            None => Multiplexer::two_way(now, end == 2, budget),
-        };
+        let (now, budget, path) = (Mono::from_ms(1000), Budget::for_memory(1 << 30), PathId(0));
+        let mut session = Multiplexer::new(now, end.is_multiple_of(2), budget);
         session.open_path(now, path, ROUND_TRIP, true, None);
         session.set_duty(path, Duty { takes_streams: true, takes_datagrams: true, ..Duty::default() });
-        session.set_long_groups(true);
-        Self { is_two_way: end >= 2, path, session, now, accepted: 0 }
+        Self { path, session, now, accepted: 0 }
     }
 
     fn change_path(&mut self, [id, flags]: [u8; 2]) {
@@ -104,7 +96,7 @@ impl Host {
             PACKET => self.receive(u64::from_be_bytes(steps::take(&mut body)).min(NUMBER_MAX), body),
             WAIT => self.now = self.now + Duration::from_millis(amount(&mut body).into()),
             OPEN => _ = self.session.open(self.now),
-            DATAGRAM if self.is_two_way => {
+            DATAGRAM => {
                 let flow = stream(&mut body);
                 _ = self.session.send_datagram(
                     self.now,
@@ -115,7 +107,6 @@ impl Host {
                     arctic_core::model::TrafficClass::ALL[flow as usize % 3],
                 );
             }
-            DATAGRAM => {}
             PATH => self.change_path(steps::take(&mut body)),
             WRITE => _ = self.session.write(stream(&mut body), &vec![7; amount(&mut body).into()]),
             READ => _ = self.session.read(self.now, stream(&mut body), 1 << 16, &mut Vec::new()),
@@ -175,14 +166,14 @@ fn seeds() -> Vec<Vec<u8>> {
     // Enough of these are lost to start their parity. The first is split.
     let datagrams: Vec<Action> =
         [(0, DATAGRAM, &[1u8, 5, 0][..])].into_iter().chain([(0, DATAGRAM, &[1u8, 0, 9][..]); 70]).collect();
-    let mut seeds = record([2, 3], &datagrams, |packet| packet % 5 == 0);
+    let mut seeds = record(&datagrams, |packet| packet % 5 == 0);
     // A CROWDED frame, and a COPY of a DATAGRAM frame from packet 5 of path 0.
-    seeds.push([vec![2], steps::join([(PACKET, [&[0; 8][..], &[20, 19, 5, 0, 16, 1, 0x45]].concat())])].concat());
+    seeds.push([vec![0], steps::join([(PACKET, [&[0; 8][..], &[20, 19, 5, 0, 16, 1, 0x45]].concat())])].concat());
     // A DATAGRAM frame without parity, the two PIECE frames of a datagram in the wrong order, and a LATEST frame.
     let frames = [16, 1, 0x45, 21, 1, 1, 5, 0, 21, 1, 0, 6, 0x45, 22, 0];
-    seeds.push([vec![2], steps::join([(PACKET, [&[0; 8][..], &frames].concat())])].concat());
-    for (ends, lost) in (0..4).flat_map(|lost| [([0, 1], lost), ([2, 3], lost)]) {
-        seeds.extend(record(ends, &streams, |packet| packet == lost));
+    seeds.push([vec![0], steps::join([(PACKET, [&[0; 8][..], &frames].concat())])].concat());
+    for lost in 0..4 {
+        seeds.extend(record(&streams, |packet| packet == lost));
     }
     seeds
 }
@@ -190,7 +181,8 @@ fn seeds() -> Vec<Vec<u8>> {
 /// The side that takes a step, the step's operation, and its body.
 type Action = (usize, u8, &'static [u8]);
 
-fn record(ends: [u8; 2], actions: &[Action], is_lost: impl Fn(u32) -> bool) -> Vec<Vec<u8>> {
+fn record(actions: &[Action], is_lost: impl Fn(u32) -> bool) -> Vec<Vec<u8>> {
+    let ends = [0, 1];
     let (mut hosts, mut recorded, mut packets) = (ends.map(Host::new), [vec![], vec![]], 0);
     for &action in actions {
         let mut pending: Vec<_> = [action, (0, WAIT, &[0, 6]), (1, WAIT, &[0, 6])]

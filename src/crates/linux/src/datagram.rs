@@ -18,10 +18,7 @@ use std::{
         atomic::{AtomicBool, Ordering::Relaxed},
     },
 };
-use tokio::{
-    io::{Interest, unix::AsyncFd},
-    task::coop::consume_budget,
-};
+use tokio::io::{Interest, unix::AsyncFd};
 
 /// The size of one receive buffer. A GRO batch has up to 64 KiB. With buffers of exactly that size, single datagrams would all
 /// compete for the same few sets of the processor's cache.
@@ -41,11 +38,6 @@ pub struct Datagrams {
 }
 
 impl Datagrams {
-    /// Binds the IP tunnel's socket with the fwmark `mark`, where 0 means no mark.
-    pub fn bind(port: u16, mark: u32) -> io::Result<Self> {
-        Self::new(sockets::tunnel_datagrams(port, mark)?)
-    }
-
     pub fn new(socket: UdpSocket) -> io::Result<Self> {
         let (state, bound) = (prepare(&socket)?, socket.local_addr()?);
         let mut datagrams = Self {
@@ -60,7 +52,7 @@ impl Datagrams {
         Ok(datagrams)
     }
 
-    /// Tells the socket this host's uplinks. [`Self::send`] then leaves by the preferred one.
+    /// Tells the socket this host's uplinks, from which it picks the source address for IPv6.
     pub fn with_egress(self, egress: EgressWatch) -> Self {
         Self { egress, ..self }
     }
@@ -129,42 +121,12 @@ impl Datagrams {
         self.state.max_gso_segments()
     }
 
-    /// Sends datagrams of `size` bytes each, the last of which may be shorter, and waits for buffer space if necessary.
-    /// Fails with `AddrNotAvailable` if the host no longer has the source address.
-    pub async fn send(&self, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
-        self.send_with_ecn(way, 0, datagrams, size).await
-    }
-
-    /// Sends like [`Self::send`], with the two bits `ecn` in the ECN field of the IP header.
-    pub async fn send_with_ecn(&self, way: Way, ecn: u8, datagrams: &[u8], size: usize) -> io::Result<()> {
-        let uplink = egress::choose(&self.egress.borrow(), way.remote.ip(), way.local)?;
-        let mut unsent = datagrams;
-        let mut send = || self.send_some(uplink, way, ecn & 0b11, &mut unsent, size);
-        consume_budget().await;
-        match send() {
-            Err(e) if e.kind() == io::ErrorKind::WouldBlock => {
-                register(self.socket.try_clone()?, Interest::WRITABLE)?.async_io(Interest::WRITABLE, |_| send()).await
-            }
-            sent => sent,
-        }
-    }
-
-    /// Sends like [`Self::send_with_ecn`] through the given interface, but fails with `WouldBlock` instead of waiting. Without an
-    /// interface, the routing table decides.
-    pub fn try_send_marked(
-        &self,
-        uplink: Option<InterfaceId>,
-        way: Way,
-        ecn: u8,
-        mut datagrams: &[u8],
-        size: usize,
-    ) -> io::Result<()> {
-        self.send_some(uplink, way, ecn & 0b11, &mut datagrams, size)
-    }
-
-    /// Sends like [`Self::try_send_marked`], without ECN.
-    pub fn try_send_by(&self, uplink: Option<InterfaceId>, way: Way, datagrams: &[u8], size: usize) -> io::Result<()> {
-        self.try_send_marked(uplink, way, 0, datagrams, size)
+    /// Returns how many datagrams have found the socket's receive buffer full. The number wraps around.
+    pub fn dropped(&self) -> io::Result<u32> {
+        // `SK_MEMINFO_DROPS` is the ninth value.
+        let ([.., dropped], _): ([u32; 9], _) =
+            sockets::read_option(&*self.socket, libc::SOL_SOCKET, libc::SO_MEMINFO)?;
+        Ok(dropped)
     }
 
     fn source_for(&self, uplink: Option<InterfaceId>, way: Way) -> Option<IpAddr> {
@@ -176,13 +138,16 @@ impl Datagrams {
         way.local.or_else(|| link.addresses.iter().copied().find(|ip| ip.is_ipv6() && !remote.is_unique_local()))
     }
 
-    /// Sends without waiting. After an error, `unsent` holds the datagrams that have not left.
-    fn send_some(
+    /// Sends datagrams of `size` bytes each, the last of which may be shorter, with `tos` as the DSCP and the ECN bits. Without
+    /// an `uplink`, the routing table decides.
+    ///
+    /// Fails with `WouldBlock` if the buffer is full, and with `AddrNotAvailable` if the host no longer has the source address.
+    pub fn send(
         &self,
         uplink: Option<InterfaceId>,
         way: Way,
         tos: u8,
-        unsent: &mut &[u8],
+        datagrams: &[u8],
         size: usize,
     ) -> io::Result<()> {
         let remote = SockAddr::from(match way.remote {
@@ -205,50 +170,20 @@ impl Datagrams {
                 sent => sent.map(drop),
             }
         };
-        if unsent.len() <= size || size == 0 {
-            return send(unsent, &control);
+        if datagrams.len() <= size || size == 0 {
+            return send(datagrams, &control);
         }
         let unsegmented = control.len();
         egress::put_control(&mut control, libc::SOL_UDP, libc::UDP_SEGMENT, &[&(size as u16).to_ne_bytes()]);
         if segmentation::is_allowed() {
-            match send(unsent, &control) {
+            match send(datagrams, &control) {
                 // This interface does not support GSO, or not at this size. GSO stays on for others.
                 Err(e) if matches!(e.raw_os_error(), Some(libc::EIO | libc::EINVAL | libc::EMSGSIZE)) => {}
                 sent => return sent,
             }
         }
-        unsent.chunks(size).try_for_each(|datagram| {
-            send(datagram, &control[..unsegmented]).map(|()| *unsent = &unsent[datagram.len()..])
-        })
+        datagrams.chunks(size).try_for_each(|datagram| send(datagram, &control[..unsegmented]))
     }
-
-    /// Does nothing, because a rejected batch no longer disables GSO.
-    pub fn try_trains_again(&self) {}
-}
-
-/// Sends like [`Datagrams::try_send_marked`], but `tos` is the whole TOS byte, with the DSCP and the ECN bits.
-pub fn try_send_with_tos(
-    socket: &Datagrams,
-    uplink: Option<InterfaceId>,
-    way: Way,
-    tos: u8,
-    mut datagrams: &[u8],
-    size: usize,
-) -> io::Result<()> {
-    socket.send_some(uplink, way, tos, &mut datagrams, size)
-}
-
-/// Returns whether the last call of [`Datagrams::receive`] has left no datagram waiting.
-pub fn has_emptied_socket(buffers: &Buffers) -> bool {
-    buffers.filled < BATCH_SIZE
-}
-
-/// Returns how many datagrams have found the socket's receive buffer full. The number wraps around.
-pub fn dropped_datagrams(datagrams: &Datagrams) -> io::Result<u32> {
-    // `SK_MEMINFO_DROPS` is the ninth value.
-    let ([.., dropped], _): ([u32; 9], _) =
-        sockets::read_option(&*datagrams.socket, libc::SOL_SOCKET, libc::SO_MEMINFO)?;
-    Ok(dropped)
 }
 
 /// Returns whether a source address is gone, or is not usable yet.
@@ -276,12 +211,7 @@ fn prepare(socket: &UdpSocket) -> io::Result<UdpSocketState> {
 /// Returns the path MTU to `remote` as far as the kernel knows it. `mark` is the fwmark for the route lookup, where 0
 /// means no mark.
 pub fn path_mtu(remote: SocketAddr, mark: u32) -> io::Result<u32> {
-    path_mtu_by(remote, mark, &no_uplinks())
-}
-
-/// Like [`path_mtu`], for the path through the preferred uplink.
-pub fn path_mtu_by(remote: SocketAddr, mark: u32, egress: &EgressWatch) -> io::Result<u32> {
-    let socket = egress::udp_socket_to(remote, mark, egress::choose(&egress.borrow(), remote.ip(), None)?)?;
+    let socket = egress::udp_socket_to(remote, mark, None)?;
     let (level, option) =
         if remote.is_ipv4() { (libc::IPPROTO_IP, libc::IP_MTU) } else { (libc::IPPROTO_IPV6, libc::IPV6_MTU) };
     sockets::read_option(&socket, level, option).map(|([mtu], _)| mtu)
@@ -302,17 +232,13 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    pub fn datagrams(&mut self) -> impl Iterator<Item = (Way, &mut [u8])> {
-        self.datagrams_with_ecn().map(|(way, _, datagram)| (way, datagram))
-    }
-
-    /// Returns each datagram with its addresses and the two bits of its ECN field.
-    pub fn datagrams_with_ecn(&mut self) -> impl Iterator<Item = (Way, u8, &mut [u8])> {
-        self.marked_arrivals().map(|(way, _, ecn, datagram)| (way, ecn, datagram))
+    /// Returns whether the last call of [`Datagrams::receive`] has left no datagram waiting.
+    pub fn has_emptied_socket(&self) -> bool {
+        self.filled < BATCH_SIZE
     }
 
     /// Returns each datagram with its addresses, its interface and its ECN bits.
-    pub fn marked_arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
+    pub fn arrivals(&mut self) -> impl Iterator<Item = (Way, Option<InterfaceId>, u8, &mut [u8])> {
         let filled = self.metas[..self.filled].iter().zip(self.bytes.as_chunks_mut::<BUFFER_BYTES>().0);
         filled.flat_map(|(meta, buffer)| {
             let remote = SocketAddr::new(meta.addr.ip().to_canonical(), meta.addr.port());

@@ -4,17 +4,13 @@
 //! information, and a TCP socket is bound to it. Neither needs a policy rule or a routing table.
 
 use super::{ports, sockets};
-use arctic_core::{
-    model::{InterfaceId, lock},
-    routing::Egress,
-};
+use arctic_core::model::InterfaceId;
 use socket2::{Domain, SockRef, Socket, Type};
 use std::{
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     num::NonZeroU32,
     os::fd::AsFd,
-    sync::Mutex,
     time::Duration,
 };
 use tokio::net::TcpStream;
@@ -27,21 +23,6 @@ pub fn no_uplink() -> io::Error {
         io::ErrorKind::NetworkUnreachable,
         "none of this host's uplinks can be used; see `arctic uplinks list`",
     )
-}
-
-/// The uplinks that were last set in this process. Only [`applies_to`] reads them, and no socket does.
-pub(crate) static LAST_SET: Mutex<Option<Egress>> = Mutex::new(None);
-
-/// Returns whether the agent's packets to `remote` leave by an uplink. This serves programs written against release 0.2.0.
-pub fn applies_to(remote: IpAddr) -> bool {
-    lock(&LAST_SET).as_ref().is_some_and(|egress| egress.uplinks_to(remote).is_some())
-}
-
-/// Returns the uplink that has the address `local`, or else the preferred one. `None` stands for the routing table.
-pub(crate) fn choose(egress: &Egress, remote: IpAddr, local: Option<IpAddr>) -> io::Result<Option<InterfaceId>> {
-    let Some(mut links) = egress.uplinks_to(remote) else { return Ok(None) };
-    let owner = local.and_then(|local| links.clone().find(|link| link.addresses.contains(&local)));
-    owner.or(links.next()).map(|link| Some(link.index)).ok_or_else(no_uplink)
 }
 
 pub(crate) fn wan_socket(addr: SocketAddr, mark: u32) -> io::Result<Socket> {

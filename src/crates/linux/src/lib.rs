@@ -50,8 +50,6 @@ pub use claim::HostClaim;
 pub use conntrack::translated_destination;
 #[cfg(feature = "fuzzing")]
 pub use nft::fuzzing;
-#[allow(deprecated)]
-pub use nft::{Duplicator, Repeater};
 pub use routing::{host_routes::is_delivered_locally, socket_routes::SocketRoutes};
 
 use arctic_core::{

@@ -84,7 +84,7 @@ pub async fn look_up_by(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAd
         None => (vec![], true),
     };
     if addresses.is_empty() {
-        return look_up_uncached_by(host, egress).await;
+        return look_up_uncached(host, egress).await;
     }
     if is_due {
         start_lookup(host, egress);
@@ -93,11 +93,7 @@ pub async fn look_up_by(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAd
 }
 
 /// Returns all addresses of a host from a fresh lookup, ignoring the cache.
-pub async fn look_up_uncached(host: &str) -> io::Result<Vec<IpAddr>> {
-    look_up_uncached_by(host, &no_uplinks()).await
-}
-
-pub(crate) async fn look_up_uncached_by(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
+pub(crate) async fn look_up_uncached(host: &str, egress: &EgressWatch) -> io::Result<Vec<IpAddr>> {
     // Without `/etc/hosts`, the system's resolver would leave this name to a DNS server (RFC 6761 §6.3).
     if host.eq_ignore_ascii_case("localhost") {
         return Ok(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
@@ -226,11 +222,6 @@ async fn lookup_host(host: (&str, u16)) -> io::Result<impl Iterator<Item = std::
     tokio::net::lookup_host(host).await.map(|found| found.collect::<Vec<_>>().into_iter())
 }
 
-#[deprecated(since = "0.2.0", note = "renamed to `look_up_uncached`")]
-pub async fn look_up_anew(host: &str) -> io::Result<Vec<IpAddr>> {
-    look_up_uncached(host).await
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -243,7 +234,7 @@ mod tests {
         let asked = Instant::now().checked_sub(CACHE_TTL * 2).unwrap();
         known().insert(host.to_owned(), Known { addresses: addresses.clone(), asked, compared: None });
         assert_eq!(look_up(host).await.unwrap(), addresses);
-        assert!(look_up_uncached(host).await.is_err());
+        assert!(look_up_uncached(host, &no_uplinks()).await.is_err());
         assert_eq!(look_up(host).await.unwrap(), addresses);
     }
     #[tokio::test]

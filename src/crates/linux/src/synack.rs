@@ -47,11 +47,6 @@ impl SynAck {
         [self.segment[4], self.segment[5], self.segment[6], self.segment[7]]
     }
 
-    #[deprecated(note = "compare `sequence_number`")]
-    pub fn repeats(&self, earlier: &Self) -> bool {
-        self.sequence_number() == earlier.sequence_number()
-    }
-
     /// Returns the SYN-ACK's acknowledgement number. A reset must carry it for the client to accept the reset as the
     /// response to its SYN.
     fn acknowledged(&self) -> [u8; 4] {
@@ -142,17 +137,6 @@ impl SynAckQueue {
         self.netlink.readable().await.map(|mut ready| ready.clear_ready())
     }
 
-    #[deprecated(note = "use `try_receive` and `arrival`, which let the caller work out how old a SYN-ACK may be")]
-    pub async fn receive(&self) -> io::Result<Vec<SynAck>> {
-        loop {
-            match self.try_receive()? {
-                Received::Answers(answers) => return Ok(answers),
-                Received::Empty => self.arrival().await?,
-                Received::Overflow => {}
-            }
-        }
-    }
-
     /// Forwards the SYN-ACK to the client, which completes the client's connection.
     pub fn pass_on(&self, answer: &SynAck) -> io::Result<()> {
         self.to_clients.send(answer.dest, answer.client, answer.segment.clone())
@@ -174,7 +158,6 @@ impl SynAckQueue {
 
     /// Like [`Self::deny`], but the client gets the ICMP error for an unreachable host. A reset would suggest that the host is
     /// up.
-    #[doc(hidden)]
     pub fn deny_as_unreachable(&self, answer: &SynAck) -> io::Result<()> {
         self.discard(answer)?;
         let (client, dest) = (answer.client.ip(), answer.dest.ip());

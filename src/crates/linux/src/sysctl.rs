@@ -6,8 +6,7 @@ use arctic_host::kernel::{DEAD_END, Family, HostSetting, IpForwarding, KernelErr
 use serde::{Deserialize, Serialize};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs,
-    io::{self, Write},
+    fs, io,
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
 };
@@ -15,9 +14,6 @@ use std::{
 const V4_LINKS: &str = "/proc/sys/net/ipv4/conf";
 const V6_LINKS: &str = "/proc/sys/net/ipv6/conf";
 const V6_IS_OFF: &str = "net/ipv6/conf/all/disable_ipv6";
-/// The largest send buffer that autotuning gives a TCP socket, and the kernel's default for it.
-const SEND_BUFFER_MAX: &str = "net/ipv4/tcp_wmem:max";
-const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
 /// The agent turns this off while it forwards captured SYNs. With early demultiplexing, the kernel refuses to forward a segment
 /// that matches a local socket, even one in TIME-WAIT.
 const EARLY_DEMUX: &str = "net/ipv4/tcp_early_demux";
@@ -81,9 +77,10 @@ fn write(key: &str, value: u32) -> Result<(), KernelError> {
 /// A full send buffer marks BBR's samples as application-limited. BBR then stays in its startup phase, and keeps
 /// overflowing the queue. A limit other than the kernel's default is the operator's choice, and is kept.
 pub fn raises_send_buffers() -> bool {
+    let setting = HostSetting::LargeSendBuffers;
     are_send_buffers_capped()
-        && read(SEND_BUFFER_MAX).is_ok_and(|max| max == SEND_BUFFER_MAX_DEFAULT)
-        && fs::OpenOptions::new().write(true).open(path(SEND_BUFFER_MAX)).is_ok()
+        && serves(&setting) == Ok(false)
+        && fs::OpenOptions::new().write(true).open(path(&setting.key())).is_ok()
 }
 
 pub fn can_turn_off_early_demux() -> bool {
@@ -214,9 +211,8 @@ impl Sysctls {
         let wanted = self.wanted();
         let mut change = SettingsChange::default();
         let mut result = self.set_all(&wanted, &mut change);
-        let buffers = (is_for_tcp(&wanted) && are_send_buffers_capped()).then(|| SEND_BUFFER_MAX.to_owned());
         let demux = self.forwards_tcp.then(|| EARLY_DEMUX.to_owned());
-        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(buffers).chain(demux).collect();
+        let wanted: BTreeSet<String> = wanted.iter().map(HostSetting::key).chain(demux).collect();
         // A new process keeps the tunnel's settings from its predecessor until it knows whether it needs them.
         // The same holds for the settings of a routing lock that it finds.
         let inherits_lock =
@@ -257,6 +253,8 @@ impl Sysctls {
     /// dropped.
     fn wanted(&self) -> BTreeSet<HostSetting> {
         let mut wanted: BTreeSet<HostSetting> = self.needed.values().flatten().cloned().collect();
+        // A process that can set large buffers on its own sockets leaves the host's limit alone.
+        wanted.retain(|setting| *setting != HostSetting::LargeSendBuffers || are_send_buffers_capped());
         let unmarked = HostSetting::UnmarkedReversePath;
         let is_heeded = |key: &str| self.changed.contains_key(key) || read(key).is_ok_and(|value| value != 0);
         if wanted.contains(&unmarked) && is_heeded(&unmarked.key()) {
@@ -287,6 +285,9 @@ impl Sysctls {
                 Err(e) if e.is_forbidden() && matches!(setting, HostSetting::FewerSacks | HostSetting::PromptSacks) => {
                     tracing::trace!(error = %e, "cannot delay SACKs; tcp will be slower over a narrow return path");
                 }
+                Err(e) if *setting == HostSetting::LargeSendBuffers => {
+                    tracing::debug!(error = %e, "cannot allow larger send buffers; tcp will be slower");
+                }
                 Err(e) if e.is_forbidden() => drop(change.refused.insert(setting.clone())),
                 Err(e) => result = result.and(Err(e)),
             }
@@ -298,17 +299,6 @@ impl Sysctls {
             self.changed.insert(EARLY_DEMUX.to_owned(), Changed { was, ours: 0 });
             self.save();
             result = result.and(write(EARLY_DEMUX, 0).map(|()| change.set.push(format!("{EARLY_DEMUX} = 0"))));
-        }
-        if is_for_tcp(wanted) && raises_send_buffers() {
-            let ours = 2 * sockets::WAN_BUFFER_BYTES as u32;
-            let raised = Changed { was: SEND_BUFFER_MAX_DEFAULT, ours };
-            if self.changed.insert(SEND_BUFFER_MAX.to_owned(), raised).is_none() {
-                self.save();
-            }
-            match write(SEND_BUFFER_MAX, ours) {
-                Ok(()) => change.set.push(format!("{SEND_BUFFER_MAX} = {ours}")),
-                Err(e) => tracing::debug!(error = %e, "cannot allow larger send buffers; tcp will be slower"),
-            }
         }
         result
     }
@@ -351,7 +341,8 @@ impl Sysctls {
         let (key, ours) = (setting.key(), setting.value());
         let was = read(&key)?;
         let refused = |e| failed(format!("setting {key} to {ours}"), &e);
-        let mut open = fs::OpenOptions::new().write(true).open(path(&key)).map_err(refused)?;
+        // Opening the file shows whether it is read-only, before anything is saved.
+        fs::OpenOptions::new().write(true).open(path(&key)).map_err(refused)?;
         // The original value is saved before the write, because an unsaved value could never be restored.
         self.changed.insert(key.clone(), Changed { was, ours });
         let is_forwarding = matches!(setting, HostSetting::Forwarding | HostSetting::ForwardingV6);
@@ -359,7 +350,7 @@ impl Sysctls {
             self.turned_on.insert(key.clone());
         }
         self.save();
-        open.write_all(ours.to_string().as_bytes()).map_err(refused)?;
+        write(&key, ours)?;
         if is_forwarding {
             self.forwarding_changes += 1;
             tracing::warn!(
@@ -400,12 +391,6 @@ impl Sysctls {
             tracing::warn!(file = %file.display(), error = %e, "cannot save the original sysctl values; they will not be restored if the agent is killed");
         }
     }
-}
-
-/// Returns whether the settings include those for the `tcp` transport, which also means that send buffers may be enlarged. That
-/// has no variant of its own, because adding one to the public type `HostSetting` would break compatibility.
-fn is_for_tcp(wanted: &BTreeSet<HostSetting>) -> bool {
-    wanted.contains(&HostSetting::FewerSacks)
 }
 
 fn links_in(folder: &str) -> impl Iterator<Item = String> + use<> {

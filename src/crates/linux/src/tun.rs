@@ -56,7 +56,6 @@ impl Tun {
     }
 
     /// Lets the device outlive this value, for the next process.
-    #[doc(hidden)]
     pub fn park(&self) -> io::Result<Parked> {
         let parked = Parked { rtnl: Rtnl::open_strict()?, name: self.name.clone() };
         set_persistent(self.file.get_ref(), true).map(|()| parked)
@@ -122,7 +121,7 @@ pub struct Parked {
 }
 
 impl Parked {
-    /// Returns whether a process uses this device, or has created another, as version 0.3.0 and earlier do.
+    /// Returns whether a process uses this device, or has created another.
     pub fn has_successor(&self) -> bool {
         sysctl::tunnel_devices().any(|name| read_link(&self.rtnl, &name).is_ok_and(|link| is_attached(&link)))
     }

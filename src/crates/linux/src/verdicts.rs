@@ -1,7 +1,7 @@
 //! Learns which probes the host's firewall accepts (`kernel/ruleset/delivery.rs` of `arctic-host`).
 
 use super::{conntrack::ProbedConnection, netlink::Netlink, nflog, nft};
-use arctic_host::kernel::{DELIVERY_CHAINS, KernelError, TABLE_TUNNEL, VERDICTS_GROUP};
+use arctic_host::kernel::{DELIVERY_CHAIN, KernelError, TABLE_TUNNEL, VERDICTS_GROUP};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use std::io;
 
@@ -44,11 +44,6 @@ impl DeliveryRules {
         let netlink = self.0.take().map_or_else(|| Netlink::open(NETLINK_NETFILTER), Ok)?;
         let netlink = self.0.insert(netlink);
 
-        for chain in DELIVERY_CHAINS {
-            if nft::has_chain(netlink, TABLE_TUNNEL, chain).map_err(io::Error::other)? {
-                return Ok(true);
-            }
-        }
-        Ok(false)
+        nft::has_chain(netlink, TABLE_TUNNEL, DELIVERY_CHAIN).map_err(io::Error::other)
     }
 }

@@ -53,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_plain_engine_gives_the_parity_that_released_peers_expect() {
+    fn the_plain_engine_gives_the_same_parity_as_the_default_one() {
         let mut rng = arctic_core::model::Rng::from_seed([1; 32]);
         for (originals, parities) in [(1, 1), (2, 5), (9, 3), (64, 17)] {
             let shards: Vec<[u8; 134]> = (0..originals).map(|_| rng.bytes()).collect();

@@ -36,8 +36,6 @@ pub mod streams;
 
 pub use arctic_core::model::Way;
 
-use serde::{Deserialize, Serialize};
-
 /// The random ID of one agent process. Only the process that received a stream can recognise a second copy of it, so a
 /// target peer names its instance on every connection and in every kcp handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,13 +43,4 @@ pub struct Instance(pub [u8; Instance::BYTES]);
 
 impl Instance {
     pub const BYTES: usize = 8;
-}
-
-/// Which end of a flow this peer is. The source peer opens sessions and streams, and the target peer (`Exit`) connects
-/// to the server.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase")]
-pub enum Role {
-    Source,
-    Exit,
 }

@@ -1,5 +1,4 @@
-//! The code that the kcp and IP tunnel handshakes share: Noise (revision 34) via `snow`, and the resulting session
-//! keys.
+//! The cryptography of a session's handshake: Noise (revision 34) via `snow`, and the resulting keys.
 
 use arctic_core::model::Rng;
 use aws_lc_rs::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
@@ -80,10 +79,6 @@ impl Keys {
     /// Decrypts a payload in place. The ciphertext is overwritten even if authentication fails.
     pub fn open_in_place<'a>(&self, number: u64, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         self.opening.open_in_place((self.nonce)(number), Aad::empty(), sealed).ok()
-    }
-
-    pub fn is_aes(&self) -> bool {
-        self.sealing.algorithm() == &AES_256_GCM
     }
 }
 

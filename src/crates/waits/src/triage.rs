@@ -40,7 +40,7 @@ const SPARE_WINDOW_FACTOR: u64 = 3;
 #[derive(Debug, Clone, Copy)]
 pub struct PeerTimes {
     pub times: WaitTimes,
-    /// Whether that agent tells [`Wait::Overlap`] and [`Wait::Burst`] from the other states, which release 0.5.0 does not.
+    /// Always true, and never read. A report carries it because version 0.7.0 distrusts a report without it.
     pub knows_overlap: bool,
 }
 
@@ -112,17 +112,6 @@ impl Side {
         } else {
             Evidence::OwnPace
         }
-    }
-
-    /// Withdraws what release 0.5.0 only guesses about a flow that does not take turns.
-    fn withdraw_guesses(&mut self) {
-        if !self.is_rare(&OWN_TURN) {
-            self.times.shift(Duration::MAX, Wait::Path, Wait::Burst);
-        }
-        for wait in OWN_TURN {
-            self.times.shift(Duration::MAX, wait, Wait::Overlap);
-        }
-        self.times.responses = 0;
     }
 }
 
@@ -248,13 +237,9 @@ pub fn triage(record: &Record, peer: Option<PeerTimes>, has_ended: bool) -> Opti
     let own = Side { end: record.local, times: period.times, doubt: 0.0 };
     let mut other =
         Side { end: record.local.other(), times: peer.map(|peer| peer.times).unwrap_or_default(), doubt: 0.0 };
-    let is_earlier_release = peer.is_some_and(|peer| !peer.knows_overlap);
-    if is_earlier_release || !has_ended {
-        // Release 0.5.0 does not attribute long silences, and a report on an open flow may predate the end of one.
+    if !has_ended {
+        // A report on an open flow may predate the end of a long silence.
         other.doubt = (other.share(&UNEXPLAINED) - own.share(&UNEXPLAINED)).max(0.0);
-    }
-    if is_earlier_release && !own.takes_turns() {
-        other.withdraw_guesses();
     }
     let side_of = |end| if end == own.end { &own } else { &other };
 

@@ -96,8 +96,8 @@ impl Node {
         self.inner.shared.engines.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
     }
 
-    pub(crate) fn wait_observer(&self) -> Option<Arc<dyn arctic_host::env::WaitObserver>> {
-        arctic_host::env::wait_observer(&self.inner.shared.usage)
+    pub(crate) fn wait_observer(&self) -> Option<Arc<dyn arctic_host::env::Questions>> {
+        self.inner.shared.engines.questions()
     }
 
     /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
@@ -123,7 +123,7 @@ impl Node {
     }
 
     pub(crate) fn choice_for_class(&self, target: PeerId, class: TrafficClass) -> Option<Choice> {
-        self.inner.shared.engines.questions()?.choice_for_class(target, class)
+        self.inner.shared.engines.questions()?.choice(target, class)
     }
 
     pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {

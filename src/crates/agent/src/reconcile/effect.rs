@@ -17,11 +17,6 @@ impl Effect {
         Self(effect)
     }
 
-    /// Takes a ruleset that already describes an effect, as the released interface has it.
-    pub fn described_by(effect: Ruleset) -> Self {
-        Self(effect)
-    }
-
     /// Returns the effect on TCP that travels as packets. Only the proxy is hindered by br_netfilter and by missing expressions.
     pub fn without_proxy(&self) -> Self {
         Self(Ruleset { bridged: Default::default(), lacks: Default::default(), ..self.0.clone() })

@@ -69,7 +69,7 @@ fn without(compiled: &mut Compiled, expression: Expression, local: Option<PeerId
             }
             let message = format!(
                 "TCP is dropped, because the proxy needs the kernel module nft_{}, and TCP as packets needs the license \
-                 feature {IP_TUNNEL}, targets of 0.5.0 or later, conntrack labels and a service without an interface",
+                 feature {IP_TUNNEL}, conntrack labels and a service without an interface",
                 expression.text()
             );
             skip(compiled, dropping, Reconciler::Firewall, reason, &message);

@@ -461,7 +461,7 @@ fn needed_settings(
     }
     let carries = |s: &Service| captures(s) || Some(s.body.target_peer_id) == desired.local;
     if desired.data_plane_runs && desired.services.iter().any(carries) {
-        needed.extend([HostSetting::FewerSacks, HostSetting::PromptSacks]);
+        needed.extend([HostSetting::FewerSacks, HostSetting::PromptSacks, HostSetting::LargeSendBuffers]);
     }
     needed
 }

@@ -3,23 +3,13 @@
 use std::{
     fs, io,
     os::unix::fs::{PermissionsExt, symlink},
-    path::{Path, PathBuf},
-    process::{Command, Stdio},
+    path::Path,
 };
 
 const UNIT: &str = include_str!("arctic-guard.service");
 const UNIT_FILE: &str = "/etc/systemd/system/arctic-guard.service";
 /// This link makes the agent's unit pull in the boot unit, so the guard is enabled and disabled with the agent.
 const UNIT_LINK: &str = "/etc/systemd/system/arctic.service.wants/arctic-guard.service";
-/// The script for procd or OpenRC, and the link that enables it under procd.
-const SCRIPT_FILES: [&str; 2] = ["/etc/rc.d/S20arctic-guard", "/etc/init.d/arctic-guard"];
-const RUNLEVELS: &str = "/etc/runlevels";
-
-/// Returns whether `program` has the command `agent guard`. It then knows the routing lock too.
-pub fn is_known_to(program: &Path) -> io::Result<bool> {
-    let mut help = Command::new(program);
-    Ok(help.args(["agent", "guard", "--help"]).stdout(Stdio::null()).stderr(Stdio::null()).status()?.success())
-}
 
 /// Adds the systemd unit for the program in `/usr/local/bin`. A unit that the operator has masked stays masked.
 pub fn add_unit() -> io::Result<()> {
@@ -47,14 +37,6 @@ pub fn remove_unit() -> io::Result<()> {
     // The directory stays if the operator has other links in it.
     drop(fs::remove_dir(wants_directory()));
     remove_file(Path::new(UNIT_FILE))
-}
-
-/// Removes the boot service of every init system.
-pub fn remove() -> io::Result<()> {
-    let runlevels = fs::read_dir(RUNLEVELS).into_iter().flatten().flatten().map(|runlevel| runlevel.path());
-    let links = runlevels.filter(|runlevel| runlevel.is_dir()).map(|runlevel| runlevel.join("arctic-guard"));
-    links.chain(SCRIPT_FILES.map(PathBuf::from)).try_for_each(|file| remove_file(&file))?;
-    remove_unit()
 }
 
 fn wants_directory() -> &'static Path {

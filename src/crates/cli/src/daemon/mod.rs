@@ -105,7 +105,7 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
         Arc::new(TokioNet::new(Some(config.fwmark_mask.own())).with_engines(engines)),
         Arc::new(open_kernel(&config)?),
         Arc::new(SystemClock::new()),
-        Arc::new(LinuxEngines::beside_the_api(streams).showing_dscp(config.shows_dscp)),
+        Arc::new(LinuxEngines::beside_the_api(streams)),
         Randomness::system().map_err(DaemonError::Randomness)?,
     );
     let held = lock_data_dir(&config.data_dir)?;

@@ -2,7 +2,7 @@
 
 use arctic_agent::node::{Config, handover::agent_processes};
 use arctic_host::env::Net;
-use arctic_linux::{datagram::Datagrams, host_sockets::parse_end, net::TokioNet, sockets};
+use arctic_linux::{host_sockets::parse_end, net::TokioNet, sockets};
 use std::{
     collections::BTreeSet,
     fs, io,
@@ -61,7 +61,7 @@ impl Port {
         match self {
             Self::Api => TokioNet::new(None).listen(address).await.map(drop),
             Self::Tproxy => sockets::wan_listener(address.port(), 0).map(drop),
-            Self::Iptun => Datagrams::bind(address.port(), 0).map(drop),
+            Self::Iptun => sockets::wan_datagrams(address.port(), 0).map(drop),
         }
     }
 

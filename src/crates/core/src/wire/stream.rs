@@ -18,16 +18,6 @@ const FLAG_LIMITED: u8 = 2;
 const FLAG_TICKET: u8 = 4;
 /// The placeholder port in a stream header that stands for the target peer's API, whichever port the API really uses.
 const API_PORT: u16 = 1;
-/// The ALPN protocol name by which a target peer shows that it supports stream tickets, which are IDs that let it
-/// recognize the same stream on two connections. A peer without this support rejects a stream header that has a ticket.
-pub const TICKETS_PROTOCOL: &[u8] = b"tickets";
-/// The ALPN protocol name by which a target peer shows that it supports stream tickets (IDs that detect a duplicate
-/// stream) and can carry several streams, one after another, on one connection.
-pub const STREAMS_PROTOCOL: &[u8] = b"streams";
-/// The ALPN protocol name by which a target peer shows that it supports stream tickets (IDs that detect a duplicate
-/// stream) and connection reuse, ends each stream with a close frame, and can reuse a connection even after an aborted
-/// stream.
-pub const LAST_WORDS_PROTOCOL: &[u8] = b"streams-2";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StreamError {

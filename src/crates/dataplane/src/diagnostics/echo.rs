@@ -1,6 +1,5 @@
 //! Probes a peer, or opens a stream to its API, with the sockets, ports, handshakes and sessions that services use.
 
-use super::compat;
 use crate::{
     call::Called,
     session::Sessions,
@@ -9,7 +8,7 @@ use crate::{
     tcp::{Pools, TlsStream},
 };
 use arctic_core::{
-    model::{PeerId, Transport, lock},
+    model::{PeerId, ServiceId, Transport, lock},
     routing::{Forwarding, PeerPath},
     wire::stream::{REPLY_BYTES, StreamHeader, StreamRefusal, StreamReply, decode_reply},
 };
@@ -29,7 +28,6 @@ const SERIES_GAP_MAX: Duration = Duration::from_secs(1);
 const TUNNEL_OFF: &str = "the license does not include the IP tunnel, or this agent has an identity conflict";
 
 pub(crate) struct Prober {
-    pub local: PeerId,
     pub forwarding: Snapshots,
     pub pools: Arc<Pools>,
     pub sessions: Arc<Sessions>,
@@ -46,7 +44,7 @@ impl Prober {
     pub async fn echo(&self, peer: PeerId, by: Option<Transport>) -> Result<Echo, EchoError> {
         let forwarding = self.forwarding.borrow().clone();
         let path = path_to(&forwarding, peer)?;
-        let header = StreamHeader::echo(compat::probe_service(&forwarding, self.local, peer)).encode();
+        let header = StreamHeader::echo(ServiceId::from_bytes([0; 16])).encode();
         match by {
             Some(Transport::Tcp) => self.echo_tcp(peer, path, &header).await,
             Some(Transport::Kcp | Transport::Auto) => self.echo_kcp(peer, &header).await,
@@ -129,7 +127,7 @@ fn path_to(forwarding: &Forwarding, peer: PeerId) -> Result<&PeerPath, EchoError
 
 async fn lead_to_api<S: Carrier>(mut carrier: S, tcp: Option<Arc<TcpStream>>) -> Result<BoxStream, EchoError> {
     let (reply, arrived) = ask(&mut carrier, &StreamHeader::call().encode()).await?;
-    compat::check_api_reply(reply)?;
+    reply.map_err(|refusal| EchoError::Silent(format!("the peer refused the stream: {}", refusal.label())))?;
     Ok(Box::new(Called::new(carrier, tcp, arrived)))
 }
 
@@ -138,7 +136,6 @@ async fn lead_to_api<S: Carrier>(mut carrier: S, tcp: Option<Arc<TcpStream>>) ->
 async fn exchange<S: Carrier>(carrier: &mut S, header: &[u8]) -> Result<Duration, EchoError> {
     let asked_at = Instant::now();
     let (reply, _) = ask(carrier, header).await?;
-    compat::check_probe_reply(reply)?;
     match reply {
         Err(StreamRefusal::ForbiddenDestination) => Ok(asked_at.elapsed()),
         answered => Err(EchoError::Silent(format!("unexpected response to the probe: {answered:?}"))),

@@ -42,18 +42,11 @@ pub fn examine_buffers() -> Option<Finding> {
 pub struct LinuxEngines {
     /// The `tcp` transport connections that peers made to this agent's API port. Whichever engine is running accepts them.
     streams: Arc<tokio::sync::Mutex<mpsc::Receiver<EngineStream>>>,
-    shows_dscp: bool,
 }
 
 impl LinuxEngines {
     pub fn beside_the_api(streams: mpsc::Receiver<EngineStream>) -> Self {
-        Self { streams: Arc::new(streams.into()), shows_dscp: true }
-    }
-
-    /// Sets whether the DSCP of a tunnelled IP packet appears in its outer header (the setting `OUTER_DSCP`).
-    #[doc(hidden)]
-    pub fn showing_dscp(self, shows_dscp: bool) -> Self {
-        Self { shows_dscp, ..self }
+        Self { streams: Arc::new(streams.into()) }
     }
 }
 
@@ -82,7 +75,7 @@ impl Engines for LinuxEngines {
     ) -> BoxFuture<'_, io::Result<Box<dyn RunningEngines>>> {
         Box::pin(async move {
             setup.findings.set("buffers", Vec::from_iter(examine_buffers()));
-            let engine = Engine::start_showing(setup, forwarding, self.shows_dscp).await.map_err(io::Error::other)?;
+            let engine = Engine::start(setup, forwarding).await.map_err(io::Error::other)?;
             engine.control.lifecycle().spawn_service(engine.exit.clone().serve_api_port(self.streams.clone()));
             Ok(Box::new(engine) as Box<dyn RunningEngines>)
         })

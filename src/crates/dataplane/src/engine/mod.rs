@@ -85,41 +85,23 @@ impl Engine {
         config: EngineSetup,
         forwarding: watch::Receiver<Arc<Forwarding>>,
     ) -> Result<Engine, EngineError> {
-        Self::start_showing(config, forwarding, true).await
-    }
-
-    /// Starts the engine like [`Self::start`]. `shows_dscp` says whether the DSCP of an IP packet appears in its outer header.
-    async fn start_showing(
-        config: EngineSetup,
-        forwarding: Snapshots,
-        shows_dscp: bool,
-    ) -> Result<Engine, EngineError> {
         let intercept = Intercept::listen(config.own_mark)
             .map_err(|ListenError { addr, source }| EngineError::Intercept { addr, source })?;
         let timing = Timing::default();
         let predecessors = session::greet((config.retired)(), timing.greeting).await;
-        let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors, shows_dscp)?;
+        let engine = Self::start_with(&config, forwarding, timing, Some(intercept), predecessors)?;
         // Wait until the tunnel has started or failed, so that the caller can begin capturing TCP and tunnel traffic together.
         let _ = engine.tunnel.clone().changed().await;
         Ok(engine)
     }
 
-    /// Starts an engine without TProxy listeners, which needs no privileges. Flows are passed in with
-    /// [`Engine::carry_captured`]. It has no IP tunnel.
-    pub async fn start_unprivileged(
-        config: EngineSetup,
-        forwarding: watch::Receiver<Arc<Forwarding>>,
-    ) -> Result<Engine, EngineError> {
-        Self::start_with(&config, forwarding, Timing::default(), None, Predecessors::default(), true)
-    }
-
+    /// Without `intercept`, the engine needs no privileges and has no IP tunnel, and flows come from [`Engine::carry_captured`].
     pub(crate) fn start_with(
         config: &EngineSetup,
         forwarding: Snapshots,
         timing: Timing,
         intercept: Option<Intercept>,
         predecessors: Predecessors,
-        shows_dscp: bool,
     ) -> Result<Engine, EngineError> {
         let port = config.ports.tproxy;
         let listen = |source| EngineError::Listen { port, source };
@@ -138,7 +120,6 @@ impl Engine {
         };
         let resources = Resources {
             platform: Platform::Linux,
-            shows_dscp,
             rng: data_plane_rng(seed()?),
             memory_bytes: sockets::memory_bytes().map_err(EngineError::Memory)?,
             stream_port,
@@ -170,8 +151,7 @@ impl Engine {
         predecessors: Predecessors,
         resources: Resources,
     ) -> Result<Engine, EngineError> {
-        let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports, shows_dscp } =
-            resources;
+        let Resources { platform, mut rng, memory_bytes, stream_port, port, socket, intercept: ports } = resources;
         let mut own_ports = config.forbidden_ports.clone();
         own_ports.extend([stream_port, port]);
         own_ports.extend(ports.iter().flat_map(|p| [Some(p.v4), p.v6]).flatten());
@@ -181,7 +161,6 @@ impl Engine {
         let control = Control::new();
         let lifecycle = control.lifecycle();
         let counters = Arc::new(Counters::on(platform.clone()));
-        arctic_host::env::offer_wait_observer(&config.usage, Arc::<Counters>::downgrade(&counters));
         let inline_rng = rng.fork();
         let setup = session::Setup {
             platform,
@@ -192,14 +171,11 @@ impl Engine {
             instance: Instance(rng.bytes()),
             rng,
             port,
-            shows_dscp,
         };
         let (sessions, (state, tunnel)) = (Sessions::new(config, setup), watch::channel(TunnelState::Off));
         let has_tunnel = ports.is_some() && host.platform.has_tcp_proxy();
         let firewall = Firewall::new(lifecycle.clone(), config.findings.clone(), has_tunnel, config.own_mark);
-        arctic_host::env::offer_delivery_prober(&config.usage, Arc::<Firewall>::downgrade(&firewall));
         let Parts { source, exit, prober } = assemble(config, &host, &sessions, timing, tunnel.clone(), firewall)?;
-        arctic_host::env::offer_port_holder(&config.usage, Arc::<Sessions>::downgrade(&source.sessions));
         let gate = Arc::new(SynAckGate::new(source.clone(), lifecycle.clone(), config.findings.clone()));
 
         let is_reload = predecessors.exist;
@@ -363,6 +339,7 @@ impl Engine {
         Queries {
             source: Arc::downgrade(&self.source),
             prober: Arc::downgrade(&self.prober),
+            firewall: Arc::downgrade(&self.exit.firewall),
             flows: self.source.counters.flows.clone(),
         }
     }
@@ -370,7 +347,6 @@ impl Engine {
 
 /// The sockets, ports and other host resources that an engine acquires before its parts start.
 struct Resources {
-    shows_dscp: bool,
     platform: Platform,
     rng: Rng,
     memory_bytes: u64,
@@ -425,7 +401,6 @@ fn assemble(
     let reporting = sessions.clone();
     pools.read_sessions_from(move |peer| reporting.report(peer));
     let prober = Arc::new(Prober {
-        local,
         forwarding: snapshots(),
         pools: pools.clone(),
         sessions: sessions.clone(),

@@ -1,17 +1,23 @@
 //! Answers the agent's queries about a running engine.
 
-use crate::{diagnostics::Prober, proxy::Source, stats::Refusal};
+use crate::{
+    diagnostics::Prober,
+    firewall::{Firewall, probe::Probe},
+    proxy::Source,
+    stats::Refusal,
+};
 use arctic_core::{
-    model::{Accounts, HostUplinks, PeerId, SessionReport, TrafficClass, Transport},
+    model::{Accounts, HostUplinks, PeerId, ServiceId, SessionReport, TrafficClass, Transport},
     wire::{stream::StreamRefusal, test_call::Trip},
 };
 use arctic_host::env::{
-    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowFilter, Flows, NotOpened, Questions,
-    Throttle, Traffic, TunnelLoss, TunnelMtu,
+    BoxFuture, BoxStream, Choice, CutOff, Delivered, Dialled, Echo, EchoError, FlowEnds, FlowFilter, Flows, Handshakes,
+    NotOpened, ObservedFlow, Questions, Throttle, Traffic, TunnelLoss, TunnelMtu,
 };
+use arctic_waits::WaitTimes;
 use std::{
     collections::BTreeMap,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{Arc, Weak},
 };
 use tokio::{sync::watch, time::Instant};
@@ -21,6 +27,7 @@ use tokio::{sync::watch, time::Instant};
 pub(super) struct Queries {
     pub source: Weak<Source>,
     pub prober: Weak<Prober>,
+    pub firewall: Weak<Firewall>,
     /// A strong reference to the flow table, because the usage of the last flows is collected after the engine has stopped.
     pub flows: std::sync::Arc<crate::stats::FlowTable>,
 }
@@ -48,6 +55,18 @@ impl Questions for Queries {
         self.source.upgrade().map(|source| source.counters.flows.read(filter, Instant::now())).unwrap_or_default()
     }
 
+    fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow> {
+        self.source.upgrade().map(|source| source.counters.observed_flows(is_wanted)).unwrap_or_default()
+    }
+
+    fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes> {
+        self.source.upgrade().map(|source| source.counters.waits_by_service()).unwrap_or_default()
+    }
+
+    fn handshakes(&self) -> Option<Arc<Handshakes>> {
+        Some(self.source.upgrade()?.counters.handshakes.clone())
+    }
+
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
         let Some(source) = self.source.upgrade() else { return vec![] };
         let tcp = source.pools.existing(peer).and_then(|target| target.last_good());
@@ -55,11 +74,7 @@ impl Questions for Queries {
         [tcp.map(|at| (Transport::Tcp, at)), kcp.map(|(at, _)| (Transport::Kcp, at))].into_iter().flatten().collect()
     }
 
-    fn choice(&self, peer: PeerId) -> Option<Choice> {
-        self.choice_for_class(peer, TrafficClass::Normal)
-    }
-
-    fn choice_for_class(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
+    fn choice(&self, peer: PeerId, class: TrafficClass) -> Option<Choice> {
         self.source.upgrade()?.chooser.choice(peer, class)
     }
 
@@ -97,6 +112,10 @@ impl Questions for Queries {
 
     fn keep_session(&self, peer: PeerId) {
         self.source.upgrade().inspect(|source| source.sessions.keep(peer));
+    }
+
+    fn hold_ports(&self, peer: PeerId) {
+        self.source.upgrade().inspect(|source| source.sessions.hold_ports(peer));
     }
 
     fn on_upkeep_changed(&self) {
@@ -150,6 +169,14 @@ impl Questions for Queries {
         Box::pin(async move { self.prober()?.sessions.start_test_call(peer, is_direct).await })
     }
 
+    fn probe_delivery(&self, client: Option<IpAddr>, dest: SocketAddr) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            if let Some(firewall) = self.firewall.upgrade() {
+                firewall.judge(Probe::syn(client, 0, dest, false)).await;
+            }
+        })
+    }
+
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>> {
         Box::pin(async move { self.prober()?.open_api_stream(peer, by).await })
     }
@@ -163,8 +190,7 @@ impl Questions for Queries {
                 by: refuser(refusal),
                 reason: refusal.label(),
                 message: match refusal {
-                    // The target peer reuses this code for a missing return route, because older source peers would not know a
-                    // new one.
+                    // The target peer also uses this code for a missing return route.
                     Refusal::Exit(StreamRefusal::TransparentUnavailable) => format!(
                         "the server responds to the target peer but not to {}, so it has no return route through that \
                          peer, or a firewall drops this client, as the source/destination check of a cloud network does",

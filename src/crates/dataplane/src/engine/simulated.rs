@@ -24,7 +24,6 @@ pub async fn start(
     let timing = Timing::default();
     let predecessors = session::greet((config.retired)(), timing.greeting).await;
     let resources = Resources {
-        shows_dscp: true,
         platform: Platform::Simulated(host.clone()),
         rng,
         memory_bytes: 1 << 30,

@@ -262,8 +262,7 @@ impl Firewall {
             return Ok((segment, verdict));
         }
 
-        // A successor of version 0.5.0 sends the segment without its NAT and its mark.
-        if permission.is_recognised && !self.lifecycle.phase().is_retired() {
+        if permission.is_recognised {
             return Ok((segment, verdict));
         }
         let Ok(Some(Verdict::Accepted(accepted))) = self.ask(syn, timeout).await else { return Ok((segment, verdict)) };

@@ -65,7 +65,6 @@ pub(crate) struct Acceptance {
     pub dest: SocketAddr,
     /// The MSS, if a rule has lowered it.
     pub mss: Option<u16>,
-    /// Version 0.5.0 does not report this.
     pub way: Option<Way>,
     #[serde(default)]
     pub connection_mark: u32,

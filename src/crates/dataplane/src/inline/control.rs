@@ -10,10 +10,7 @@ use arctic_core::{
         ip::{TCP, UDP},
     },
 };
-use arctic_host::{
-    env::{EngineSetup, inline_status},
-    inline::WirePlan,
-};
+use arctic_host::{env::EngineSetup, inline::WirePlan};
 use arctic_transport::inline::neighbour::{Neighbour, TICK};
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -168,8 +165,8 @@ impl Running {
 
         let plan = Some(step.plan);
         plans.send_if_modified(|known| std::mem::replace(known, plan) != *known);
-        let status = inline_status(&self.usage);
-        status.send_if_modified(|status| std::mem::replace(&mut status.addresses, step.states) != status.addresses);
+        self.status
+            .send_if_modified(|status| std::mem::replace(&mut status.addresses, step.states) != status.addresses);
 
         for (remote, challenge) in step.challenges {
             self.sessions().send_plain(remote, &CAPTURE_PROBE);

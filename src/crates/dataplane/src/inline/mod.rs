@@ -19,7 +19,7 @@ use crate::{
 };
 use arctic_core::model::{Finding, PeerId, Rng, Way, lock};
 use arctic_host::{
-    env::{EngineSetup, UsageMeter, inline_status},
+    env::EngineSetup,
     inline::{InlineStatus, WIRE_CHECK, Wire, WirePlan},
 };
 use arctic_transport::datagrams::Received;
@@ -46,7 +46,7 @@ const SUCCESSOR_POLL: Duration = Duration::from_millis(200);
 pub(crate) struct Inline {
     source: Arc<Source>,
     short_cuts: Arc<ShortCuts>,
-    usage: Arc<UsageMeter>,
+    status: watch::Sender<InlineStatus>,
     own_ports: BTreeSet<(u8, u16)>,
     running: Mutex<Option<Arc<Running>>>,
 }
@@ -55,7 +55,7 @@ pub(crate) struct Inline {
 struct Running {
     source: Arc<Source>,
     short_cuts: Arc<ShortCuts>,
-    usage: Arc<UsageMeter>,
+    status: watch::Sender<InlineStatus>,
     wire: Arc<dyn Wire>,
     /// `None` in the simulator, which has no TCP proxy.
     splicer: Option<short_cut::Splicer>,
@@ -75,8 +75,13 @@ impl Inline {
         is_reload: bool,
     ) -> Arc<Self> {
         let own_ports = control::own_ports(config);
-        let inline =
-            Arc::new(Self { source, short_cuts, usage: config.usage.clone(), own_ports, running: Mutex::default() });
+        let inline = Arc::new(Self {
+            source,
+            short_cuts,
+            status: config.inline_status.clone(),
+            own_ports,
+            running: Mutex::default(),
+        });
         inline.source.lifecycle.spawn_service(inline.clone().serve(rng, is_reload));
         inline
     }
@@ -113,11 +118,11 @@ impl Inline {
                 Err(e) => {
                     let cause = format!("inline traffic takes plain routing: cannot open a netlink socket: {e}");
                     let fault = Finding::new(WIRE_CHECK, cause, "arctic agent check");
-                    inline_status(&self.usage).send_modify(|status| status.faults = Some(vec![fault]));
+                    self.status.send_modify(|status| status.faults = Some(vec![fault]));
                     lifecycle.run_until(Phase::is_retired, sleep(OPEN_RETRY)).await;
                 }
             }
-            inline_status(&self.usage).send_replace(InlineStatus::default());
+            self.status.send_replace(InlineStatus::default());
         }
     }
 
@@ -129,7 +134,7 @@ impl Inline {
         let running = Arc::new(Running {
             source: self.source.clone(),
             short_cuts: self.short_cuts.clone(),
-            usage: self.usage.clone(),
+            status: self.status.clone(),
             splicer: linux.map(short_cut::Splicer::new),
             control: Mutex::new(Control::new(rng, self.own_ports.clone(), is_reload.then(|| wire.inherited()))),
             news: Notify::new(),
@@ -186,8 +191,7 @@ impl Running {
             let Some(plan) = planned.borrow_and_update().clone() else { continue };
             let wire = self.wire.clone();
             let faults = Some(self.sessions().platform.blocking(move || wire.apply(&plan)).await);
-            inline_status(&self.usage)
-                .send_if_modified(|status| std::mem::replace(&mut status.faults, faults) != status.faults);
+            self.status.send_if_modified(|status| std::mem::replace(&mut status.faults, faults) != status.faults);
         }
     }
 
@@ -196,7 +200,7 @@ impl Running {
         self.sessions().platform.blocking(move || wire.remove()).await;
     }
 
-    /// Cleans up after a reload into a release that knows nothing of the wire, once the last proxied connection has ended. The
+    /// Cleans up after a reload whose new process has not taken over the wire, once the last proxied connection has ended. The
     /// lease has stopped the capture long before.
     async fn outlast_reload(self: Arc<Self>) {
         self.source.lifecycle.reached(Phase::is_draining).await;

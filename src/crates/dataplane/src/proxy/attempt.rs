@@ -85,6 +85,14 @@ impl Stream {
         }
     }
 
+    fn describe(&self, leg: Leg) -> Connected {
+        let round_trip = match self {
+            Self::Tcp(carrier, _) => sockets::shortest_round_trip(carrier.tcp()).ok().flatten().unwrap_or_default(),
+            Self::Kcp(stream) => stream.smoothed_round_trip(),
+        };
+        Connected { leg, instance: self.instance(), round_trip }
+    }
+
     fn last_heard(&self) -> Option<Instant> {
         let silence = match self {
             Self::Tcp(carrier, _) => sockets::last_acknowledged(carrier.tcp()).ok(),
@@ -139,17 +147,17 @@ impl Attempt<'_> {
             match hedged.poll_action().expect("every result is followed by an action") {
                 Action::Connect(how) => match self.connect(how, hedged.needs_instance()).await {
                     Ok(Some((leg, stream))) => {
-                        hedged.handle_connected(Instant::now(), self.describe(leg, &stream));
+                        hedged.handle_connected(Instant::now(), stream.describe(leg));
                         legs.0[leg as usize] = Some((stream, Progress::default()));
                     }
                     Ok(None) => hedged.handle_empty_pool(),
                     Err(why) => hedged.handle_connect_failure(Instant::now(), why),
                 },
-                Action::Send { leg, with_ticket } => {
+                Action::Send(leg) => {
                     if hedged.is_first_copy() {
                         self.opening.header.ticket = Some(self.source.next_ticket.fetch_add(1, Relaxed));
                     }
-                    self.opening.begin(with_ticket);
+                    self.opening.begin();
                     let (stream, progress) = legs.get(leg);
                     progress.withholds_data = leg != Leg::Fresh && !hedged.has_data_left() && self.is_stale(stream);
                 }
@@ -214,21 +222,6 @@ impl Attempt<'_> {
             Given::Ready(carrier) => (Leg::Pooled, Stream::Tcp(carrier, self.pool().clone())),
             Given::Dialled(carrier) => (Leg::Fresh, Stream::Tcp(carrier, self.pool().clone())),
         }))
-    }
-
-    fn describe(&self, leg: Leg, stream: &Stream) -> Connected {
-        let instance = stream.instance();
-        let (supports_tickets, round_trip) = match stream {
-            Stream::Tcp(carrier, _) => {
-                let round_trip = sockets::shortest_round_trip(carrier.tcp()).ok().flatten();
-                (carrier.supports_tickets(), round_trip.unwrap_or_default())
-            }
-            // For a peer of an earlier release, only a TLS handshake reveals support for tickets, so ask the TCP pool.
-            Stream::Kcp(stream) => {
-                (self.via.pool().is_some_and(|pool| pool.supports_tickets()), stream.smoothed_round_trip())
-            }
-        };
-        Connected { leg, supports_tickets: supports_tickets || instance.is_some(), instance, round_trip }
     }
 
     /// Returns whether there is a sign that the process at the other end of an existing connection has gone.

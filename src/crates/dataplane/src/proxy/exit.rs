@@ -16,6 +16,7 @@ use crate::{
     host::{Host, is_local},
     lifecycle::{Lifecycle, Phase},
     permits::{Permit, Permits},
+    proxy::Role,
     session::{KcpStream, Sessions, path_header, subflow_header},
     shaper::Shaper,
     snapshots::{self, Snapshots},
@@ -43,7 +44,7 @@ use arctic_linux::{
     ports,
     sockets::{self, EdgeOptions},
 };
-use arctic_transport::{Instance, Role};
+use arctic_transport::Instance;
 use rustls::ServerConfig;
 use std::{
     future::{pending, poll_fn},
@@ -566,8 +567,7 @@ impl Exit {
             Ok(Err(Denial::Unreachable)) if !is_test || !sockets::has_route(syn.dest, self.host.own_mark) => {
                 Err(StreamRefusal::Unreachable)
             }
-            // A test connection must blame the firewall, not the server. It reuses this code, as older peers would not know a new
-            // one.
+            // A test connection must blame the firewall, not the server.
             _ if is_test => Err(StreamRefusal::ForbiddenSource),
             Ok(_) => Err(StreamRefusal::ConnectionRefused),
             Err(_) => Err(StreamRefusal::ConnectionTimedOut),

@@ -55,3 +55,10 @@ pub(crate) use synack::SynAckGate;
 fn flow_span(client: std::net::SocketAddr, destination: std::net::SocketAddr) -> tracing::Span {
     tracing::debug_span!("flow", %client, %destination)
 }
+
+/// Which end of a flow this peer is. The source peer opens streams, and the target peer (`Exit`) connects to the server.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Role {
+    Source,
+    Exit,
+}

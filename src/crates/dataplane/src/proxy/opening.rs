@@ -68,10 +68,9 @@ impl Opening {
     }
 
     /// Encodes the stream header again before the stream is sent on another connection to the target peer.
-    /// `with_ticket` includes the ID by which that peer detects duplicates. Connections that are used in parallel all
-    /// include the ID, so a header that is partly sent never changes.
-    pub fn begin(&mut self, with_ticket: bool) {
-        let header = StreamHeader { ticket: self.header.ticket.filter(|_| with_ticket), ..self.header }.encode();
+    /// Connections that are used in parallel have the same ticket, so a header that is partly sent never changes.
+    pub fn begin(&mut self) {
+        let header = self.header.encode();
         let length = header.len();
         self.held.splice(..self.header_bytes, header);
         self.header_bytes = length;
@@ -120,12 +119,8 @@ impl Opening {
         // Even if sending failed, the target peer's refusal may already have arrived.
         match (progress.poll_reply(cx, carrier), sent) {
             (Poll::Pending, Poll::Ready(Err(e))) => Poll::Ready(Reply::Broken(e)),
-            (Poll::Ready(Reply::Broken(e)), sent) => {
-                // After a write has reported a reset, a read looks like a FIN. `BrokenPipe` means that a FIN came first.
-                let was_reset = matches!(sent, Poll::Ready(Err(e)) if e.kind() != io::ErrorKind::BrokenPipe);
-                let saw_fin = e.kind() == io::ErrorKind::UnexpectedEof && !was_reset;
-                let was_declined = carrier.as_tcp().is_some_and(|connection| connection.was_declined(saw_fin));
-                Poll::Ready(if was_declined { Reply::Declined } else { Reply::Broken(e) })
+            (Poll::Ready(Reply::Broken(_)), _) if carrier.as_tcp().is_some_and(|tcp| tcp.was_declined()) => {
+                Poll::Ready(Reply::Declined)
             }
             (reply, _) => reply,
         }

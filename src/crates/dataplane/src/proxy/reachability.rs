@@ -10,7 +10,6 @@ use arctic_core::{
     model::{PeerId, ServiceId, Transport, lock},
     routing::{ForwardedService, Forwarding},
 };
-use arctic_host::env::EchoError;
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
@@ -107,7 +106,7 @@ impl Reachability {
             let ((answered, probe), owned) = (watch::channel(None), self.clone());
             self.lifecycle.spawn_flow(async move {
                 let answer = timeout(PROBE_TIMEOUT, owned.prober.echo(path.0, Some(transport))).await;
-                if matches!(answer, Ok(Ok(_) | Err(EchoError::TooOld))) {
+                if matches!(answer, Ok(Ok(_))) {
                     lock(&owned.failed).remove(&path);
                     answered.send_replace(Some(Instant::now()));
                 }

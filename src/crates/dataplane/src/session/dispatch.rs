@@ -19,7 +19,7 @@ impl Sessions {
     pub(super) fn receive_batch(self: &Arc<Self>, port: LocalPort, buffers: &mut Buffers) -> u32 {
         let path = |Way { remote, local }, uplink| Path::Udp { uplink, local, port, remote };
         let (mut count, mut first, mut is_mixed) = (0, None, false);
-        for (way, uplink, _, datagram) in buffers.marked_arrivals() {
+        for (way, uplink, _, datagram) in buffers.arrivals() {
             match addressee(datagram) {
                 Some(to) => (count, is_mixed) = (count + 1, is_mixed || *first.get_or_insert(to) != to),
                 None if TestPacket::is_one(datagram) => {
@@ -29,7 +29,7 @@ impl Sessions {
                 None => {}
             }
         }
-        let own = buffers.marked_arrivals().filter(|(.., datagram)| addressee(datagram).is_some());
+        let own = buffers.arrivals().filter(|(.., datagram)| addressee(datagram).is_some());
         let own = own.map(|(way, uplink, ecn, datagram)| ((path(way, uplink), ecn), &*datagram));
         match first {
             Some(Addressee::Peer(number)) if !is_mixed => match self.numbered(number) {

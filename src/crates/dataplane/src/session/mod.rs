@@ -93,7 +93,6 @@ pub(crate) struct Setup {
     /// The random generator. It must be cryptographically secure, because keys are derived from it.
     pub rng: Rng,
     pub port: u16,
-    pub shows_dscp: bool,
 }
 
 pub(crate) struct Sessions {
@@ -126,12 +125,12 @@ pub(crate) struct Sessions {
 
 impl Sessions {
     pub fn new(config: &EngineSetup, setup: Setup) -> Arc<Self> {
-        let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port, shows_dscp } = setup;
+        let Setup { platform, forwarding, lifecycle, counters, budget, instance, mut rng, port } = setup;
         let identity = Identity::new(
             config.key.x25519_secret(),
             has_aes(),
             config.parity,
-            shows_dscp,
+            config.shows_dscp,
             instance,
             port,
             budget.clone(),
@@ -201,6 +200,10 @@ impl Sessions {
 
     pub fn keep(&self, peer: PeerId) {
         self.existing(peer).inspect(|driver| driver.adjust(|peer, now| peer.keep(now)));
+    }
+
+    pub fn hold_ports(&self, peer: PeerId) {
+        self.existing(peer).inspect(|driver| driver.hold_ports());
     }
 
     fn collect_usage(&self, used: &mut UsageByPeer) {

@@ -6,7 +6,7 @@
 use super::Sessions;
 use arctic_core::model::{InterfaceId, LocalPort, Mono, UPLINKS_MAX, lock};
 use arctic_linux::{
-    datagram::{Buffers, Datagrams, dropped_datagrams, has_emptied_socket},
+    datagram::{Buffers, Datagrams},
     sockets::{InterfaceCounters, Interfaces},
 };
 use arctic_transport::other_traffic::{Counters, IN, OUT, OtherTraffic, READ_INTERVAL, UplinkMeter};
@@ -136,13 +136,13 @@ impl Sessions {
     pub(super) fn meter_received(self: &Arc<Self>, socket: &Datagrams, port: LocalPort, buffers: &mut Buffers) {
         let now = self.now();
         let mut meters = lock(&self.meters);
-        for (way, interface, _, datagram) in buffers.marked_arrivals() {
+        for (way, interface, _, datagram) in buffers.arrivals() {
             meters.count(interface, IN, way.remote, 1, datagram.len());
         }
         if SPEED_TESTS.load(Relaxed) > 0 {
             meters.speed_test_until = now + SPEED_TEST_TAIL;
         }
-        if !has_emptied_socket(buffers) || !meters.poll_reading(now) {
+        if !buffers.has_emptied_socket() || !meters.poll_reading(now) {
             return;
         }
 
@@ -169,7 +169,7 @@ impl Sessions {
         meters.slow_read = Duration::ZERO;
 
         // The interface has also counted the sessions' datagrams that the socket had no room for.
-        let dropped = dropped_datagrams(socket)?;
+        let dropped = socket.dropped()?;
         let before = meters.dropped.replace((port, dropped));
         let has_overflowed = before.is_some_and(|(last_port, last)| last_port == port && last != dropped);
         let is_own = has_overflowed || now < meters.speed_test_until;

@@ -169,7 +169,7 @@ impl Sessions {
             }
             Line::Direct { port, uplink, way } => {
                 let Some(socket) = self.sockets.get(port) else { return };
-                _ = socket.with_options(None, None, |udp| udp.try_send_marked(uplink, way, 0, packet, packet.len()));
+                _ = socket.with_options(None, None, |udp| udp.send(uplink, way, 0, packet, packet.len()));
             }
         }
     }

@@ -57,12 +57,6 @@ pub(crate) struct Treatment {
 #[derive(Default)]
 pub(crate) struct Unflushed(smallvec::SmallVec<[Arc<Driver>; 2]>);
 
-impl arctic_host::env::PortHolder for Sessions {
-    fn hold_ports(&self, peer: PeerId) {
-        self.existing(peer).inspect(|driver| driver.hold_ports());
-    }
-}
-
 impl Sessions {
     // ---- streams
 
@@ -149,9 +143,9 @@ impl Sessions {
         (mtu.is_settled && bytes > mtu.inner.into()).then_some(mtu.inner)
     }
 
-    /// Returns whether a peer takes any packet that fits the TUN device, or `None` until a session has shown that.
-    pub fn takes_large_packets(self: &Arc<Self>, peer: PeerId) -> Option<bool> {
-        self.driver(peer)?.with_session(|session| session.has_extensions())
+    /// Returns whether a session with the peer is established. It takes any packet that fits the TUN device.
+    pub fn is_established(self: &Arc<Self>, peer: PeerId) -> bool {
+        self.driver(peer).and_then(|driver| driver.with_session(|_| ())).is_some()
     }
 
     pub fn queue_packet(

@@ -6,7 +6,7 @@ use arctic_core::{
     model::{InterfaceId, LocalPort, Path, Way, lock},
     wire::inline::is_plain_message,
 };
-use arctic_linux::datagram::{Buffers, Datagrams, try_send_with_tos};
+use arctic_linux::datagram::{Buffers, Datagrams};
 use arctic_transport::{
     coalescing::{Coalescing, UNTIL_TICK, affordable_ticks},
     packet::BASE_MTU_BYTES,
@@ -116,9 +116,7 @@ impl Socket {
         // A fragmented MTU probe would wrongly succeed on a path with a smaller MTU. Short datagrams fit regardless.
         let may_fragment = (size > BASE_MTU_BYTES / 2).then_some(may_fragment || size <= BASE_MTU_BYTES);
         self.with_options(may_fragment, hop_limit, |socket| {
-            datagrams
-                .chunks(size * socket.train_max())
-                .try_for_each(|run| try_send_with_tos(socket, uplink, way, tos, run, size))
+            datagrams.chunks(size * socket.train_max()).try_for_each(|run| socket.send(uplink, way, tos, run, size))
         })
     }
 

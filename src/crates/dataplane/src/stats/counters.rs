@@ -11,7 +11,7 @@ use arctic_core::{
     model::{CollectMap, POLICY_RULES_MAX, PeerId, ServiceId, lock},
     routing::{Forwarding, Withheld},
 };
-use arctic_host::env::{FlowEnds, Handshakes, ObservedFlow, Traffic, WaitObserver};
+use arctic_host::env::{FlowEnds, Handshakes, ObservedFlow, Traffic};
 use arctic_waits::WaitTimes;
 use std::{
     collections::BTreeMap,
@@ -109,18 +109,12 @@ impl Counters {
     fn lock(&self) -> std::sync::MutexGuard<'_, BTreeMap<ServiceId, Arc<ServiceCounters>>> {
         lock(&self.services)
     }
-}
 
-impl WaitObserver for Counters {
-    fn handshakes(&self) -> Arc<Handshakes> {
-        self.handshakes.clone()
-    }
-
-    fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow> {
+    pub(crate) fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow> {
         self.flows.observe(is_wanted, Instant::now())
     }
 
-    fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes> {
+    pub(crate) fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes> {
         self.lock().iter().map(|(id, counters)| (*id, *lock(&counters.waits))).collect_map()
     }
 }

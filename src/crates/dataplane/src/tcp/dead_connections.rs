@@ -11,10 +11,7 @@ use arctic_linux::{egress, sockets};
 use std::{
     collections::BTreeMap,
     net::{IpAddr, SocketAddr},
-    sync::{
-        Arc, Mutex, OnceLock, Weak,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
+    sync::{Arc, Mutex, OnceLock, Weak},
     time::Duration,
 };
 use tokio::{
@@ -46,7 +43,6 @@ type Arrival = (IpAddr, Option<InterfaceId>, Origin);
 
 struct Watched {
     tcp: Weak<TcpStream>,
-    is_abandoned: Arc<AtomicBool>,
     peer: PeerId,
     origin: Origin,
     local: IpAddr,
@@ -93,7 +89,6 @@ impl Connections {
         stream.usage = Some(self.usage.register(sockets::usage_collector(tcp.clone(), remote.ip(), peer)));
         let mut watched = Watched {
             tcp: Arc::downgrade(&tcp),
-            is_abandoned: stream.is_abandoned.clone(),
             peer,
             origin,
             local,
@@ -218,7 +213,6 @@ impl Watched {
             return true;
         };
         tracing::debug!(peer = %self.peer, "reset the connection from {} to {}, because {cause}", self.local, self.remote);
-        self.is_abandoned.store(true, SeqCst);
         // This fails only if the connection has already failed.
         let _ = sockets::abandon(&tcp);
         false
@@ -271,7 +265,6 @@ mod tests {
     fn is_left_behind(before: Path, after: &[Path]) -> bool {
         let mut connection = Watched {
             tcp: Weak::new(),
-            is_abandoned: Arc::default(),
             peer: PeerId::from_bytes([1; 16]),
             origin: Origin::Accepted,
             local: [10, 0, 0, 1].into(),

@@ -18,9 +18,6 @@ pub(crate) const CUT: [u8; HEAD_BYTES] = [0xff, 0xff];
 /// Parses received bytes into frames and streams.
 #[derive(Default)]
 pub(crate) struct Frames {
-    /// Whether the peer finishes each stream with a final frame (`DONE` or `CUT`). If it does not, a stream is finished
-    /// at its end-of-data frame (`END`).
-    has_final_frames: bool,
     /// The first byte of a frame's two-byte length field, while the second byte has not arrived yet.
     half_length: Option<u8>,
     /// The number of bytes of the current frame that have not arrived yet.
@@ -34,14 +31,6 @@ pub(crate) struct Frames {
 }
 
 impl Frames {
-    pub fn new(has_final_frames: bool) -> Self {
-        Self { has_final_frames, ..Self::default() }
-    }
-
-    pub fn has_final_frames(&self) -> bool {
-        self.has_final_frames
-    }
-
     pub fn head(bytes: usize) -> [u8; HEAD_BYTES] {
         debug_assert!((1..=FRAME_MAX_BYTES).contains(&bytes));
         (bytes as u16).to_be_bytes()
@@ -54,7 +43,7 @@ impl Frames {
 
     /// Returns whether the peer will send nothing more for the current stream.
     pub fn is_over(&self) -> bool {
-        if self.has_final_frames { self.saw_final_frame } else { self.ended }
+        self.saw_final_frame
     }
 
     /// Returns whether bytes of the next stream have already arrived.
@@ -63,7 +52,7 @@ impl Frames {
     }
 
     pub fn next_stream(&mut self) {
-        self.is_owed = self.has_final_frames && !self.saw_final_frame;
+        self.is_owed = !self.saw_final_frame;
         self.ended = false;
         self.saw_final_frame = false;
     }
@@ -99,7 +88,7 @@ impl Frames {
                 Some(high) => match [high, arrived[at]] {
                     END => self.ended = true,
                     DONE | CUT if self.is_owed => self.is_owed = false,
-                    DONE | CUT if self.has_final_frames => self.saw_final_frame = true,
+                    DONE | CUT => self.saw_final_frame = true,
                     length => self.left = u16::from_be_bytes(length).into(),
                 },
             }
@@ -132,7 +121,7 @@ mod tests {
                 }
                 wire.extend(ENDINGS[*ending].concat());
             }
-            let (mut frames, mut out, mut read) = (Frames::new(true), vec![], vec![]);
+            let (mut frames, mut out, mut read) = (Frames::default(), vec![], vec![]);
             let mut pieces = pieces.iter().cycle();
             let mut rest = &wire[..];
             while !rest.is_empty() {

@@ -2,11 +2,10 @@
 //!
 //! `tls` authenticates the peers and encrypts their bytes. `stream` carries consecutive streams on a connection, and
 //! `frames` marks where each stream ends. `pool` keeps connections ready for each target peer. `dead_connections`
-//! resets connections that have lost an address. `compat` lists the older variants of the protocol.
+//! resets connections that have lost an address.
 //!
 //! Congestion control is left to the kernel's BBR.
 
-mod compat;
 mod dead_connections;
 pub(crate) mod frames;
 mod pool;

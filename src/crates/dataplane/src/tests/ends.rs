@@ -1,7 +1,6 @@
 //! Tests of data transfer, half-closes, resets and connection reuse.
 
 use super::*;
-use crate::{stream::Carrier, tcp::TlsStream};
 use arctic_transport::budget;
 use proptest::prelude::*;
 
@@ -321,8 +320,7 @@ async fn the_final_frame_shares_a_segment_with_the_end_of_the_stream() {
         await_proven(&pair, 1).await;
         let target = pair.pool();
         let ready = target.take().unwrap();
-        #[expect(deprecated, reason = "only this type has the count of received data segments")]
-        received.push(sockets::DataSegments::of(&**ready.tcp()).unwrap().received);
+        received.push(sockets::received_data_segments(ready.tcp()).unwrap());
         target.give_back(ready);
     }
     assert!(received[1] - received[0] <= 3, "expected only the reply, the response and the end: {received:?}");
@@ -483,29 +481,19 @@ async fn a_flow_survives_a_pooled_connection_that_failed_silently() {
 }
 
 #[tokio::test]
-async fn a_stream_to_a_peer_without_frame_support_is_plain_tls() {
+async fn a_peer_that_does_not_name_the_stream_protocol_is_refused() {
     let pair = Pair::new();
-    let acceptor = tokio_rustls::TlsAcceptor::from(pair.server_tls());
-    let mut config = pair.client_tls();
-    config.alpn_protocols.clear();
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
-    let (accepted, _) = listener.accept().await.unwrap();
-    let (secured, server) = tokio::join!(tls::connect(Arc::new(config), &mut tcp), acceptor.accept(accepted));
-    let (mut session, mut server) = (TlsStream::new(tcp, secured.unwrap()), server.unwrap());
-    let bytes = pattern(500_000, 3);
-    let send = async {
-        let mut rest = &bytes[..];
-        while !rest.is_empty() {
-            let sent = std::future::poll_fn(|cx| session.poll_send(cx, &rest[..rest.len().min(3_000)])).await.unwrap();
-            rest = &rest[sent..];
-        }
-        std::future::poll_fn(|cx| session.poll_close(cx)).await.unwrap();
-    };
-    let mut got = vec![];
-    let (_, read) = soon("all bytes pass", async { tokio::join!(send, server.read_to_end(&mut got)) }).await;
-    read.unwrap();
-    assert!(got == bytes);
+    for offered in [vec![], vec![b"streams-3".to_vec()]] {
+        let mut config = pair.client_tls();
+        config.alpn_protocols = offered;
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let mut tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut accepted, _) = listener.accept().await.unwrap();
+
+        let connecting = tls::connect(Arc::new(config), &mut tcp);
+        let (client, server) = tokio::join!(connecting, tls::accept(pair.server_tls(), &mut accepted));
+        assert!(client.is_err() && server.is_err());
+    }
 }
 
 #[tokio::test]

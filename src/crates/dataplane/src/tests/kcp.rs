@@ -267,7 +267,9 @@ async fn the_udp_port_is_taken_over_from_a_process_that_does_not_respond() {
     let old = pair.a.engine.take().unwrap();
     soon("the old engine starts draining", old.retire()).await;
     let ports = DataPorts { tproxy: 0, iptun: old.session_port(), ..DataPorts::default() };
-    let unrelated = Engine::start_unprivileged(pair.a.setup(ports), pair.a.snapshot.subscribe()).await;
+    let config = pair.a.setup(ports);
+    let unrelated =
+        Engine::start_with(&config, pair.a.snapshot.subscribe(), no_timeouts(), None, Predecessors::default());
     assert!(unrelated.is_err(), "only a reload may share the port");
 
     let (here, _unanswered) = tokio::io::duplex(64);

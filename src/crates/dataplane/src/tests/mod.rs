@@ -134,14 +134,15 @@ impl Peer {
             detours: Arc::new(()),
             known_paths: None,
             parity: true,
+            shows_dscp: true,
             usage: Arc::default(),
+            inline_status: Default::default(),
             retired: Arc::new(Vec::new),
         }
     }
     pub fn start_after(&mut self, retired: Predecessors, ports: DataPorts, timing: Timing) {
         let config = self.setup(ports);
-        self.engine =
-            Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired, true).unwrap());
+        self.engine = Some(Engine::start_with(&config, self.snapshot.subscribe(), timing, None, retired).unwrap());
     }
     pub fn path(&self) -> PeerPath {
         let tproxy = self.engine.as_ref().map_or(1, Engine::stream_port);

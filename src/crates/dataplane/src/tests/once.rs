@@ -3,7 +3,6 @@
 
 use super::*;
 use crate::{stream::receive, tcp::TlsStream};
-use arctic_core::wire::stream::LAST_WORDS_PROTOCOL;
 use arctic_transport::Instance;
 
 /// The process to which the pooled connections lead, compared with the engine.
@@ -11,7 +10,6 @@ use arctic_transport::Instance;
 enum Process {
     Same,
     Other,
-    Released,
 }
 
 /// Returns the engines, and the target peer's ends of the two pooled connections.
@@ -21,13 +19,9 @@ async fn pooled_with(process: Process) -> (Pair, [TlsStream; 2]) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     pair.publish_a(|f| f.peers.get_mut(&pair.b.id).unwrap().data_ports.tproxy = port);
-    let mut config = (*pair.server_tls()).clone();
-    if process == Process::Released {
-        config.alpn_protocols = vec![LAST_WORDS_PROTOCOL.to_vec()];
-    }
     let accept = async || {
         let (mut tcp, _) = soon("the pool dials", listener.accept()).await.unwrap();
-        let secured = tls::accept(Arc::new(config.clone()), &mut tcp).await.unwrap();
+        let secured = tls::accept(pair.server_tls(), &mut tcp).await.unwrap();
         let mut held = TlsStream::new(tcp, secured);
         held.greet(if process == Process::Same { pair.b.engine().exit.instance } else { Instance([0; 8]) }).unwrap();
         held
@@ -71,7 +65,7 @@ async fn is_sent_again(process: Process, end: fn(&mut TlsStream)) -> bool {
 #[tokio::test]
 async fn a_request_that_may_have_been_read_is_sent_again_only_to_the_same_process() {
     let ends: [fn(&mut TlsStream); 2] = [|_| {}, |held| sockets::set_reset_on_drop(held.tcp(), true).unwrap()];
-    for process in [Process::Same, Process::Other, Process::Released] {
+    for process in [Process::Same, Process::Other] {
         for end in ends {
             assert_eq!(is_sent_again(process, end).await, process == Process::Same, "{process:?}");
         }
@@ -81,16 +75,6 @@ async fn a_request_that_may_have_been_read_is_sent_again_only_to_the_same_proces
 #[tokio::test]
 async fn a_declined_request_goes_to_the_next_process() {
     assert!(is_sent_again(Process::Other, TlsStream::decline_streams).await);
-}
-
-#[tokio::test]
-async fn a_released_agent_declines_a_stream_by_closing_before_it_arrives() {
-    let (pair, held) = pooled_with(Process::Released).await;
-    let mut pooled = pair.pool().take().unwrap();
-    drop(held);
-    crate::stream::send(&mut pooled, b"request").await.unwrap();
-    assert_eq!(receive(&mut pooled, &mut vec![]).await.unwrap_err().kind(), io::ErrorKind::UnexpectedEof);
-    assert!(pooled.was_declined(true) && !pooled.was_declined(false));
 }
 
 #[tokio::test]
@@ -107,7 +91,7 @@ async fn an_engine_declines_further_streams_when_it_drains_or_stops() {
             engine.shutdown().await
         }
         receive(&mut pooled, &mut vec![]).await.unwrap_err();
-        assert!(pooled.was_declined(false));
+        assert!(pooled.was_declined());
     }
 }
 

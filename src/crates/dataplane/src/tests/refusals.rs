@@ -5,8 +5,9 @@ use crate::{
     proxy::exit::MAX_IDLE_PER_PEER,
     tcp::frames::{END, Frames},
 };
-use arctic_core::wire::stream::{STREAMS_PROTOCOL, StreamHeader, StreamRefusal, TICKETS_PROTOCOL, decode_reply};
+use arctic_core::wire::stream::{StreamHeader, StreamRefusal, StreamReply, decode_reply};
 use arctic_host::env::FlowFilter;
+use arctic_transport::Instance;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 async fn assert_refused(pair: &Pair, dest: &str, refusal: Refusal) {
@@ -168,17 +169,23 @@ async fn a_transparent_service_also_has_pooled_connections() {
 }
 
 /// Opens a TLS connection from the test's source peer to its target peer, on which the test can write a stream header
-/// itself. The connection uses the older protocol without framing, so it carries a single stream.
+/// itself.
 async fn raw_stream(pair: &Pair) -> TlsStream<TcpStream> {
-    raw_stream_by(pair, TICKETS_PROTOCOL).await
-}
-
-async fn raw_stream_by(pair: &Pair, protocol: &[u8]) -> TlsStream<TcpStream> {
-    let mut client = pair.client_tls();
-    client.alpn_protocols = vec![protocol.to_vec()];
+    let client = pair.client_tls();
     let tcp = TcpStream::connect(("127.0.0.1", pair.b.engine().stream_port())).await.unwrap();
     let name = rustls::pki_types::ServerName::IpAddress(IpAddr::from([127, 0, 0, 1]).into());
     TlsConnector::from(Arc::new(client)).connect(name, tcp).await.unwrap()
+}
+
+fn framed(data: &[u8]) -> Vec<u8> {
+    [&Frames::head(data.len()), data].concat()
+}
+
+/// Reads the target peer's greeting, and the frame with its reply.
+async fn read_reply(stream: &mut TlsStream<TcpStream>) -> StreamReply {
+    let mut arrived = [0; Instance::BYTES + 4];
+    soon("the target peer replies", stream.read_exact(&mut arrived)).await.unwrap();
+    decode_reply(*arrived.last_chunk().unwrap()).unwrap()
 }
 
 fn header(pair: &Pair, server: &Server) -> StreamHeader {
@@ -195,23 +202,19 @@ async fn a_stream_sent_over_two_connections_is_opened_once() {
     let mut replies = vec![];
     for _ in 0..2 {
         let mut stream = raw_stream(&pair).await;
-        stream.write_all(&header.encode()).await.unwrap();
-        let mut reply = [0; 2];
-        soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
-        replies.push((decode_reply(reply), stream));
+        stream.write_all(&framed(&header.encode())).await.unwrap();
+        replies.push((read_reply(&mut stream).await, stream));
     }
-    assert_eq!(replies[0].0, Ok(Ok(())));
-    assert_eq!(replies[1].0, Ok(Err(StreamRefusal::Repeated)));
+    assert_eq!(replies[0].0, Ok(()));
+    assert_eq!(replies[1].0, Err(StreamRefusal::Repeated));
 }
 
 #[tokio::test]
 async fn a_malformed_header_is_refused_and_counted() {
     let pair = Pair::new();
     let mut stream = raw_stream(&pair).await;
-    stream.write_all(&[0, 4, 1, 0, 0, 0]).await.unwrap();
-    let mut reply = [0; 2];
-    soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
-    assert_eq!(decode_reply(reply), Ok(Err(StreamRefusal::BadHeader)));
+    stream.write_all(&framed(&[0, 4, 1, 0, 0, 0])).await.unwrap();
+    assert_eq!(read_reply(&mut stream).await, Err(StreamRefusal::BadHeader));
     assert_eq!(pair.refused_b(Refusal::Protocol), 1);
 }
 
@@ -221,10 +224,8 @@ async fn an_incomplete_header_times_out() {
     pair.b.start_timed(0, Timing { header: Duration::from_millis(50), ..no_timeouts() });
     pair.publish_b(|_| {});
     let mut stream = raw_stream(&pair).await;
-    stream.write_all(&[0]).await.unwrap();
-    let mut reply = [0; 2];
-    soon("the target peer replies", stream.read_exact(&mut reply)).await.unwrap();
-    assert_eq!(decode_reply(reply), Ok(Err(StreamRefusal::BadHeader)));
+    stream.write_all(&framed(&[0])).await.unwrap();
+    assert_eq!(read_reply(&mut stream).await, Err(StreamRefusal::BadHeader));
 }
 
 #[tokio::test]
@@ -234,10 +235,10 @@ async fn a_header_sent_byte_by_byte_opens_a_stream() {
     let header = header(&pair, &server);
     let mut stream = raw_stream(&pair).await;
     for byte in header.encode() {
-        stream.write_all(&[byte]).await.unwrap();
+        stream.write_all(&framed(&[byte])).await.unwrap();
         stream.flush().await.unwrap();
     }
-    stream.write_all(b"hi").await.unwrap();
+    stream.write_all(&framed(b"hi")).await.unwrap();
     let mut hi = [0; 2];
     soon("the bytes after the header arrive", server.accept().await.read_exact(&mut hi)).await.unwrap();
     assert_eq!(&hi, b"hi");
@@ -249,7 +250,7 @@ async fn a_truncated_stream_resets_the_server() {
     let server = Server::new().await;
     let header = header(&pair, &server);
     let mut stream = raw_stream(&pair).await;
-    stream.write_all(&header.encode()).await.unwrap();
+    stream.write_all(&framed(&header.encode())).await.unwrap();
     let mut at_server = server.accept().await;
     // Send a TCP FIN without a TLS close_notify.
     sockets::finish_sending(stream.get_ref().0).unwrap();
@@ -262,8 +263,8 @@ async fn an_abort_after_a_half_close_resets_the_server_immediately() {
     let pair = Pair::new();
     let server = Server::new().await;
     let header = header(&pair, &server).encode();
-    let mut stream = raw_stream_by(&pair, STREAMS_PROTOCOL).await;
-    stream.write_all(&[&Frames::head(header.len())[..], &header, &END].concat()).await.unwrap();
+    let mut stream = raw_stream(&pair).await;
+    stream.write_all(&[&framed(&header)[..], &END].concat()).await.unwrap();
     let mut at_server = server.accept().await;
     assert_eq!(read_all(&mut at_server).await.unwrap(), b"");
     sockets::finish_sending(stream.get_ref().0).unwrap();

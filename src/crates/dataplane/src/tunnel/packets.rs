@@ -239,8 +239,8 @@ impl Packets {
                 Err(reason) => self.drop_passed(reason, passed),
             });
         }
-        // A sender remembers the ICMP error for minutes, so the packet waits for the session that shows whether it is too big.
-        let may_fit = !is_icmp(header.protocol) && self.sessions.takes_large_packets(passed.peer) != Some(false);
+        // A sender remembers the ICMP error for minutes, so a packet that the session can split gets none.
+        let may_fit = !is_icmp(header.protocol);
         if header.may_be_fragmented || may_fit && header.len <= DEVICE_MTU.into() {
             return self.queue(out, packet, header, passed);
         }
@@ -275,7 +275,7 @@ impl Packets {
             return None;
         }
         // ICMP is held to the path's real MTU, so that `ping` can find the largest packet that the session does not split.
-        let is_carried = !is_icmp(protocol) && self.sessions.takes_large_packets(peer) == Some(true);
+        let is_carried = !is_icmp(protocol) && self.sessions.is_established(peer);
         let mtu = if is_carried { DEVICE_MTU } else { self.sessions.exceeded_mtu(peer, len).unwrap_or(INNER_MTU) };
         out.fitting = Some((kind, len.min(mtu.into())));
         (len > mtu.into()).then_some(mtu.max(ADVERTISED_MTU_MIN))

@@ -83,7 +83,7 @@ impl Saved {
     }
 
     /// Returns the saved aliases, except those with a conntrack entry that the file does not list. Such an entry means that an
-    /// earlier release, which ignores the file, has run in between and may have given the alias to another client.
+    /// agent has run in between without saving the file, and may have given the alias to another client.
     pub fn aliases(&self, entries: &[Entry]) -> Vec<(u16, Owner)> {
         let unknown = entries.iter().filter(|entry| !self.entries.contains(&entry.id));
         let reused: BTreeSet<_> = unknown.filter_map(alias_of).collect();

@@ -1,17 +1,19 @@
-use super::{BoxFuture, BoxStream, EgressWatch, UsageMeter, no_uplinks};
+use super::{BoxFuture, BoxStream, EgressWatch, Handshakes, UsageMeter, no_uplinks};
+use crate::inline::InlineStatus;
 use arctic_core::wire::{perf::Sent, test_call::Trip};
 use arctic_core::{
     model::{
         Accounts, DataPorts, Findings, FlowCarrier, FlowState, HostUplinks, PathChange, PeerId, ServiceId,
-        SessionReport, SigningKey, TrafficClass, Transport, UPLINKS_MAX, UnixTime, Uplink, UplinkPaths,
+        SessionReport, SigningKey, TrafficClass, Transport, UnixTime,
     },
     routing::Forwarding,
 };
+use arctic_waits::{Record, WaitTimes};
 use std::{
     borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     io,
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     path::PathBuf,
     sync::Arc,
     time::Duration,
@@ -31,12 +33,10 @@ pub enum Upkeep {
 
 /// The interface through which the data plane uses indirect paths to peers, which are reverse connections and relays.
 pub trait Detours: Send + Sync + 'static {
-    #[doc(hidden)]
     fn upkeep(&self, _peer: PeerId) -> Upkeep {
         Upkeep::Ready
     }
     /// Returns whether an indirect path to the peer works, even if its endpoints are still being tried.
-    #[doc(hidden)]
     fn has_detour(&self, _peer: PeerId) -> bool {
         false
     }
@@ -65,7 +65,7 @@ pub trait Detours: Send + Sync + 'static {
     }
 
     /// Returns the peer's private address, if it is known to be in the same network as this host.
-    fn neighbour_address(&self, _peer: PeerId) -> Option<std::net::IpAddr> {
+    fn neighbour_address(&self, _peer: PeerId) -> Option<IpAddr> {
         None
     }
 
@@ -98,11 +98,15 @@ pub struct EngineSetup {
     pub detours: Arc<dyn Detours>,
     /// The meter to which the data plane reports what it exchanges with each peer.
     pub usage: Arc<UsageMeter>,
+    /// The channel by which the data plane tells the agent what it does as an inline server.
+    pub inline_status: watch::Sender<InlineStatus>,
     /// The file in which the data plane saves its bandwidth estimate for each peer, so that it can reuse the estimates
     /// after a restart.
     pub known_paths: Option<PathBuf>,
     /// Whether kcp and the IP tunnel may use parity, in both directions.
     pub parity: bool,
+    /// Whether the DSCP of a tunnelled IP packet appears in its outer header (the setting `OUTER_DSCP`).
+    pub shows_dscp: bool,
     /// Opens a stream to the data plane of each earlier agent process on this host that is still draining its flows
     /// after a reload.
     pub retired: ReachRetired,
@@ -248,6 +252,20 @@ pub struct Flow {
     pub reason: Option<Cow<'static, str>>,
 }
 
+/// What this agent has observed of one TCP flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ObservedFlow {
+    /// The same number as in [`Flow`].
+    pub number: u64,
+    pub ends: FlowEnds,
+    /// The peer at the other end of the flow.
+    pub peer: PeerId,
+    /// The time since the flow was opened. It tells apart flows that have used the same ports.
+    pub age: Duration,
+    pub is_open: bool,
+    pub record: Record,
+}
+
 /// Selects which flows to list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FlowFilter {
@@ -342,11 +360,6 @@ pub struct TunnelLoss {
 pub enum EchoError {
     #[error("{0}")]
     Silent(String),
-    #[error(
-        "the peer runs an older release, which responds to this probe only if it is the target peer of a service \
-         from this agent; upgrade the peer"
-    )]
-    TooOld,
     /// The probe could not run, because the transport or the IP tunnel is not available for the given reason.
     #[error("{0}")]
     Off(&'static str),
@@ -374,89 +387,63 @@ pub struct NotOpened {
 pub trait Questions: Send + Sync + 'static {
     fn traffic(&self) -> Traffic;
     fn flows(&self, filter: &FlowFilter) -> Flows;
+    /// Returns the open and ended TCP flows whose client and destination are wanted.
+    fn observed_flows(&self, is_wanted: &dyn Fn(&FlowEnds) -> bool) -> Vec<ObservedFlow>;
+    /// Returns what the TCP flows of each service have waited for since the data plane started.
+    fn waits_by_service(&self) -> BTreeMap<ServiceId, WaitTimes>;
+    /// Returns the record of the TCP handshakes for which the proxy has waited.
+    fn handshakes(&self) -> Option<Arc<Handshakes>>;
     /// Returns the bytes that the flows have carried since the last call.
-    #[doc(hidden)]
-    fn take_accounts(&self) -> Accounts {
-        Accounts::default()
-    }
+    fn take_accounts(&self) -> Accounts;
     /// Returns how many connections and datagram flows this host's policy has refused, by rule.
-    fn policy_refusals(&self) -> BTreeMap<String, u64> {
-        BTreeMap::new()
-    }
+    fn policy_refusals(&self) -> BTreeMap<String, u64>;
 
     /// Returns the address at which each transport has reached the peer.
     fn arrivals(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)>;
-    fn choice(&self, peer: PeerId) -> Option<Choice>;
-    /// Like [`Self::choice`], for the flows of the given traffic class.
-    fn choice_for_class(&self, peer: PeerId, _class: TrafficClass) -> Option<Choice> {
-        self.choice(peer)
-    }
-    fn cut_off(&self) -> CutOff {
-        CutOff::new()
-    }
+    /// Returns the transport that `auto` selects for new flows of a traffic class.
+    fn choice(&self, peer: PeerId, class: TrafficClass) -> Option<Choice>;
+    fn cut_off(&self) -> CutOff;
     /// Returns what has been delivered to a target peer or from it, or `None` if there is no `kcp` session with it.
     fn delivered(&self, peer: PeerId, to_target: bool) -> Option<Delivered>;
     /// Tells `auto` whether UDP is throttled on the path to a target peer. Call this periodically while it is, because
     /// each call also moves the open flows that are busy to `tcp`.
     fn set_throttle(&self, peer: PeerId, throttle: Option<Throttle>);
     /// Returns the state of the paths to each peer with which a session is open or wanted.
-    fn sessions(&self) -> BTreeMap<PeerId, SessionReport> {
-        BTreeMap::new()
-    }
+    fn sessions(&self) -> BTreeMap<PeerId, SessionReport>;
     /// Returns the entry of [`Self::sessions`] for one peer.
-    fn session(&self, _peer: PeerId) -> Option<SessionReport> {
-        None
-    }
+    fn session(&self, peer: PeerId) -> Option<SessionReport>;
     /// Makes the session with a peer probe its paths for the next second, even if it has no traffic of its own to send.
-    fn watch_paths(&self, _peer: PeerId) {}
+    fn watch_paths(&self, peer: PeerId);
     /// Keeps the session with a peer open for another minute.
-    #[doc(hidden)]
-    fn keep_session(&self, _peer: PeerId) {}
+    fn keep_session(&self, peer: PeerId);
+    /// Keeps the session with a peer from trying other ports for the next two seconds.
+    fn hold_ports(&self, peer: PeerId);
     /// Tells the data plane that [`Detours::upkeep`] has changed for some peer.
-    #[doc(hidden)]
-    fn on_upkeep_changed(&self) {}
+    fn on_upkeep_changed(&self);
     /// Takes bytes from the memory budget until the returned guard is dropped. If `is_optional` is set and memory is scarce, it
     /// takes nothing and returns `None`.
-    #[doc(hidden)]
-    fn charge_memory(&self, _bytes: usize, _is_optional: bool) -> Option<Box<dyn Send>> {
-        Some(Box::new(()))
-    }
+    fn charge_memory(&self, bytes: usize, is_optional: bool) -> Option<Box<dyn Send>>;
     /// Tells the data plane that [`Detours::relays`] or [`Detours::neighbour_address`] has changed for a peer.
-    fn on_detours_changed(&self, _peer: PeerId) {}
+    fn on_detours_changed(&self, peer: PeerId);
 
     /// Tells the data plane that a relayed channel to a peer has opened or ended, so that it renews its pooled TCP connections.
-    fn on_relay_changed(&self, _peer: PeerId) {}
+    fn on_relay_changed(&self, peer: PeerId);
     /// Tells the data plane this host's uplinks.
-    fn set_host_uplinks(&self, _uplinks: HostUplinks) {}
-    /// Unused: the agent calls [`Self::set_host_uplinks`] instead.
-    fn set_uplinks(&self, _uplinks: Vec<Uplink>) {}
-    /// Unused: the agent calls [`Self::sessions`] instead.
-    fn uplink_paths(&self) -> [UplinkPaths; UPLINKS_MAX] {
-        Default::default()
-    }
-    /// Unused: the agent calls [`Self::watch_paths`] instead.
-    fn probe_uplinks(&self) {}
+    fn set_host_uplinks(&self, uplinks: HostUplinks);
     /// Gives the old data plane, which is draining after a reload, a local connection to the data plane of the new agent process.
     fn take_next(&self, stream: BoxStream);
     /// Probes a peer over the transport `by`, or over the IP tunnel if `by` is `None`.
     fn echo(&self, peer: PeerId, by: Option<Transport>) -> BoxFuture<'_, Result<Echo, EchoError>>;
-    /// Probes the IP tunnel's path MTU. Returns `None` if the peer answers no probes, as earlier releases do not.
-    fn tunnel_mtu(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>> {
-        Box::pin(async { None })
-    }
+    /// Probes the IP tunnel's path MTU. Returns `None` if the peer answers no probes.
+    fn tunnel_mtu(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelMtu>>;
     /// Measures the loss on the IP tunnel's path. Returns `None` if the peer answers no probes.
-    fn tunnel_loss(&self, _peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>> {
-        Box::pin(async { None })
-    }
+    fn tunnel_loss(&self, peer: PeerId) -> BoxFuture<'_, Option<TunnelLoss>>;
     /// Starts a simulated voice call with a peer, through the session or, with `is_direct`, in plain UDP that bypasses it. The
     /// returned watch lists the packets sent so far, and dropping it ends the call.
-    fn test_call(
-        &self,
-        _peer: PeerId,
-        _is_direct: bool,
-    ) -> BoxFuture<'_, Result<watch::Receiver<Vec<Trip>>, EchoError>> {
-        Box::pin(async { Err(EchoError::Off("this data plane cannot make test calls")) })
-    }
+    fn test_call(&self, peer: PeerId, is_direct: bool) -> BoxFuture<'_, Result<watch::Receiver<Vec<Trip>>, EchoError>>;
+    /// Sends the SYN of a test connection through this host's firewall until that accepts or rejects it. The firewall sees an
+    /// alias if there is no `client`.
+    fn probe_delivery(&self, client: Option<IpAddr>, dest: SocketAddr) -> BoxFuture<'_, ()>;
     /// Opens a connection to the peer's API over the transport `by`.
     fn call(&self, peer: PeerId, by: Transport) -> BoxFuture<'_, Result<BoxStream, EchoError>>;
     /// Opens and closes a test connection through the service whose route matches. Returns `None` if no route matches.

@@ -4,25 +4,19 @@
 
 mod clock;
 mod engines;
-mod firewall;
 mod handshakes;
 mod net;
-mod ports;
 mod usage;
-mod waits;
 
 pub use clock::{Clock, SystemClock};
 pub use engines::{
     Carried, Choice, CutOff, Delivered, Detours, Dialled, Echo, EchoError, EngineSetup, Engines, Flow, FlowEnds,
-    FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, Questions, ReachRetired, RunningEngines,
-    ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
+    FlowFilter, Flows, InterceptPorts, MeasuredStream, NotOpened, ObservedFlow, Questions, ReachRetired,
+    RunningEngines, ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
-pub use firewall::{DeliveryProber, delivery_prober, offer_delivery_prober};
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
-pub use ports::{PortHolder, offer_port_holder, port_holder};
-pub use usage::{UsageMeter, UsageSource, inline_status};
-pub use waits::{ObservedFlow, WaitObserver, offer_wait_observer, wait_observer};
+pub use usage::{UsageMeter, UsageSource};
 
 use crate::kernel::Kernel;
 use arctic_core::model::Rng;

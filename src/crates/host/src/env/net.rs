@@ -80,7 +80,6 @@ pub trait Net: Send + Sync + 'static {
     /// Returns a function that tells for how long a TCP connection has had no acknowledgement, and how many retransmits and
     /// probes it has sent meanwhile. Call this method before [`Self::meter`], and call the returned function only while the
     /// stream exists.
-    #[doc(hidden)]
     fn watch_silence(&self, _stream: &BoxStream) -> Box<dyn Fn() -> Option<(Duration, u8)> + Send> {
         Box::new(|| None)
     }
@@ -99,7 +98,6 @@ pub trait Net: Send + Sync + 'static {
         no_uplinks()
     }
     /// Returns whether a name server in the Internet responds through an uplink.
-    #[doc(hidden)]
     fn reaches_name_server(&self, _uplink: InterfaceId) -> BoxFuture<'_, bool> {
         Box::pin(async { false })
     }

@@ -1,12 +1,10 @@
 //! Counts how much network traffic is exchanged with each peer, across all sockets and engines of an agent.
 
-use super::WaitObserver;
-use crate::inline::InlineStatus;
 use arctic_core::model::{UsageByPeer, lock};
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc, Mutex, Weak,
+        Arc, Mutex,
         atomic::{AtomicU64, Ordering::Relaxed},
     },
 };
@@ -23,15 +21,6 @@ pub struct UsageMeter {
     sources: Mutex<BTreeMap<u64, Arc<Source>>>,
     next_id: AtomicU64,
     has_had_source: watch::Sender<bool>,
-    pub(super) delivery_prober: Mutex<Option<Weak<dyn super::DeliveryProber>>>,
-    pub(super) port_holder: Mutex<Option<Weak<dyn super::PortHolder>>>,
-    pub(super) wait_observer: Mutex<Option<Weak<dyn WaitObserver>>>,
-    inline_status: watch::Sender<InlineStatus>,
-}
-
-/// Returns the channel by which the data plane tells the agent what it does as an inline server.
-pub fn inline_status(meter: &UsageMeter) -> &watch::Sender<InlineStatus> {
-    &meter.inline_status
 }
 
 /// Keeps a source registered with a [`UsageMeter`]. Dropping it collects from the source one last time.

@@ -38,9 +38,9 @@ pub use routing_lock::{
     latest_place_of_lock,
 };
 pub use ruleset::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DHCP_PORTS, DeliverySupport, Gauge, JUDGED_FOR,
-    PROBED_CLIENT_OFFSET, REINJECTED_PRIORITY, RENEWING_PRIORITY, REOPENED_GROUP, TRIALS_GROUP, TcpEntry,
-    VERDICTS_GROUP, main_table_alias, probe_alias, probe_aliases, sets, shared_alias,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAIN, DeliverySupport, Gauge, JUDGED_FOR, PROBED_CLIENT_OFFSET,
+    REINJECTED_PRIORITY, RENEWING_PRIORITY, REOPENED_GROUP, TRIALS_GROUP, TcpEntry, VERDICTS_GROUP, main_table_alias,
+    probe_alias, probe_aliases, sets, shared_alias,
 };
 pub use trace::{Blockage, Milestone, TEST_PORT, Trace, Watched};
 

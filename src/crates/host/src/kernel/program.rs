@@ -268,8 +268,6 @@ pub enum Label {
     Carried,
     /// The TCP connection is carried as packets.
     Packets,
-    /// Version 0.5.0 has connected a client on this host to the proxy.
-    EarlierLocalClient,
     /// The flow's first packet takes plain routing as far as the last rule, which sees whether the host masquerades it.
     Trial,
     /// The segments of a connection between inline servers stay on this host, between a program and the proxy.
@@ -286,7 +284,6 @@ impl Label {
         match self {
             Self::Carried => 96,
             Self::Packets => 97,
-            Self::EarlierLocalClient => 98,
             Self::Trial => 99,
             Self::ShortCut => 100,
             Self::ShortCutEnded => 101,

@@ -38,7 +38,7 @@ const TABLE_CONDITIONAL: u32 = 614;
 /// the packet. It is used for every route, not only for those that fail closed.
 pub const TABLE_INTO_TUNNEL: u32 = 615;
 pub const TABLE_EMPTY: u32 = 619;
-/// The routing tables of the routing lock. After a downgrade, release 0.4.0 empties them and deletes their rules.
+/// The routing tables of the routing lock.
 pub const LOCK_TABLES: [u32; 4] = [TABLE_DESTINATIONS, TABLE_CONDITIONAL, TABLE_INTO_TUNNEL, TABLE_EMPTY];
 
 /// The offset of each group's rule priority from `Ruleset::place`.
@@ -281,7 +281,7 @@ impl Builder<'_> {
     }
 
     /// Lets a target peer ask its firewall about the way of its own sockets. The fwmark tells the rule from those of
-    /// `PolicyRouting`, also for version 0.5.0, which deletes it after a downgrade.
+    /// `PolicyRouting`.
     fn lead_probes_to_main_table(&mut self) {
         if self.ruleset.delivery.is_some() {
             let source = Some(main_table_alias(self.family).into());

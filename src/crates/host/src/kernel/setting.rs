@@ -9,6 +9,9 @@ const SACK_DELAY_NS: u32 = 4_000_000;
 /// The default and Arctic's value for `tcp_comp_sack_rtt_percent`. Kernels without that setting behave as with Arctic's value.
 const SACK_RTT_PERCENT_DEFAULT: u32 = 33;
 const SACK_RTT_PERCENT: u32 = 5;
+/// The default and Arctic's value for the largest send buffer that autotuning gives a TCP socket.
+const SEND_BUFFER_MAX_DEFAULT: u32 = 4 << 20;
+const SEND_BUFFER_MAX: u32 = 64 << 20;
 
 /// A sysctl that Arctic needs. A setting whose value is already adequate is left unchanged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -39,6 +42,9 @@ pub enum HostSetting {
     /// Limits the SACK delay that `FewerSacks` raises to a small part of the RTT. On a short path, the delay would otherwise make
     /// the sender's bursts overflow a shallow queue.
     PromptSacks,
+    /// Lets autotuning grow TCP send buffers further, for an agent that may not set large ones itself. A limit other than the
+    /// kernel's default is the operator's choice, and is kept.
+    LargeSendBuffers,
 }
 
 impl HostSetting {
@@ -65,6 +71,9 @@ impl HostSetting {
             Self::OwnSourceOnly { link } => (ipv4(link), "arp_announce", 2, |value| value == 2),
             Self::FewerSacks => {
                 ("net/ipv4".to_owned(), "tcp_comp_sack_delay_ns", SACK_DELAY_NS, |value| value != SACK_DELAY_DEFAULT_NS)
+            }
+            Self::LargeSendBuffers => {
+                ("net/ipv4".to_owned(), "tcp_wmem:max", SEND_BUFFER_MAX, |value| value != SEND_BUFFER_MAX_DEFAULT)
             }
             Self::PromptSacks => ("net/ipv4".to_owned(), "tcp_comp_sack_rtt_percent", SACK_RTT_PERCENT, |value| {
                 value != SACK_RTT_PERCENT_DEFAULT

@@ -7,7 +7,7 @@ mod metered;
 use super::{
     egress,
     listener::UplinkListener,
-    names::{bypass_routes, look_up_by, look_up_uncached_by},
+    names::{bypass_routes, look_up_by, look_up_uncached},
     sockets::{WAN_SEGMENT_BYTES, bind_everywhere, listen, local_addresses, tcp_socket, tune_wan},
 };
 use arctic_core::{
@@ -147,7 +147,7 @@ impl Net for TokioNet {
     }
 
     fn resolve_uncached<'a>(&'a self, host: &'a str) -> BoxFuture<'a, io::Result<Vec<IpAddr>>> {
-        Box::pin(async { look_up_uncached_by(host, &self.egress()).await })
+        Box::pin(async { look_up_uncached(host, &self.egress()).await })
     }
 
     fn own_address_towards<'a>(&'a self, to: &'a Endpoint) -> BoxFuture<'a, Option<IpAddr>> {
@@ -187,7 +187,6 @@ impl Net for TokioNet {
 
     fn set_egress(&self, egress: Egress) {
         let egress = Egress { elsewhere: IpNet::aggregate(&egress.elsewhere), ..egress };
-        *arctic_core::model::lock(&crate::egress::LAST_SET) = Some(egress.clone());
         self.egress.send_replace(egress);
     }
 

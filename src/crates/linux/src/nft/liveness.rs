@@ -28,7 +28,7 @@ pub struct Liveness {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Tables {
-    /// They are missing or those of an earlier process. Version 0.5.0 and earlier have no rule for the datagram.
+    /// They are missing or those of an earlier process, so they may have no rule for the datagram.
     Inherited,
     WithElements,
     WithoutElements,

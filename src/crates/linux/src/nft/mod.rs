@@ -4,7 +4,6 @@
 //! compared with what was written.
 
 mod comment;
-mod compat;
 mod content;
 mod counters;
 mod element;
@@ -18,8 +17,6 @@ mod rewrite;
 mod support;
 mod written;
 
-#[allow(deprecated)]
-pub use compat::{Duplicator, Repeater};
 pub use content::{changes_foreign_rules, concerns_us, expected, is_deletion_of_our_table};
 pub use counters::{TraceTable, read_counters};
 pub use firewall_check::{check_readable, find as find_barriers, find_obstacles, foreign_chains, has_ufw};

@@ -16,7 +16,6 @@ use rtnetlink::{
         rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage, RulePortRange},
     },
 };
-use std::ops::RangeInclusive;
 
 /// Attributes from `linux/fib_rules.h` that the library does not know, or cannot always decode.
 const FRA_IIFNAME: u16 = 3;
@@ -26,9 +25,6 @@ const FRA_FLOWLABEL: u16 = 26;
 const FRA_SPORT_MASK: u16 = 28;
 const FRA_DPORT_MASK: u16 = 29;
 const MAIN_PRIORITY: u32 = 32_766;
-/// The priorities at which earlier releases installed policy rules that select no routing table. Rules with Arctic's
-/// protocol number at these priorities still count as Arctic's, so that they are cleaned up.
-const FORMER_PRIORITIES: RangeInclusive<u32> = 10_000..=10_099;
 
 /// Returns Arctic's policy rules of one address family, each with the netlink message that `delete` needs.
 pub fn read(rtnl: &Rtnl, family: Family) -> Result<Vec<(PolicyItem, RuleMessage)>, KernelError> {
@@ -321,10 +317,7 @@ impl Listed {
 
     fn is_ours(&self) -> bool {
         let leads_to_us = self.table().is_some_and(|table| POLICY_TABLES.contains(&table));
-        self.protocol() == POLICY_PROTOCOL
-            && !self.is_spare()
-            && !self.is_of_lock()
-            && (leads_to_us || FORMER_PRIORITIES.contains(&self.priority()))
+        self.protocol() == POLICY_PROTOCOL && !self.is_spare() && !self.is_of_lock() && leads_to_us
     }
 
     /// Returns whether a policy rule has a condition that Arctic never writes. Unknown attributes are not counted,

@@ -57,9 +57,3 @@ impl Buffer {
         }
     }
 }
-
-/// Sets a socket's receive buffer size. With CAP_NET_ADMIN the size may exceed net.core.rmem_max. On a connection, it
-/// limits how far the sender may get ahead of the reader, but a window that was already advertised stays valid.
-pub fn set_receive_buffer(socket: &impl AsFd, bytes: usize) -> io::Result<()> {
-    Buffer::Receive.set(socket, bytes)
-}

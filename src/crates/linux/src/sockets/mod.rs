@@ -5,7 +5,6 @@
 //! they carry a flow, to fit the memory budget.
 
 mod buffers;
-mod compat;
 mod interface_counters;
 mod liveness;
 mod memory;
@@ -13,9 +12,7 @@ mod queues;
 mod stand_in;
 mod usage;
 
-pub use buffers::{Buffer, set_receive_buffer};
-#[allow(deprecated)]
-pub use compat::{Bbr, BbrPhase, DataSegments, Sending, SendingTime, find_rate_anew, set_rate_max, yield_to_loss};
+pub use buffers::Buffer;
 pub use interface_counters::{InterfaceCounters, Interfaces};
 pub(crate) use liveness::silence;
 pub use liveness::{abandon, has_route, probe_soon, set_wan_keepalive, unanswered};
@@ -39,7 +36,7 @@ use std::{
 };
 use tokio::{
     io::Interest,
-    net::{TcpListener, TcpSocket, TcpStream},
+    net::{TcpListener, TcpStream},
 };
 
 /// The send and receive buffer size of a WAN socket. The kernel doubles it for its own overhead.
@@ -140,35 +137,21 @@ pub fn wan_listener(port: u16, mark: u32) -> io::Result<TcpListener> {
     })
 }
 
-/// Says which other socket, if any, is allowed to share the port of a UDP socket.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Shared {
-    Nobody,
-    /// The port is shared with the socket of the previous agent process, which has called
-    /// [`super::datagram::Datagrams::share_port`] for a reload.
-    Before,
-    /// The IP tunnel's socket and the kcp socket share the port.
-    Tunnel,
-}
-
 /// Opens the UDP socket for data plane traffic from peers.
 pub fn wan_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
-    wan_datagrams_with(port, mark, Shared::Nobody)
+    wan_datagrams_with(port, mark, false)
 }
 
 /// Opens the UDP socket for data plane traffic from peers during a reload, while the old, draining process still has
 /// the port. The kernel delivers datagrams to the socket that was bound last.
 pub fn wan_datagrams_after(port: u16, mark: u32) -> io::Result<UdpSocket> {
-    let socket = wan_datagrams_with(port, mark, Shared::Before)?;
+    let socket = wan_datagrams_with(port, mark, true)?;
     SockRef::from(&socket).set_reuse_address(false)?;
     Ok(socket)
 }
 
-pub(super) fn tunnel_datagrams(port: u16, mark: u32) -> io::Result<UdpSocket> {
-    wan_datagrams_with(port, mark, Shared::Tunnel)
-}
-
-fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSocket> {
+/// `is_shared` says that the previous agent process has the port, and has called [`super::datagram::Datagrams::share_port`].
+fn wan_datagrams_with(port: u16, mark: u32, is_shared: bool) -> io::Result<UdpSocket> {
     bind_everywhere(port, |addr| {
         let socket = Socket::new(Domain::for_address(addr), Type::DGRAM.nonblocking().cloexec(), Some(Protocol::UDP))?;
         if mark != 0 {
@@ -177,30 +160,12 @@ fn wan_datagrams_with(port: u16, mark: u32, shared: Shared) -> io::Result<UdpSoc
         if addr.is_ipv6() {
             socket.set_only_v6(false)?;
         }
-        socket.set_reuse_port(shared == Shared::Tunnel)?;
-        socket.set_reuse_address(shared == Shared::Before)?;
+        socket.set_reuse_address(is_shared)?;
         Buffer::Send.set(&socket, DATAGRAM_BUFFER_BYTES)?;
         Buffer::Receive.set(&socket, DATAGRAM_BUFFER_BYTES)?;
         socket.bind(&SockAddr::from(addr))?;
         Ok(socket.into())
     })
-}
-
-/// Opens a kcp socket on the IP tunnel's port. The tunnel must bind its own socket afterwards. A BPF program steers
-/// each datagram by its fourth byte: zero goes to the tunnel's socket, and any other value to the kcp socket. That byte
-/// is zero in every message of the tunnel's protocol.
-pub fn wan_datagrams_beside_tunnel(port: u16, mark: u32) -> io::Result<UdpSocket> {
-    let socket = wan_datagrams_with(port, mark, Shared::Tunnel)?;
-    let statement = |code: u32, jt, jf, k| libc::sock_filter { code: code as u16, jt, jf, k };
-    let mut program = [
-        statement(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS, 0, 0, 3),
-        statement(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, 0),
-        statement(libc::BPF_RET | libc::BPF_K, 0, 0, 1),
-        statement(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
-    ];
-    let program = libc::sock_fprog { len: program.len() as u16, filter: program.as_mut_ptr() };
-    set_option(&socket, libc::SOL_SOCKET, libc::SO_ATTACH_REUSEPORT_CBPF, program)?;
-    Ok(socket)
 }
 
 /// Makes the socket report no arrival times.
@@ -231,15 +196,6 @@ pub(super) fn set_hop_limit(socket: &UdpSocket, hops: Option<u8>) -> io::Result<
         set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_UNICAST_HOPS, hops)?;
     }
     Ok(())
-}
-
-/// Opens a UDP socket on a free loopback port, with the buffers of a socket between peers.
-pub fn loopback_datagrams() -> io::Result<UdpSocket> {
-    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
-    socket.set_nonblocking(true)?;
-    Buffer::Send.set(&socket, DATAGRAM_BUFFER_BYTES)?;
-    Buffer::Receive.set(&socket, DATAGRAM_BUFFER_BYTES)?;
-    Ok(socket)
 }
 
 /// Opens a tuned data plane connection to a peer.
@@ -282,17 +238,6 @@ pub async fn connect_edge<T>(
 ) -> io::Result<(TcpStream, T)> {
     let options = options.into();
     ports::connect_like(client_port, || options.apply(tcp_socket(dest, options.mark)?), dest, begun).await
-}
-
-/// Creates a socket from the target peer to a server that uses the client's address as its source. It uses the client's
-/// port if that is free, and any port otherwise. Replies reach the socket only if an nftables rule steers them to it.
-/// It needs CAP_NET_ADMIN.
-pub fn transparent_edge_socket(source: SocketAddr, mark: u32) -> io::Result<TcpSocket> {
-    let bound = match transparently_bound(source, mark) {
-        Err(e) if e.kind() == io::ErrorKind::AddrInUse => transparently_bound(SocketAddr::new(source.ip(), 0), mark),
-        bound => bound,
-    };
-    Ok(TcpSocket::from_std_stream(bound?.into()))
 }
 
 /// Like [`connect_edge`], but connects from the client's address, and from its port if that is free. The port is still in use
@@ -398,6 +343,11 @@ pub fn restart_congestion_control(stream: &impl AsFd) -> io::Result<()> {
 
 pub fn congestion_window_bytes(stream: &TcpStream) -> io::Result<u64> {
     info(stream).map(|info| u64::from(info.tcpi_snd_cwnd) * u64::from(info.tcpi_snd_mss))
+}
+
+#[cfg(feature = "test-support")]
+pub fn received_data_segments(stream: &TcpStream) -> io::Result<u32> {
+    Ok(info(stream)?.tcpi_data_segs_in)
 }
 
 /// Returns the number of segments that a connection has sent, and how many of them were retransmits.
@@ -605,7 +555,6 @@ mod tests {
     }
 
     #[tokio::test]
-    #[allow(deprecated)]
     async fn a_restart_keeps_the_algorithm_and_the_window_and_forgets_the_rate() {
         use tokio::io::{AsyncReadExt, AsyncWriteExt};
         let listener = wan_listener(0, 0).unwrap();
@@ -620,7 +569,11 @@ mod tests {
         sender.read_exact(&mut [0]).await.unwrap();
 
         let state = || (congestion(&sender).unwrap(), congestion_window_bytes(&sender).unwrap());
-        let has_rate = || Bbr::of(&sender).is_some_and(|bbr| bbr.bytes_per_s > 0);
+        // `tcp_bbr_info` begins with the bandwidth estimate. Other algorithms return fewer bytes.
+        let has_rate = || {
+            let (info, length) = read_option::<5>(&sender, libc::IPPROTO_TCP, libc::TCP_CC_INFO).unwrap();
+            length == size_of_val(&info) && info[..2] != [0, 0]
+        };
         let before = state();
         assert!(before.1 > 10 * u64::from(WAN_SEGMENT_BYTES) && has_rate() == (before.0 == "bbr"), "{before:?}");
         restart_congestion_control(&sender).unwrap();

@@ -147,13 +147,6 @@ impl CongestionController {
         controller
     }
 
-    /// Forgets the path's rate, because the peer has moved to another path (RFC 9000 §9.4).
-    pub fn on_new_path(&mut self, now: Mono) {
-        self.bbr = Bbr::new(now, self.rtt.smoothed(), None);
-        self.ceiling = Ceiling::new();
-        self.update_pacer();
-    }
-
     /// Returns to Startup after an outage. It does nothing behind an overflowing queue, where Startup would add to the congestion.
     pub fn restart(&mut self, now: Mono) {
         if !self.bbr.is_bounded() {

@@ -112,13 +112,8 @@ impl Datagrams {
         Handling { key: flows::key(id, avoids_metered), class, kind: verdict.kind, marks, has_call }
     }
 
-    /// Returns the order that a packet gets, as far as the peer and the memory allow.
+    /// Returns the order that a packet gets, as far as the memory allows.
     fn order_for(&self, flow: u64, verdict: Verdict) -> Option<Order> {
-        let order = match verdict.order? {
-            // A peer without brief waits would reorder a download's first packets, which could then never show its growth.
-            Order::Brief if !self.has_brief_pieces => (verdict.kind == Kind::New).then_some(Order::Reliable)?,
-            order => order,
-        };
-        (self.has_extensions && !self.inbox.resequencer.is_short && self.sequences.admits(flow)).then_some(order)
+        verdict.order.filter(|_| !self.inbox.resequencer.is_short && self.sequences.admits(flow))
     }
 }

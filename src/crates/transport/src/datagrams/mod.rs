@@ -114,10 +114,6 @@ pub(crate) struct Datagrams {
     sequences: Sequences,
     /// The memory of the pieces that wait for an acknowledgement or for their turn, while there are any.
     memory: Option<Share>,
-    has_extensions: bool,
-    has_brief_pieces: bool,
-    /// Whether downloads get parity with the long span.
-    has_long_span: bool,
     shows_dscp: bool,
     pub sent_tos: u8,
     /// Whether a router has marked the packet that is being received.
@@ -157,21 +153,9 @@ impl Datagrams {
 }
 
 impl Multiplexer {
-    /// Turns on ordered delivery and retransmission for downloads. If `shows_dscp`, the outer header carries each datagram's
-    /// DSCP. The peer must understand PIECE and LATEST frames, and BRIEF_PIECE if `has_brief_pieces`.
-    pub fn use_extensions(&mut self, shows_dscp: bool, has_brief_pieces: bool) {
-        self.datagrams.has_brief_pieces = has_brief_pieces;
-        self.datagrams.has_extensions = true;
+    /// Sets whether the outer header carries each datagram's DSCP.
+    pub fn set_shows_dscp(&mut self, shows_dscp: bool) {
         self.datagrams.shows_dscp = shows_dscp;
-    }
-
-    /// Sets whether the peer understands LONG_PROTECTED and LONG_REPAIR frames.
-    pub fn set_long_span(&mut self, is_understood: bool) {
-        self.datagrams.has_long_span = is_understood;
-    }
-
-    pub fn has_extensions(&self) -> bool {
-        self.datagrams.has_extensions
     }
 
     /// Queues a datagram of at most 65,535 bytes, with its header if it is an IP packet. Those of one `flow` leave in order.
@@ -320,7 +304,7 @@ impl Multiplexer {
 
     /// Counts the datagrams that have become ready since the last call.
     fn count_received(&mut self, now: Mono, path: PathId) {
-        let (space, Datagrams { inbox, exchanges, has_extensions, .. }) = (&mut self.spaces[path], &mut self.datagrams);
+        let (space, Datagrams { inbox, exchanges, .. }) = (&mut self.spaces[path], &mut self.datagrams);
         for (packet, header, order) in
             inbox.uncounted().filter(|(_, header, _)| header.is_none_or(|h| h.part != Part::Later))
         {
@@ -330,7 +314,7 @@ impl Multiplexer {
             let dscp = tos_of(packet) >> 2;
             space.presence.has_call |=
                 verdict.has_call(is_media || TrafficClass::of_dscp(dscp) == TrafficClass::Realtime);
-            if dscp != 0 && *has_extensions {
+            if dscp != 0 {
                 space.acks.expect_overtaking(now);
             }
         }

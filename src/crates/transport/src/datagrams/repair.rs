@@ -375,7 +375,7 @@ impl Repairer {
 
     pub fn on_parity(&mut self, bytes: &[u8], deliver: impl FnMut(&[u8], bool)) {
         let reach = self.span.packets();
-        let Some(parity) = Parity::decode_with(self.span, self.newest + reach, bytes) else { return };
+        let Some(parity) = Parity::decode(self.span, self.newest + reach, bytes) else { return };
         let solved = self.solver.parity(&parity, |number| number + reach >= self.newest && self.seen.is_fresh(number));
         self.deliver_solved(solved, deliver);
     }

@@ -23,8 +23,8 @@ fn order(handling: Handling) -> Option<Order> {
 impl Sender {
     fn new() -> Self {
         let now = Mono::from_ms(1000);
-        let mut session = Multiplexer::two_way(now, true, Budget::for_memory(1 << 30));
-        session.use_extensions(true, true);
+        let mut session = Multiplexer::new(now, true, Budget::for_memory(1 << 30));
+        session.set_shows_dscp(true);
         session.open_path(now, PathId(0), Duration::from_millis(100), true, None);
         session.set_duty(PathId(0), Duty { takes_datagrams: true, ..Duty::default() });
         Self { now, session }

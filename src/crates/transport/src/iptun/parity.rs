@@ -138,11 +138,7 @@ impl Parity {
 
     /// Decodes a parity message. `number` is the counter of the message itself, which is higher than the counters that
     /// it covers.
-    pub fn decode(number: u64, bytes: &[u8]) -> Option<Self> {
-        Self::decode_with(Span::Short, number, bytes)
-    }
-
-    pub fn decode_with(span: Span, number: u64, bytes: &[u8]) -> Option<Self> {
+    pub fn decode(span: Span, number: u64, bytes: &[u8]) -> Option<Self> {
         let ([row, newest @ .., c0, c1, c2, c3], sum) = bytes.split_first_chunk::<HEADER_BYTES>()?;
         let behind = (number as u32).wrapping_sub(u32::from_be_bytes(*newest));
         let newest = number.checked_sub(behind.into())?;
@@ -382,7 +378,7 @@ mod tests {
             for (sum, number) in sums.iter().zip(numbers.end + 5..) {
                 let mut bytes = vec![];
                 sum.encode_to(&mut bytes);
-                let sum = Parity::decode(number, &bytes).unwrap();
+                let sum = Parity::decode(Span::Short, number, &bytes).unwrap();
                 solved.extend(solver.parity(&sum, |n| !told.contains(&n)));
             }
             for (number, packet) in after {
@@ -402,7 +398,7 @@ mod tests {
         #[test]
         fn arbitrary_parity_messages_do_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..40), number: u64) {
             for span in [Span::Short, Span::Long] {
-                if let Some(sum) = Parity::decode_with(span, number, &bytes) {
+                if let Some(sum) = Parity::decode(span, number, &bytes) {
                     Solver::new(span).parity(&sum, |_| true);
                 }
             }
@@ -424,7 +420,7 @@ mod tests {
             for row in 0..lost.len() as u8 {
                 let mut bytes = vec![];
                 window.sum(row, 199).unwrap().encode_to(&mut bytes);
-                let sum = Parity::decode_with(Span::Long, 200, &bytes).unwrap();
+                let sum = Parity::decode(Span::Long, 200, &bytes).unwrap();
                 solved.extend(solver.parity(&sum, |number| lost.contains(&number)));
             }
             solved.sort();

@@ -101,7 +101,7 @@ impl Acks {
     /// Returns an ACK frame if any packet is unacknowledged, and resets the ACK timer. The second value is the packet number for
     /// a LATEST frame, if one is needed. `recovered` counts the packets rebuilt from parity so far. `feedback` gets its
     /// arrival time here.
-    pub fn poll(&mut self, now: Mono, recovered: u64, feedback: Option<Feedback>) -> Option<(Ack, Option<u64>)> {
+    pub fn poll(&mut self, now: Mono, recovered: u64, feedback: Feedback) -> Option<(Ack, Option<u64>)> {
         let (timed, arrived) = self.latest.or(self.largest).filter(|_| self.unacked > 0)?;
         let lowest = self.lowest.into_iter().min().unwrap_or(0);
         let recent = || self.received.descending_to(lowest);
@@ -120,8 +120,7 @@ impl Acks {
         self.unacked = 0;
         self.due = None;
         self.sent_at = now;
-        let feedback =
-            feedback.map(|feedback| Feedback { arrived_us: arrived.since_start().as_micros() as u32, ..feedback });
+        let feedback = Feedback { arrived_us: arrived.since_start().as_micros() as u32, ..feedback };
         let ack =
             Ack { delay_us: u64::try_from((now - arrived).as_micros()).unwrap_or(0), recovered, ranges, feedback };
         Some((ack, Some(timed).filter(|timed| Some(*timed) != self.largest())))
@@ -140,7 +139,7 @@ mod tests {
         acks.on_packet(now, 0, true, RTT);
         let mut ranges_after = |number| {
             acks.on_packet(now, number, true, RTT);
-            acks.poll(now, 0, None).unwrap().0.ranges.len()
+            acks.poll(now, 0, Feedback::default()).unwrap().0.ranges.len()
         };
         let counts: Vec<usize> = (5..25).map(&mut ranges_after).collect();
         assert_eq!(counts, [[2; REPEATS].as_slice(), &[1; 4]].concat());
@@ -154,7 +153,7 @@ mod tests {
             let now = Mono::from_ms(ms);
             acks.on_packet(now, ms ^ 1, true, RTT);
             if acks.due().is_some_and(|due| due <= now) {
-                sent += usize::from(acks.poll(now, 0, None).is_some());
+                sent += usize::from(acks.poll(now, 0, Feedback::default()).is_some());
             }
         }
         assert!((150..=200).contains(&sent), "{sent}");

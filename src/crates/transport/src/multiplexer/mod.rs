@@ -9,7 +9,6 @@ mod outgoing;
 mod paths;
 mod scheduler;
 mod sharing;
-mod single_path;
 pub(crate) mod space;
 #[cfg(test)]
 mod tests;
@@ -21,9 +20,7 @@ pub use paths::{Duty, Figures, PathId};
 pub use uplink_load::UplinkLoad;
 
 use crate::{
-    Role,
     budget::Budget,
-    congestion::SavedRate,
     datagrams::Datagrams,
     packet::{
         PacketCounts,
@@ -56,21 +53,6 @@ pub enum Violation {
     Path,
 }
 
-/// Whether a session is open, closing or closed (RFC 9000 §10).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Lifetime {
-    Open,
-    /// The close frame has been sent `sent_count` times, and is due again at `next`.
-    Closing {
-        sent_count: u32,
-        next: Mono,
-    },
-    Closed,
-}
-
-/// The number of times that a close frame is sent, because it is never acknowledged. A process that is exiting sends it
-/// only once.
-const CLOSE_FRAME_COUNT: u32 = 3;
 /// The number of consecutive probe timeouts after which lost packets indicate persistent congestion (RFC 9002 §7.6).
 const PERSISTENT_CONGESTION_TIMEOUTS: u32 = 3;
 
@@ -79,18 +61,13 @@ pub struct Multiplexer {
     pub(crate) spaces: Spaces,
     pub(crate) datagrams: Datagrams,
     pub(crate) sends_parity: bool,
-    /// Whether the peer understands the frames ACK_WITH_OTHER_TRAFFIC and GIVING_WAY.
-    pub shares_lines: bool,
     pub(crate) scheduler: Scheduler,
     sharing: sharing::Sharing,
     /// The packets that the last ACK showed to be delivered or lost. The report is kept only to reuse its allocations.
     report: AckReport,
-    uplinks: single_path::UplinkFrames,
-    lifetime: Lifetime,
+    is_closed: bool,
     pub last_heard: Mono,
     pub(crate) last_data: Option<Mono>,
-    /// Whether the target peer has asked, because of a reload, for new streams to be opened in another kcp session.
-    pub is_left: bool,
     /// The bytes of stream data that have arrived from the peer, in any order.
     pub received_bytes: u64,
     /// The packets that have arrived, without those that parity has rebuilt.
@@ -100,37 +77,20 @@ pub struct Multiplexer {
 }
 
 impl Multiplexer {
-    /// Creates a multiplexer for a released peer, with one open path. Only the source peer opens streams. `before` is the
-    /// path's bandwidth estimate from an earlier session.
-    pub fn new(now: Mono, role: Role, round_trip: Duration, before: Option<SavedRate>, budget: Arc<Budget>) -> Self {
-        let mut multiplexer = Self::with_ids(now, StreamIds::one_way(role), budget);
-        multiplexer.open_path(now, PathId::BASE, round_trip, true, before);
-        multiplexer.set_duty(PathId::BASE, Duty { takes_streams: true, ..Duty::default() });
-        multiplexer.last_data = Some(now);
-        multiplexer
-    }
-
     /// Creates a multiplexer in which both ends open streams and send datagrams. These wait until a path has been opened
     /// and given a duty. The two ends must differ in `opens_even`.
-    pub fn two_way(now: Mono, opens_even: bool, budget: Arc<Budget>) -> Self {
-        Self::with_ids(now, StreamIds::two_way(opens_even), budget)
-    }
-
-    fn with_ids(now: Mono, ids: StreamIds, budget: Arc<Budget>) -> Self {
+    pub fn new(now: Mono, opens_even: bool, budget: Arc<Budget>) -> Self {
         Self {
-            streams: Streams::new(ids, budget),
+            streams: Streams::new(StreamIds::new(opens_even), budget),
             spaces: Spaces::default(),
             datagrams: Datagrams::default(),
             sends_parity: true,
-            shares_lines: false,
             scheduler: Scheduler::default(),
             sharing: sharing::Sharing::default(),
             report: AckReport::default(),
-            uplinks: Default::default(),
-            lifetime: Lifetime::Open,
+            is_closed: false,
             last_heard: now,
             last_data: None,
-            is_left: false,
             received_bytes: 0,
             received_packets: 0,
             acknowledged_bytes: 0,
@@ -138,7 +98,7 @@ impl Multiplexer {
     }
 
     pub fn is_closed(&self) -> bool {
-        self.lifetime != Lifetime::Open
+        self.is_closed
     }
 
     /// Sets whether this end opens parity groups. Without them it sends neither parity nor copies of parity.
@@ -209,9 +169,7 @@ impl Multiplexer {
 
     /// Ends the session and resets every stream, without notifying the peer.
     pub fn abort(&mut self) {
-        if self.lifetime == Lifetime::Open {
-            self.lifetime = Lifetime::Closed;
-        }
+        self.is_closed = true;
         self.streams.close();
     }
 
@@ -267,9 +225,6 @@ impl Multiplexer {
         for frame in frames {
             match frame {
                 Frame::Ack(ack) if ack.ranges[0].1 >= next_number => return Err(Violation::Acknowledgement),
-                _ if frame.is_for_datagrams() && !self.streams.ids.is_two_way() => {
-                    return Err(FrameError::Malformed("this session carries no datagrams").into());
-                }
                 _ => self.streams.check(frame)?,
             }
         }
@@ -297,13 +252,10 @@ impl Multiplexer {
             Frame::Ping | Frame::Parity { .. } | Frame::Piece(_) | Frame::Latest(_) => {}
             Frame::Datagram(_) | Frame::Fragment(_) | Frame::Protected { .. } | Frame::Repair(_) => {}
             Frame::Ack(ack) => self.on_ack(now, path, ack, latest),
-            Frame::ConnectionClose => self.abort(),
             Frame::Crowded => self.spaces[path].presence.is_crowded[uplink_load::Direction::In as usize] = true,
             Frame::GivingWay => self.spaces[path].on_giving_way(now),
             Frame::Copy { path, number, frames } => self.receive_copy(now, PathId(*path), *number, frames),
-            Frame::Uplinks(content) => self.uplinks.received = Some(content.to_vec()),
             Frame::Received { stream, offset } => self.streams.on_received(*stream, *offset),
-            Frame::ResetStream { stream: frame::NUMBER_MAX } if self.streams.ids.opens_all() => self.is_left = true,
             Frame::ResetStream { stream } => self.streams.on_reset(*stream),
             Frame::MaxStreamData { stream, max_data } => self.streams.on_max_data(now, *stream, *max_data),
             Frame::Stream { stream, offset, end, data } => {
@@ -325,14 +277,8 @@ impl Multiplexer {
         self.spaces[path].recovered_reported += recovered;
         let space = &mut self.spaces[path];
         space.stall_ping_at = None;
-        if let Some(feedback) = ack.feedback {
-            space.congestion.on_feedback(
-                now,
-                feedback,
-                space.presence.outbound,
-                space.presence.other_kbytes[uplink_load::Direction::Out as usize],
-            );
-        }
+        let other_kbytes = space.presence.other_kbytes[uplink_load::Direction::Out as usize];
+        space.congestion.on_feedback(now, ack.feedback, space.presence.outbound, other_kbytes);
         space.sent_packets.on_ack(now, &ack.ranges, timing, recovered, &mut space.congestion, &mut report);
         // Only an acknowledgement proves that the peer receives our packets.
         if report.acked_packets > 0 {
@@ -348,7 +294,6 @@ impl Multiplexer {
                 space.crowded_due = true;
             }
         }
-        space.challenges.on_ack(now, ack);
         self.on_report(now, path, &report);
         self.report = report;
     }
@@ -386,7 +331,6 @@ impl Multiplexer {
     fn retransmit(&mut self, frame: SentFrame) {
         match frame {
             SentFrame::Piece(index) => self.datagrams.on_piece_lost(index),
-            SentFrame::Uplinks => self.uplinks.is_due = true,
             SentFrame::ResetStream(id) => self.streams.resets_due.push_back(id),
             SentFrame::MaxStreamData(id) => self.streams.on_max_data_lost(id),
             SentFrame::Stream(range) => self.streams.on_lost(range),

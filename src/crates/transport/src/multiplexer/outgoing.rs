@@ -1,7 +1,8 @@
 //! Builds a session's outgoing packets, and decides which frames are sent first.
 
-use super::{CLOSE_FRAME_COUNT, Lifetime, Multiplexer, PathId, StreamEvent, space::Space, uplink_load::Direction};
+use super::{Multiplexer, PathId, StreamEvent, space::Space, uplink_load::Direction};
 use crate::packet::{
+    datagram_bytes,
     fec::Parity,
     frame::{Frame, STREAM_OVERHEAD_BYTES},
     loss::{SentFrame, SentFrames},
@@ -119,27 +120,15 @@ impl Multiplexer {
             || !space.parity.is_empty()
             || self.streams.next_for(space, &self.streams.sendable_first).is_some()
             || self.streams.next_for(space, &self.streams.sendable).is_some()
-            || (space.takes_control() && (self.uplinks.is_due || self.streams.has_control()))
+            || (space.takes_control() && self.streams.has_control())
     }
 
     /// Writes the next payload, of at most `PAYLOAD_MAX_BYTES`, to `out` and returns its packet number. Returns `None`
     /// if nothing can be sent now.
     pub(super) fn poll_payload(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) -> Option<u64> {
         out.clear();
-        match self.lifetime {
-            Lifetime::Open => {}
-            Lifetime::Closing { sent_count, next } if next <= now => {
-                let next = now + self.spaces[path].congestion.rtt.probe_timeout() * 2u32.pow(sent_count);
-                let sent_count = sent_count + 1;
-                self.lifetime = if sent_count < CLOSE_FRAME_COUNT {
-                    Lifetime::Closing { sent_count, next }
-                } else {
-                    Lifetime::Closed
-                };
-                Frame::ConnectionClose.encode(out);
-                return Some(self.send(now, path, None, Urgency::Low, out));
-            }
-            Lifetime::Closing { .. } | Lifetime::Closed => return None,
+        if self.is_closed {
+            return None;
         }
         if self.spaces[path].encoder.deadline().is_some_and(|due| due <= now) {
             self.close_group(now, path);
@@ -213,12 +202,12 @@ impl Multiplexer {
 
     pub(crate) fn put_ack(&mut self, now: Mono, path: PathId, out: &mut Vec<u8>) {
         let space = &mut self.spaces[path];
-        let feedback = self.streams.ids.is_two_way().then(|| space.presence.feedback(self.shares_lines));
+        let feedback = space.presence.feedback();
         if let Some((ack, latest)) = space.acks.poll(now, space.decoder.rebuilt, feedback) {
             Frame::Ack(ack).encode(out);
             latest.into_iter().for_each(|number| Frame::Latest(number).encode(out));
         }
-        if self.shares_lines && space.poll_giving_way(now) {
+        if space.poll_giving_way(now) {
             Frame::GivingWay.encode(out);
         }
     }
@@ -230,10 +219,6 @@ impl Multiplexer {
         }
         if !self.spaces[path].takes_control() {
             return;
-        }
-        if std::mem::take(&mut self.uplinks.is_due) {
-            Frame::Uplinks(&self.uplinks.own).encode(out);
-            frames.push(SentFrame::Uplinks);
         }
         while out.len() + CONTROL_MAX_BYTES <= self.spaces[path].mtu.source_max()
             && let Some((frame, sent)) = self.streams.poll_control()
@@ -298,7 +283,7 @@ impl Multiplexer {
                 frames.push(SentFrame::Stream(range));
                 self.spaces[path].congestion.on_class(stream.class, range.length as usize);
                 self.spaces[path].presence.has_call |= stream.class == TrafficClass::Realtime;
-                if self.streams.ids.is_two_way() && range.offset >= sent {
+                if range.offset >= sent {
                     self.last_data = Some(now);
                 }
                 let is_last = !stream.sending.is_sendable();
@@ -395,7 +380,7 @@ impl Multiplexer {
         let packet = frames.map(|frames| {
             space.probes = space.probes.saturating_sub(1);
             space.unanswered_since.get_or_insert(now);
-            let mut sent = space.congestion.on_sent(now, space.mtu.wire_bytes(payload.len()));
+            let mut sent = space.congestion.on_sent(now, datagram_bytes(payload.len()));
             sent.dscp = self.datagrams.sent_tos >> 2;
             sent.is_aside = !space.sent_packets.classes.leads(sent.dscp, sent.bytes);
             sent.is_mtu_probe = !space.mtu.fits(sent.bytes);

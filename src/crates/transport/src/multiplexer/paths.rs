@@ -16,8 +16,6 @@ pub(super) const INITIAL_RTT: Duration = Duration::from_millis(100);
 pub struct PathId(pub u8);
 
 impl PathId {
-    /// The path that the handshake with a released peer finds.
-    pub const BASE: Self = Self(0);
     pub const MAX: Self = Self(31);
 
     /// Returns the nonce of a packet on this path. No sender gets near 2^56 packets, so two paths never share a nonce.
@@ -70,8 +68,7 @@ impl Multiplexer {
     /// Creates the packet number space of a path, unless it already has one.
     pub(super) fn add_space(&mut self, now: Mono, path: PathId) {
         if self.spaces.get(path).is_none() {
-            let mut space = Space::new(now, path, INITIAL_RTT, !self.streams.ids.is_two_way());
-            space.encoder.set_long(self.streams.ids.is_two_way());
+            let mut space = Space::new(now, path, INITIAL_RTT);
             space.encoder.is_enabled = self.sends_parity;
             self.spaces.add(space);
         }

@@ -6,7 +6,6 @@ use super::{
     acks::Acks,
     giving_way::Notices,
     outgoing::{Copies, Urgency},
-    single_path::Challenges,
     uplink_load::Presence,
 };
 use crate::{
@@ -89,7 +88,6 @@ pub(crate) struct Space {
     pub timeouts: u32,
     /// When a stalled transfer sends its next PING between two probe timeouts.
     pub stall_ping_at: Option<Mono>,
-    pub challenges: Challenges,
     /// When the peer last showed that it receives this end's packets.
     pub last_acked: Mono,
     /// Since when this end has been waiting for an acknowledgement.
@@ -97,7 +95,7 @@ pub(crate) struct Space {
 }
 
 impl Space {
-    pub fn new(now: Mono, id: PathId, round_trip: Duration, is_released: bool) -> Self {
+    pub fn new(now: Mono, id: PathId, round_trip: Duration) -> Self {
         Self {
             id,
             is_open: false,
@@ -130,13 +128,12 @@ impl Space {
             retransmit_at: now,
             sent_packets: SentPackets::default(),
             congestion: CongestionController::new(now, round_trip, None),
-            mtu: MtuDiscovery::new(now, is_released),
+            mtu: MtuDiscovery::new(now),
             ping_due: false,
             probes: 0,
             timeouts: 0,
             last_stream_data: None,
             stall_ping_at: None,
-            challenges: Challenges::default(),
             last_acked: now,
             unanswered_since: None,
         }

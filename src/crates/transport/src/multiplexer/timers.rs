@@ -1,6 +1,6 @@
 //! The timers of a session: loss detection, the probe timeout and pacing, each of which every path has for itself.
 
-use super::{Lifetime, Multiplexer, PathId, space::Space};
+use super::{Multiplexer, PathId, space::Space};
 use crate::packet::{
     PTO_MAX,
     fec::Parity,
@@ -108,14 +108,11 @@ impl Multiplexer {
     }
 
     pub fn poll_timeout(&self) -> Option<Mono> {
-        match self.lifetime {
-            Lifetime::Open => {
-                let open = self.spaces.all.iter().filter(|space| space.is_open);
-                open.filter_map(|space| self.timeout_of(space)).chain(self.datagrams.poll_timeout()).min()
-            }
-            Lifetime::Closing { next, .. } => Some(next),
-            Lifetime::Closed => None,
+        if self.is_closed {
+            return None;
         }
+        let open = self.spaces.all.iter().filter(|space| space.is_open);
+        open.filter_map(|space| self.timeout_of(space)).chain(self.datagrams.poll_timeout()).min()
     }
 
     fn timeout_of(&self, space: &Space) -> Option<Mono> {

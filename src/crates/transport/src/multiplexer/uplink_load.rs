@@ -153,8 +153,8 @@ impl Presence {
     }
 
     /// Returns what an ACK frame says about the uplink.
-    pub fn feedback(&self, reports_others: bool) -> Feedback {
-        let other_kbytes = if reports_others { self.other_kbytes[Direction::In as usize] } else { 0 };
+    pub fn feedback(&self) -> Feedback {
+        let other_kbytes = self.other_kbytes[Direction::In as usize];
         Feedback { cross_traffic: self.inbound, other_kbytes, ..Feedback::default() }
     }
 

@@ -31,7 +31,7 @@ fn cost_of_kcp() {
         delay_us: 5,
         recovered: 9,
         ranges: smallvec![(90_000, 91_000), (80_000, 89_998)],
-        feedback: None,
+        feedback: Default::default(),
     });
     let stream = Frame::Stream { stream: 9, offset: 1 << 30, end: None, data: &payload[40..] };
     print_cost("kcp: frames of a full packet, written", || {

@@ -8,12 +8,11 @@ use arctic_core::model::Mono;
 use reed_solomon_simd::rate::RateEncoder;
 use std::collections::BTreeMap;
 
-/// The most data packets in a short kcp parity group, which every peer supports.
+/// The most data packets in a short kcp parity group.
 const GROUP_MAX: usize = 20;
 /// The most parity packets for a short kcp parity group.
 const PARITY_MAX: usize = 6;
 /// The most data packets in a long kcp parity group, which needs less parity for the same protection as short groups.
-/// Long groups are used only if the peer supports them.
 const LONG_GROUP_MAX: usize = 160;
 /// The most parity packets for a long kcp parity group.
 const LONG_PARITY_MAX: usize = 48;
@@ -111,19 +110,13 @@ pub(crate) struct ParityEncoder {
     /// The number of `payloads` entries in use. The other entries are kept for their allocations.
     packets: usize,
     payloads: Vec<Vec<u8>>,
-    /// The maximum number of data packets in a parity group.
-    packets_max: usize,
     pub is_enabled: bool,
     encoder: Option<field::Encoder>,
 }
 
 impl ParityEncoder {
     pub fn new() -> Self {
-        Self { packets_max: GROUP_MAX, is_enabled: true, ..Self::default() }
-    }
-
-    pub fn set_long(&mut self, long: bool) {
-        self.packets_max = if long { LONG_GROUP_MAX } else { GROUP_MAX };
+        Self { is_enabled: true, ..Self::default() }
     }
 
     pub fn is_open(&self) -> bool {
@@ -151,7 +144,7 @@ impl ParityEncoder {
         self.payloads.resize_with(self.payloads.len().max(self.packets + 1), Vec::new);
         payload.clone_into(&mut self.payloads[self.packets]);
         self.packets += 1;
-        self.packets >= self.packets_max
+        self.packets >= LONG_GROUP_MAX
     }
 
     /// Closes the open parity group and returns its first packet number, its packet count and its parity. Parity is
@@ -380,8 +373,6 @@ mod tests {
             let count = (0..).take_while(|number| !encoder.add(Mono::from_ms(1), *number, &payload(*number))).count();
             (count + 1, payload, encoder.close(&loss, true).2)
         };
-        assert_eq!(close(&mut encoder).0, GROUP_MAX, "groups stay short unless the peer supports long groups");
-        encoder.set_long(true);
         let (count, payload, parity) = close(&mut encoder);
         let (lost, mut decoder) = (parity.len() as u64, ParityDecoder::new());
         (lost..count as u64).for_each(|number| assert!(decoder.arrived(number, &payload(number)).is_empty()));

@@ -35,8 +35,7 @@ pub(crate) struct Ack {
     /// The number of packets recovered from parity since the session began.
     pub recovered: u64,
     pub ranges: AckRanges,
-    /// Released peers neither send nor understand this.
-    pub feedback: Option<Feedback>,
+    pub feedback: Feedback,
 }
 
 /// What the receiver knows about the path and about its own uplink.
@@ -45,7 +44,7 @@ pub(crate) struct Feedback {
     /// When the highest packet arrived, in microseconds on the receiver's clock. The number wraps around.
     pub arrived_us: u32,
     pub cross_traffic: CrossTraffic,
-    /// The traffic in kB/s that arrives on the uplink but belongs to no session. It must be zero for a peer of version 0.5.0.
+    /// The traffic in kB/s that arrives on the uplink but belongs to no session.
     pub other_kbytes: u32,
 }
 
@@ -111,15 +110,11 @@ pub(crate) enum Frame<'a> {
         index: u8,
         shard: &'a [u8],
     },
-    /// A close frame, which tells the peer that the sender has ended the session.
-    ConnectionClose,
-    /// The sender's uplinks, which are exchanged only with released peers. `arctic-compat` reads and writes the content.
-    Uplinks(&'a [u8]),
-    /// An IP packet, which is never retransmitted (RFC 9221). Released peers know neither this nor the next three frames.
+    /// An IP packet, which is never retransmitted (RFC 9221).
     Datagram(&'a [u8]),
     Fragment(Fragment<'a>),
     /// DATAGRAM, FRAGMENT and PIECE frames that REPAIR frames cover. This and the next frame extend to the end of the packet.
-    /// Each span has its own numbers, and only a peer that understands the long one gets it.
+    /// Each span has its own numbers.
     Protected {
         span: Span,
         number: u32,
@@ -132,7 +127,6 @@ pub(crate) enum Frame<'a> {
         number: u64,
         frames: &'a [u8],
     },
-    /// Only a peer that has announced the extensions gets this frame and the next.
     Piece(Piece<'a>),
     /// The ACK delay and the arrival time in this packet's ACK frame refer to this packet number instead of the highest one.
     Latest(u64),
@@ -153,24 +147,20 @@ pub(crate) enum Frame<'a> {
     },
 }
 
+// The types 2, 6, 11 and 12 are not used.
 const PING: u8 = 1;
-const ACK: u8 = 2;
 const RESET_STREAM: u8 = 3;
 const MAX_STREAM_DATA: u8 = 4;
 const PARITY: u8 = 5;
-const CONNECTION_CLOSE: u8 = 6;
 const STREAM: u8 = 8;
 const STREAM_FINISHED: u8 = 9;
 const STREAM_CUT: u8 = 10;
-const UPLINKS: u8 = 11;
-/// A hint from a released peer that a path is silent. It is ignored.
-const SUSPECT: u8 = 12;
 const RECEIVED: u8 = 13;
 const PROTECTED: u8 = 14;
 const REPAIR: u8 = 15;
 const DATAGRAM: u8 = 16;
 const FRAGMENT: u8 = 17;
-const ACK_WITH_FEEDBACK: u8 = 18;
+const ACK: u8 = 18;
 const COPY: u8 = 19;
 const CROWDED: u8 = 20;
 const PIECE: u8 = 21;
@@ -197,15 +187,7 @@ pub(crate) const FRAGMENTS_MAX: u8 = 64;
 
 impl Frame<'_> {
     pub fn is_ack_eliciting(&self) -> bool {
-        !matches!(
-            self,
-            Frame::Ack(_)
-                | Frame::ConnectionClose
-                | Frame::Received { .. }
-                | Frame::Crowded
-                | Frame::GivingWay
-                | Frame::Latest(_)
-        )
+        !matches!(self, Frame::Ack(_) | Frame::Received { .. } | Frame::Crowded | Frame::GivingWay | Frame::Latest(_))
     }
 
     pub fn is_for_datagrams(&self) -> bool {
@@ -235,8 +217,6 @@ impl Frame<'_> {
                 put_all(out, COPY, &[*number]);
                 out.extend([*path].iter().chain(*frames));
             }
-            Frame::Uplinks(content) => out.extend([UPLINKS].iter().chain(*content)),
-            Frame::ConnectionClose => out.push(CONNECTION_CLOSE),
             Frame::ResetStream { stream } => put_all(out, RESET_STREAM, &[*stream]),
             Frame::MaxStreamData { stream, max_data } => put_all(out, MAX_STREAM_DATA, &[*stream, *max_data]),
             Frame::Protected { span, number, frames } => {
@@ -258,11 +238,8 @@ impl Frame<'_> {
             Frame::Received { stream, offset } => put_all(out, RECEIVED, &[*stream, *offset]),
             Frame::Ack(ack) => {
                 let Some(&(low, high)) = ack.ranges.first() else { return };
-                let kind = match ack.feedback {
-                    None => ACK,
-                    Some(Feedback { other_kbytes: 0, .. }) => ACK_WITH_FEEDBACK,
-                    Some(_) => ACK_WITH_OTHER_TRAFFIC,
-                };
+                let Feedback { arrived_us, cross_traffic, other_kbytes } = ack.feedback;
+                let kind = if other_kbytes == 0 { ACK } else { ACK_WITH_OTHER_TRAFFIC };
                 put_all(out, kind, &[ack.delay_us, ack.recovered, ack.ranges.len() as u64, high, high - low]);
                 let mut above = low;
                 for (low, high) in &ack.ranges[1..] {
@@ -270,17 +247,16 @@ impl Frame<'_> {
                     put(out, high - low);
                     above = *low;
                 }
-                if let Some(Feedback { arrived_us, cross_traffic, other_kbytes }) = ack.feedback {
-                    out.extend(arrived_us.to_be_bytes());
-                    let flags = [cross_traffic.is_return_crowded, cross_traffic.is_crowded, cross_traffic.has_call];
-                    put(
-                        out,
-                        flags.into_iter().fold(cross_traffic.peers.into(), |packed, flag| 2 * packed + u64::from(flag)),
-                    );
-                    put(out, cross_traffic.kbytes.into());
-                    if kind == ACK_WITH_OTHER_TRAFFIC {
-                        put(out, other_kbytes.into());
-                    }
+
+                out.extend(arrived_us.to_be_bytes());
+                let flags = [cross_traffic.is_return_crowded, cross_traffic.is_crowded, cross_traffic.has_call];
+                put(
+                    out,
+                    flags.into_iter().fold(cross_traffic.peers.into(), |packed, flag| 2 * packed + u64::from(flag)),
+                );
+                put(out, cross_traffic.kbytes.into());
+                if kind == ACK_WITH_OTHER_TRAFFIC {
+                    put(out, other_kbytes.into());
                 }
             }
             Frame::Parity { base, data, count, index, shard } => {
@@ -324,16 +300,9 @@ pub(crate) fn decode(mut payload: &[u8]) -> Result<Frames<'_>, FrameError> {
             BRIEF_PIECE => Frame::Piece(take_piece(input, true)?),
             LATEST => Frame::Latest(take(input)?),
             COPY => Frame::Copy { number: take(input)?, path: take_bytes(input, 1)?[0], frames: std::mem::take(input) },
-            UPLINKS => Frame::Uplinks(take_uplinks(input)?),
-            SUSPECT => take_bytes(input, 1).map(|_| Frame::Ping)?,
-            CONNECTION_CLOSE => Frame::ConnectionClose,
             RESET_STREAM => Frame::ResetStream { stream: take(input)? },
             MAX_STREAM_DATA => Frame::MaxStreamData { stream: take(input)?, max_data: take(input)? },
-            ACK => Frame::Ack(take_ack(input)?),
-            ACK_WITH_FEEDBACK | ACK_WITH_OTHER_TRAFFIC => {
-                let ack = take_ack(input)?;
-                Frame::Ack(Ack { feedback: Some(take_feedback(input, kind)?), ..ack })
-            }
+            ACK | ACK_WITH_OTHER_TRAFFIC => Frame::Ack(take_ack(input, kind)?),
             DATAGRAM => Frame::Datagram(take_counted(input)?),
             FRAGMENT => Frame::Fragment(take_fragment(input)?),
             PROTECTED | LONG_PROTECTED => {
@@ -395,7 +364,7 @@ fn take_fragment<'a>(input: &mut &'a [u8]) -> Result<Fragment<'a>, FrameError> {
     Ok(Fragment { id, index, count, data: take_counted(input)? })
 }
 
-fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
+fn take_ack(input: &mut &[u8], kind: u8) -> Result<Ack, FrameError> {
     let (delay_us, recovered, count) = (take(input)?, take(input)?, take(input)?);
     if count == 0 || count > ACK_RANGES_MAX as u64 {
         return Err(FrameError::Malformed("invalid number of ACK ranges"));
@@ -408,7 +377,7 @@ fn take_ack(input: &mut &[u8]) -> Result<Ack, FrameError> {
         low = high.checked_sub(take(input)?).ok_or(FrameError::Number)?;
         ranges.push((low, high));
     }
-    Ok(Ack { delay_us, recovered, ranges, feedback: None })
+    Ok(Ack { delay_us, recovered, ranges, feedback: take_feedback(input, kind)? })
 }
 
 fn take_feedback(input: &mut &[u8], kind: u8) -> Result<Feedback, FrameError> {
@@ -449,17 +418,6 @@ pub fn take(input: &mut &[u8]) -> Result<u64, FrameError> {
     Err(FrameError::Number)
 }
 
-/// Takes `version port:16 count:8 (slot:8 flags:8 [ipv4] [ipv6])*`, in which two flags say which addresses follow.
-fn take_uplinks<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
-    let all = *input;
-    take(input)?;
-    for _ in 0..take_bytes(input, 3)?[2] {
-        let flags = usize::from(take_bytes(input, 2)?[1]);
-        take_bytes(input, [0, 4, 16, 20][(flags >> 4) & 3])?;
-    }
-    Ok(&all[..all.len() - input.len()])
-}
-
 fn take_counted<'a>(input: &mut &'a [u8]) -> Result<&'a [u8], FrameError> {
     let length = usize::try_from(take(input)?).map_err(|_| FrameError::Number)?;
     take_bytes(input, length)
@@ -488,7 +446,7 @@ mod tests {
             let frames: Frames<'_> = smallvec![
                 Frame::GivingWay,
                 Frame::Ping,
-                Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: (offset % 2 == 0).then_some(Feedback {
+                Frame::Ack(Ack { delay_us: offset, recovered: stream, ranges, feedback: Feedback {
                     arrived_us: offset as u32,
                     other_kbytes: (stream % 2 * offset) as u32,
                     cross_traffic: CrossTraffic {
@@ -498,7 +456,7 @@ mod tests {
                         peers: stream as u16,
                         kbytes: offset as u32,
                     },
-                }) }),
+                } }),
                 Frame::ResetStream { stream },
                 Frame::MaxStreamData { stream, max_data: offset },
                 Frame::Parity { base: stream, data: 10, count: 3, index: 2, shard: &[1, 2, 3, 4] },
@@ -506,7 +464,6 @@ mod tests {
                 Frame::Datagram(&data),
                 Frame::Fragment(Fragment { id: stream as u32, index: 1, count: 2, data: &data }),
                 Frame::Received { stream, offset },
-                Frame::ConnectionClose,
                 match (end, if offset % 2 == 0 { Span::Short } else { Span::Long }) {
                     (Some(_), span) => Frame::Repair(Repair { span, parity: &data }),
                     (None, span) => Frame::Protected { span, number: 7, frames: &data },

@@ -24,7 +24,6 @@ pub(crate) enum SentFrame {
     Stream(StreamRange),
     ResetStream(StreamId),
     MaxStreamData(StreamId),
-    Uplinks,
     /// The piece of a datagram with this index.
     Piece(u64),
 }

@@ -43,8 +43,6 @@ pub const COMMON_MTU_BYTES: usize = 1350;
 /// The UDP payload size that fits every path: IPv6's minimum MTU of 1280 bytes (RFC 8200 §5) minus 48 bytes of headers.
 pub const BASE_MTU_BYTES: usize = 1280 - 48;
 pub const SHORT_HEADER_BYTES: usize = 8;
-/// The size of the header that released peers need on datagrams of up to [`COMMON_MTU_BYTES`].
-pub const LONG_HEADER_BYTES: usize = 16;
 /// The maximum total size of the frames in one packet.
 pub const PAYLOAD_MAX_BYTES: usize = MTU_BYTES - SHORT_HEADER_BYTES - TAG_BYTES;
 /// The maximum total size of the frames in a kcp packet that parity protects. It is below the normal maximum, because
@@ -64,18 +62,9 @@ pub(crate) const PTO_MAX: Duration = Duration::from_secs(3);
 pub(crate) const GROUP_DELAY: Duration = Duration::from_millis(10);
 /// How long flows wait for a peer that does not respond. Linux retransmits for about as long.
 pub const OUTAGE_MAX: Duration = Duration::from_secs(900);
-/// The interval between the keepalives of an idle session. Many NATs forget a UDP flow after 30 s.
-pub const KEEPALIVE: Duration = Duration::from_secs(25);
-/// The interval between keepalives while stream data arrives, and just afterwards.
-pub const KEEPALIVE_MIN: Duration = Duration::from_secs(1);
 
 /// Returns the size on the wire of a packet with this payload, including the kcp header, the tag, and the UDP and IPv4
 /// headers.
 pub const fn datagram_bytes(payload: usize) -> u64 {
-    (header_bytes(payload) + payload + TAG_BYTES + 28) as u64
-}
-
-/// Returns the size of the header with which a payload is sent to a released peer.
-pub const fn header_bytes(payload: usize) -> usize {
-    if LONG_HEADER_BYTES + payload + TAG_BYTES > COMMON_MTU_BYTES { SHORT_HEADER_BYTES } else { LONG_HEADER_BYTES }
+    (SHORT_HEADER_BYTES + payload + TAG_BYTES + 28) as u64
 }

@@ -7,10 +7,7 @@
 //! Streams are content with one of a few common sizes. The senders of IP packets are told the MTU, so a [`Search`] finds
 //! it exactly for them. All sizes include the IPv4 and UDP headers, unless they are those of a payload.
 
-use super::{
-    BASE_MTU_BYTES, COMMON_MTU_BYTES, LONG_HEADER_BYTES, MTU_BYTES, PARITY_OVERHEAD_BYTES, SHORT_HEADER_BYTES,
-    datagram_bytes,
-};
+use super::{BASE_MTU_BYTES, COMMON_MTU_BYTES, MTU_BYTES, PARITY_OVERHEAD_BYTES, SHORT_HEADER_BYTES};
 use crate::noise::TAG_BYTES;
 use arctic_core::model::Mono;
 use smallvec::{SmallVec, smallvec};
@@ -58,8 +55,6 @@ struct Search {
 
 #[derive(Default)]
 pub(crate) struct MtuDiscovery {
-    /// Whether the peer is a released one, which needs long headers on small datagrams.
-    is_released: bool,
     confirmed: u64,
     /// The sizes of the latest round of probes, how many of them have been sent, and the largest size acknowledged since.
     round: SmallVec<[u64; 4]>,
@@ -86,13 +81,17 @@ pub(crate) struct MtuDiscovery {
     verification: Option<Verification>,
 }
 
+fn payload_of(bytes: u64) -> usize {
+    bytes as usize - IP_AND_UDP_BYTES - SHORT_HEADER_BYTES - TAG_BYTES
+}
+
 impl MtuDiscovery {
-    pub fn new(now: Mono, is_released: bool) -> Self {
-        Self { is_released, confirmed: BASE, is_needed: true, probe_at: now, wait: PROBE_INTERVAL, ..Self::default() }
+    pub fn new(now: Mono) -> Self {
+        Self { confirmed: BASE, is_needed: true, probe_at: now, wait: PROBE_INTERVAL, ..Self::default() }
     }
 
     pub fn restart(&mut self, now: Mono) {
-        *self = Self { wants_exact: self.wants_exact, ..Self::new(now, self.is_released) };
+        *self = Self { wants_exact: self.wants_exact, ..Self::new(now) };
     }
 
     /// Starts a search for the exact size, unless there has been one.
@@ -118,20 +117,6 @@ impl MtuDiscovery {
         self.verification.is_none() && (self.is_exact || self.confirmed == LARGEST)
     }
 
-    pub fn wire_bytes(&self, payload: usize) -> u64 {
-        if self.is_released {
-            datagram_bytes(payload)
-        } else {
-            (IP_AND_UDP_BYTES + SHORT_HEADER_BYTES + payload + TAG_BYTES) as u64
-        }
-    }
-
-    fn payload_of(&self, bytes: u64) -> usize {
-        let udp_payload = bytes as usize - IP_AND_UDP_BYTES;
-        let is_long = self.is_released && udp_payload <= COMMON_MTU_BYTES;
-        udp_payload - TAG_BYTES - if is_long { LONG_HEADER_BYTES } else { SHORT_HEADER_BYTES }
-    }
-
     fn usable(&self) -> u64 {
         if self.verification.is_some() { BASE } else { self.confirmed }
     }
@@ -142,7 +127,7 @@ impl MtuDiscovery {
 
     /// Returns the maximum total size in bytes of the frames in one packet.
     pub fn payload_max(&self) -> usize {
-        self.payload_of(self.usable())
+        payload_of(self.usable())
     }
 
     /// Returns the path MTU.
@@ -168,7 +153,7 @@ impl MtuDiscovery {
             None if self.confirmed == LARGEST => None,
             None if self.sent < self.round.len() => Some(Mono::default()),
             None if self.search.is_some() => (self.arrived > 0).then_some(self.probe_at),
-            None => (self.is_needed || self.is_released).then_some(self.probe_at),
+            None => self.is_needed.then_some(self.probe_at),
         }
     }
 
@@ -181,12 +166,12 @@ impl MtuDiscovery {
             if failed_probes < FAILED_PROBES {
                 self.verification =
                     Some(Verification { expires: Some(now + timeout), failed_probes, acked: 0, lost: 0 });
-                return Some(self.payload_of(self.confirmed));
+                return Some(payload_of(self.confirmed));
             }
             self.restart(now);
         }
         if std::mem::take(&mut self.is_repeat_due) {
-            return Some(self.payload_of(self.lost_bytes));
+            return Some(payload_of(self.lost_bytes));
         }
         if self.sent == self.round.len() {
             self.round = self.next_round();
@@ -203,7 +188,7 @@ impl MtuDiscovery {
         }
         let bytes = *self.round.get(self.sent)?;
         self.sent += 1;
-        Some(self.payload_of(bytes))
+        Some(payload_of(bytes))
     }
 
     /// Evaluates the last round of probes, and returns the probe sizes for the next. The list is empty if the search has ended.
@@ -286,7 +271,7 @@ impl MtuDiscovery {
     /// Handles a probe timeout with nothing to retransmit. Sparse datagrams would take long to reach `LOST_IN_A_ROW_MAX`, so
     /// after a large one was lost, the timeout counts as several more losses.
     pub fn on_datagram_timeout(&mut self) {
-        if self.lost > 0 && !self.is_released {
+        if self.lost > 0 {
             self.lost += LOST_IN_A_ROW_MAX / 2 - 1;
         }
     }
@@ -295,6 +280,7 @@ impl MtuDiscovery {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::packet::datagram_bytes;
 
     fn probes(mtu: &mut MtuDiscovery, ms: u64) -> Vec<u64> {
         let next = || mtu.poll_probe(Mono::from_ms(ms), Duration::from_millis(100), 0.01);
@@ -307,14 +293,14 @@ mod tests {
     }
 
     fn confirmed_at(bytes: u64) -> MtuDiscovery {
-        let mut mtu = MtuDiscovery::new(Mono::default(), true);
+        let mut mtu = MtuDiscovery::new(Mono::default());
         mtu.on_report(&[], 1, bytes);
         mtu
     }
 
     #[test]
     fn uses_large_datagrams_only_if_the_path_carries_them() {
-        let mut mtu = MtuDiscovery::new(Mono::default(), true);
+        let mut mtu = MtuDiscovery::new(Mono::default());
         assert_eq!((sizes(&mtu), probes(&mut mtu, 0)), ((1260, 1260), vec![1500, 1480, 1378]));
         mtu.on_report(&[1500, 1480], 1, 1378);
         assert_eq!((sizes(&mtu), probes(&mut mtu, 999)), ((1378, 1378), vec![]));
@@ -337,14 +323,14 @@ mod tests {
     #[test]
     fn a_search_finds_every_size_exactly_despite_lost_probes_and_then_rests() {
         for (limit, lost_every) in (BASE..=LARGEST).flat_map(|limit| [(limit, 4), (limit, 1000)]) {
-            let (mut mtu, mut sent) = (MtuDiscovery::new(Mono::default(), false), 0);
+            let (mut mtu, mut sent) = (MtuDiscovery::new(Mono::default()), 0);
             mtu.want_exact();
             for now in (0..40).map(|n| Mono::from_ms(100 * n)) {
                 let mut arrived = 60;
                 while let Some(payload) = mtu.poll_probe(now, Duration::from_millis(100), 0.0) {
                     sent += 1;
-                    if mtu.wire_bytes(payload) <= limit && sent % lost_every != 0 {
-                        arrived = arrived.max(mtu.wire_bytes(payload));
+                    if datagram_bytes(payload) <= limit && sent % lost_every != 0 {
+                        arrived = arrived.max(datagram_bytes(payload));
                     }
                 }
                 mtu.on_report(&[], 1, arrived);

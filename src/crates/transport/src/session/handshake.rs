@@ -31,6 +31,8 @@ const PROLOGUE: &[u8] = b"arctic/session/v1";
 const MAC_BYTES: usize = 16;
 /// The limit on a Noise message, which leaves a later release room for further fields.
 const NOISE_MAX_BYTES: usize = 256;
+/// Four flags of a [`Hello`] that are always set and never read. Version 0.7.0 withholds some frames from a peer without them.
+const KNOWS_ALL_FRAMES: u8 = 0xf0;
 /// The capacity of the set of ephemeral keys that detects replayed initiations.
 const EPHEMERALS_MAX: usize = 8192;
 
@@ -68,29 +70,13 @@ pub(super) struct Hello {
     pub parity: bool,
     /// Whether the sessions with earlier processes on the sender's host must stay open, because they are draining.
     pub keeps_previous: bool,
-    /// Whether the sender understands the frames PIECE and LATEST, which version 0.3.0 does not.
-    pub has_extensions: bool,
-    /// Whether the sender understands the frame BRIEF_PIECE, which version 0.5.0 does not.
-    pub has_brief_pieces: bool,
-    /// Whether the sender understands the frames ACK_WITH_OTHER_TRAFFIC and GIVING_WAY, which version 0.5.0 does not.
-    pub shares_lines: bool,
-    /// Whether the sender understands the frames LONG_PROTECTED and LONG_REPAIR, which version 0.6.0 does not.
-    pub has_long_span: bool,
 }
 
 impl Hello {
     fn encode(&self) -> Vec<u8> {
-        let flags = [
-            self.aes,
-            self.parity,
-            self.keeps_previous,
-            self.receiver.is_some(),
-            self.has_extensions,
-            self.has_brief_pieces,
-            self.shares_lines,
-            self.has_long_span,
-        ];
-        let mut out = vec![flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set))];
+        let flags = [self.aes, self.parity, self.keeps_previous, self.receiver.is_some()];
+        let flags = flags.iter().rev().fold(0, |all, is_set| (all << 1) | u8::from(*is_set));
+        let mut out = vec![flags | KNOWS_ALL_FRAMES];
         out.extend(self.index.to_be_bytes());
         for tag in std::iter::once(self.sender).chain(self.receiver) {
             out.extend(tag.instance.0.into_iter().chain(tag.random));
@@ -100,22 +86,10 @@ impl Hello {
 
     fn decode(mut input: &[u8]) -> Option<Self> {
         let ([flags], index) = (take(&mut input)?, u32::from_be_bytes(take(&mut input)?));
-        let [aes, parity, keeps_previous, has_receiver, has_extensions, has_brief_pieces, shares_lines] =
-            [1, 2, 4, 8, 16, 32, 64].map(|bit| flags & bit != 0);
+        let [aes, parity, keeps_previous, has_receiver] = [1, 2, 4, 8].map(|bit| flags & bit != 0);
         let mut tag = || Some(Tag { instance: Instance(take(&mut input)?), random: take(&mut input)? });
         let (sender, receiver) = (tag()?, if has_receiver { Some(tag()?) } else { None });
-        Some(Self {
-            index,
-            sender,
-            receiver,
-            aes,
-            parity,
-            keeps_previous,
-            has_extensions,
-            has_brief_pieces,
-            shares_lines,
-            has_long_span: flags & 128 != 0,
-        })
+        Some(Self { index, sender, receiver, aes, parity, keeps_previous })
     }
 }
 

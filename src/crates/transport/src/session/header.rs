@@ -8,7 +8,7 @@ pub(super) const BYTES: usize = 8;
 pub(super) const MESSAGE: u8 = 64;
 pub(super) const INITIATION: u8 = 65;
 pub(super) const RESPONSE: u8 = 66;
-/// The released protocols on the same port have 0 or 1 in this byte.
+/// Tells the datagrams of sessions from the others on the same port.
 const MARK: u8 = 0x80;
 const NUMBERS: u64 = 1 << 24;
 

@@ -33,7 +33,7 @@ pub(super) struct Announcement {
     /// The addresses at which a relay sees this end's spare ports.
     pub observed: Vec<SocketAddr>,
     pub degraded: Vec<(PathId, Degradation)>,
-    /// Version 0.6.0 neither sends nor reads these, so they come last.
+    /// The list comes last, and is left out if it is empty.
     pub port_requests: Vec<PortRequest>,
 }
 

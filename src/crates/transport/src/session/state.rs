@@ -51,7 +51,7 @@ impl Session {
             is_mutual: false,
             keys: KeyRing::default(),
             paths: Paths::default(),
-            multiplexer: Multiplexer::two_way(now, facts.leads(), facts.identity.budget.clone()),
+            multiplexer: Multiplexer::new(now, facts.leads(), facts.identity.budget.clone()),
             is_over: false,
             next_message: 0,
             largest_message: None,
@@ -144,11 +144,7 @@ impl Session {
         if self.peer.is_none() {
             self.peer = Some(phase.hello);
             self.multiplexer.set_parity(facts.identity.parity && phase.hello.parity);
-            self.multiplexer.shares_lines = phase.hello.shares_lines;
-            self.multiplexer.set_long_span(phase.hello.has_long_span);
-            if phase.hello.has_extensions {
-                self.multiplexer.use_extensions(facts.identity.shows_dscp, phase.hello.has_brief_pieces);
-            }
+            self.multiplexer.set_shows_dscp(facts.identity.shows_dscp);
             self.paths.on_established(now, facts);
         }
         self.rekey_at = Some(phase.since + if facts.leads() { REKEY_AFTER } else { REKEY_AT_LATEST });

@@ -2,44 +2,32 @@
 
 use super::STREAM_AHEAD_MAX;
 use crate::{
-    Role,
     multiplexer::Violation,
     packet::{frame::StreamId, ranges::RangeSet},
 };
 
+/// One end opens the streams with even IDs, and the other those with odd ones.
 pub(crate) struct StreamIds {
-    /// The distance between two IDs of one end: 2 if both ends open streams, and otherwise 1.
-    step: u64,
-    /// This end's next ID, if it opens streams.
-    next: Option<StreamId>,
-    /// The IDs that the peer has used, divided by `step`.
+    /// This end's next ID.
+    next: StreamId,
+    /// The IDs that the peer has used, divided by two.
     opened: RangeSet,
 }
 
 impl StreamIds {
-    pub fn one_way(role: Role) -> Self {
-        Self { step: 1, next: (role == Role::Source).then_some(0), opened: RangeSet::default() }
+    pub fn new(opens_even: bool) -> Self {
+        Self { next: u64::from(!opens_even), opened: RangeSet::default() }
     }
 
-    pub fn two_way(opens_even: bool) -> Self {
-        Self { step: 2, next: Some(u64::from(!opens_even)), opened: RangeSet::default() }
-    }
-
-    pub fn is_two_way(&self) -> bool {
-        self.step == 2
-    }
-
-    pub fn opens_all(&self) -> bool {
-        !self.is_two_way() && self.next.is_some()
-    }
-
-    pub fn open(&mut self) -> Option<StreamId> {
-        self.next.replace(self.next? + self.step)
+    pub fn open(&mut self) -> StreamId {
+        let id = self.next;
+        self.next += 2;
+        id
     }
 
     /// Returns how many of the peer's IDs come before this one, or `None` if the ID belongs to this end.
     fn ordinal(&self, id: StreamId) -> Option<u64> {
-        self.next.is_none_or(|own| own % self.step != id % self.step).then(|| id / self.step)
+        (self.next % 2 != id % 2).then_some(id / 2)
     }
 
     /// Returns whether this end is the one that opens the stream with this ID.

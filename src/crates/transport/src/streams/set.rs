@@ -86,7 +86,7 @@ impl Streams {
         if self.is_closed || self.all.len() >= MAX_STREAMS_PER_SESSION {
             return None;
         }
-        let id = self.ids.open()?;
+        let id = self.ids.open();
         self.add(now, id);
         Some(id)
     }

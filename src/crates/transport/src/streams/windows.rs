@@ -100,8 +100,8 @@ mod tests {
     fn a_standby_path_sizes_windows_only_once_it_brings_data() {
         let (now, standby) = (Mono::default(), PathId(1));
         let [short, long] = [50, 2000].map(Duration::from_millis);
-        let mut session = Multiplexer::two_way(now, true, Budget::for_memory(1 << 30));
-        for (path, rtt) in [(PathId::BASE, short), (standby, long)] {
+        let mut session = Multiplexer::new(now, true, Budget::for_memory(1 << 30));
+        for (path, rtt) in [(PathId(0), short), (standby, long)] {
             session.open_path(now, path, rtt, true, None);
             session.set_duty(path, Duty { takes_streams: path != standby, ..Duty::default() });
         }

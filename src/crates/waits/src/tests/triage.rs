@@ -96,21 +96,6 @@ fn a_flow_is_idle_only_if_both_agents_say_so_and_an_ended_one_is_judged_by_its_w
 }
 
 #[test]
-fn a_peer_of_0_5_0_contributes_all_but_its_guesses() {
-    let cause = |source: &[_], target: &[_]| {
-        let peer = PeerTimes { times: times(target), knows_overlap: false };
-        crate::triage(&record(times(source)), Some(peer), false).unwrap().shares[0].0
-    };
-    assert_eq!(cause(&[(Arriving, 1000)], &[(Idle, 1000)]), Cause::Unsure);
-    assert_eq!(cause(&[(RoundTrip, 10), (Late, 990)], &[(Unknown, 1000)]), Cause::Unsure);
-    assert_eq!(cause(&[(Overlap, 1000)], &[(Pausing, 1000)]), Cause::Unsure);
-    assert_eq!(cause(&[(Overlap, 1000)], &[(Path, 620), (Pausing, 380)]), Cause::Unsure);
-    assert_eq!(cause(&[(Overlap, 1000)], &[(Path, 1000)]), Cause::Path);
-    assert_eq!(cause(&[(Arriving, 1000)], &[(Pausing, 1000)]), Cause::Server);
-    assert_eq!(cause(&[(RoundTrip, 100), (Late, 900)], &[(RoundTrip, 100), (Responding, 900)]), Cause::Server);
-}
-
-#[test]
 fn a_report_from_before_the_end_of_a_silence_leaves_no_time_to_the_network() {
     for wait in [Late, Arriving] {
         assert_eq!(open(&[(wait, 1000)], &[(Silent, 1000)]), (Cause::Unsure, 100));

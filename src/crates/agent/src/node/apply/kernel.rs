@@ -236,7 +236,8 @@ impl Applier {
         drop(reserved);
         let setup = engine_setup(&self.config, &identity, self.findings.clone());
         let (detours, retired) = (self.paths.reachability.detours(), self.predecessors.engines());
-        let setup = EngineSetup { detours, usage: self.usage.clone(), retired, ..setup };
+        let inline_status = self.engines.inline_status.clone();
+        let setup = EngineSetup { detours, usage: self.usage.clone(), inline_status, retired, ..setup };
         let mut pause = ENGINE_RETRY_FIRST;
         loop {
             let started = self.env.engines.start(setup.clone(), forwarding.clone()).await;
@@ -299,8 +300,10 @@ fn engine_setup(config: &Config, identity: &Identity, findings: Findings) -> Eng
         findings,
         detours: Arc::new(()),
         usage: Arc::default(),
+        inline_status: Default::default(),
         known_paths: Some(config.data_dir.join("sessions.json")),
         parity: config.parity,
+        shows_dscp: config.shows_dscp,
         retired: Arc::new(Vec::new),
     }
 }

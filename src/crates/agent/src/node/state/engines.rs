@@ -1,8 +1,11 @@
 //! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
 
 use crate::reconcile::Publisher;
-use arctic_core::model::{PeerId, lock};
-use arctic_host::env::{Choice, CutOff, Dialled, Questions, RunningEngines, Traffic};
+use arctic_core::model::{PeerId, TrafficClass, lock};
+use arctic_host::{
+    env::{Choice, CutOff, Dialled, Questions, RunningEngines, Traffic},
+    inline::InlineStatus,
+};
 use std::{
     collections::BTreeSet,
     net::SocketAddr,
@@ -21,6 +24,8 @@ pub struct EngineHandle {
     pub relayed_flows: TaskTracker,
     /// In the old process of a reload, the peers that are known to respond to the newest one.
     pub reached_by_successor: watch::Sender<BTreeSet<PeerId>>,
+    /// What the engines do as an inline server. It can be watched before they have started.
+    pub inline_status: watch::Sender<InlineStatus>,
     questions: Mutex<Option<Arc<dyn Questions>>>,
     /// The engines that are draining after a reload. They have released their ports but still carry open connections.
     retired: Mutex<Option<Box<dyn RunningEngines>>>,
@@ -51,7 +56,7 @@ impl EngineHandle {
 
     /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
     pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
-        self.questions()?.choice(target)
+        self.questions()?.choice(target, TrafficClass::Normal)
     }
 
     /// Returns how long a target peer has left this agent's UDP packets without a response.

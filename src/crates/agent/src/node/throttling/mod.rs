@@ -14,7 +14,7 @@ use super::{
     state::{EngineHandle, LocalPeer, Shared},
 };
 use arctic_core::{
-    model::{PeerId, Transport},
+    model::{PeerId, TrafficClass, Transport},
     routing::Forwarding,
     wire::perf::{Perf, SECONDS_MAX},
 };
@@ -104,7 +104,9 @@ impl ThrottleWatcher {
         if let Some(round_trip) = round_trip {
             detector.handle_tcp_round_trip(round_trip);
         }
-        let matters = engine.choice(peer).is_some_and(|now| now.transport == Transport::Kcp || now.throttle.is_some());
+        let matters = engine
+            .choice(peer, TrafficClass::Normal)
+            .is_some_and(|now| now.transport == Transport::Kcp || now.throttle.is_some());
         let delivered = engine.delivered(peer, false).zip(engine.delivered(peer, true));
         let Some(delivered) = delivered.filter(|_| matters && !self.perf.is_measuring()) else {
             return detector.handle_interruption();

@@ -393,7 +393,7 @@ fn transparent(seed: u8, source: u8, target: u8) -> Service {
 #[tokio::test(start_paused = true)]
 async fn host_settings_are_applied_only_while_a_service_needs_them() {
     use arctic_host::kernel::HostSetting::{
-        FewerSacks, Forwarding, LooseReversePath, OwnArpOnly, PromptSacks, UnmarkedReversePath,
+        FewerSacks, Forwarding, LargeSendBuffers, LooseReversePath, OwnArpOnly, PromptSacks, UnmarkedReversePath,
     };
     let (eth0, tun0) = (|| "eth0".to_owned(), || "tun0".to_owned());
     let mut running = with_eth0(at_revision(1, vec![transparent(10, THERE, HERE)]));
@@ -406,7 +406,7 @@ async fn host_settings_are_applied_only_while_a_service_needs_them() {
         (vec![transparent(13, HERE, THERE)], BTreeSet::new()),
     ];
     for (revision, (services, mut settings)) in (2..).zip(wanted) {
-        settings.extend([UnmarkedReversePath, FewerSacks, PromptSacks]);
+        settings.extend([UnmarkedReversePath, FewerSacks, PromptSacks, LargeSendBuffers]);
         running.set(&at_revision(revision, services));
         running.wait("applied", |s| s.applied_revision == revision).await;
         timeout(Duration::from_secs(5), async {

@@ -7,7 +7,6 @@
 mod agent;
 mod log;
 
-use super::boot_service;
 use agent::{Agent, Heard};
 use log::Log;
 use rustix::process::{Signal, set_parent_process_death_signal, umask};
@@ -89,21 +88,9 @@ impl Supervisor {
                 request = requests.accept() => request?,
             };
             let started = self.start().await.inspect_err(|e| self.log.copy_error(e));
-            if started.is_ok() {
-                self.follow_downgrade();
-            }
             let response = started.map_or_else(|e| e.to_string(), |()| RELOADED.to_owned());
             // The operator may have stopped waiting.
             drop(request.write_all(response.as_bytes()).await);
-        }
-    }
-
-    /// Removes the boot service if an older release has taken over, because the older installer does not know it.
-    fn follow_downgrade(&self) {
-        let removed = boot_service::is_known_to(&self.program)
-            .and_then(|is_known| if is_known { Ok(()) } else { boot_service::remove() });
-        if let Err(e) = removed {
-            self.log.copy_error(&io::Error::other(format!("cannot check or remove the service arctic-guard: {e}")));
         }
     }
 

@@ -83,7 +83,7 @@ pub(super) enum Action {
     /// [`HedgedAttempt::handle_connected`] or [`HedgedAttempt::handle_connect_failure`].
     Connect(Connect),
     /// The action that starts sending the stream, from its first byte, on another connection to the target peer.
-    Send { leg: Leg, with_ticket: bool },
+    Send(Leg),
     /// The action that keeps sending the stream and waits for the target peer's reply. What it sends and learns
     /// meanwhile goes to [`HedgedAttempt::handle_progress`], and the reply goes to
     /// [`HedgedAttempt::handle_reply`]. If none has arrived by `until`, [`HedgedAttempt::handle_timeout`] is called.
@@ -146,8 +146,6 @@ pub(super) fn refused(refusal: Refusal, detail: impl fmt::Display) -> NotOpened 
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Connected {
     pub leg: Leg,
-    /// Whether the target peer is known to detect a stream that is sent twice, by the ID (ticket) in its header.
-    pub supports_tickets: bool,
     /// The process at the other end, if it has named itself.
     pub instance: Option<Instance>,
     pub round_trip: Duration,
@@ -203,7 +201,6 @@ struct Wait {
 #[derive(Debug, Clone, Copy)]
 struct Sent {
     leg: Leg,
-    with_ticket: bool,
     has_data: bool,
 }
 
@@ -275,7 +272,7 @@ impl<'a> HedgedAttempt<'a> {
     }
 
     pub fn handle_connected(&mut self, now: Instant, connected: Connected) {
-        let Connected { leg, supports_tickets, instance, round_trip } = connected;
+        let Connected { leg, instance, round_trip } = connected;
         if instance.is_none() || instance != self.instance {
             let is_pool_silent = self.legs.iter().any(|sent| sent.leg == Leg::Pooled);
             self.actions.extend(is_pool_silent.then_some(Action::DiscardIdle));
@@ -287,15 +284,15 @@ impl<'a> HedgedAttempt<'a> {
             self.actions.extend(self.legs.drain(..).map(|sent| Action::Close(sent.leg)));
             self.instance = instance;
         }
-        self.legs.push(Sent { leg, with_ticket: supports_tickets, has_data: false });
-        self.actions.push(Action::Send { leg, with_ticket: supports_tickets });
+        self.legs.push(Sent { leg, has_data: false });
+        self.actions.push(Action::Send(leg));
         let silence = match leg {
             Leg::Kcp => Some(self.timing.silence + round_trip * 5 / 4),
             Leg::Pooled => Some(self.timing.silence + round_trip * 3),
             // No check for silence is needed, because the connection's handshake has just shown that the path works.
             Leg::Fresh => None,
         };
-        self.begin_wait(now, silence.filter(|_| supports_tickets && self.plan != Plan::Kcp));
+        self.begin_wait(now, silence.filter(|_| self.plan != Plan::Kcp));
     }
 
     /// Records whether client data has been written to the newest leg, and the target peer's instance once its greeting is read.
@@ -429,12 +426,12 @@ impl<'a> HedgedAttempt<'a> {
     /// TCP user timeout from the newest connection to the target peer. Returns false and keeps the timeout if nothing else could
     /// detect a dead connection.
     fn outlast_outage(&mut self, status: Status) -> bool {
-        let Sent { leg, with_ticket, .. } = self.newest();
+        let leg = self.newest().leg;
         if leg == Leg::Kcp {
             return true;
         }
-        // Without a ticket, the timeout is the only way to notice a connection that a firewall has forgotten.
-        let outlasts = (with_ticket && !self.is_stranded) || status.is_target_down;
+        // If the path works, only the timeout can show that a firewall has forgotten the connection.
+        let outlasts = !self.is_stranded || status.is_target_down;
         if outlasts {
             self.actions.push(Action::LiftUserTimeout(leg));
         }

@@ -15,9 +15,7 @@ enum Life {
 struct Process {
     target: u8,
     life: Life,
-    /// Version 0.2.0 and earlier name no instance, and the first release has no tickets either.
-    instance: Option<Instance>,
-    supports_tickets: bool,
+    instance: Instance,
     seen: BTreeSet<u64>,
 }
 
@@ -57,15 +55,8 @@ impl World {
     fn start_process(&mut self, target: u8, predecessors: Life) {
         let running = self.processes.iter_mut().filter(|old| old.target == target && old.life != Life::Dead);
         running.for_each(|old| old.life = predecessors);
-        let release = self.rng.below(6);
-        let instance = (release > 1).then(|| Instance(self.rng.bytes()));
-        self.processes.push(Process {
-            target,
-            life: Life::Serving,
-            instance,
-            supports_tickets: release > 0,
-            seen: BTreeSet::new(),
-        });
+        let instance = Instance(self.rng.bytes());
+        self.processes.push(Process { target, life: Life::Serving, instance, seen: BTreeSet::new() });
     }
 
     fn arrive(&mut self, connection: usize) {
@@ -108,9 +99,8 @@ impl World {
         let newest_first = (0..self.processes.len()).rev().filter(|at| self.processes[*at].target == target);
         let process = newest_first.take(1 + age).min().unwrap();
         self.connections.push(Connection { process, ..Connection::default() });
-        let Process { instance, supports_tickets, .. } = self.processes[process];
-        let instance = instance.filter(|_| leg != Leg::Fresh || needs_instance);
-        Connected { leg, supports_tickets, instance, round_trip: Duration::from_millis(100) }
+        let instance = Some(self.processes[process].instance).filter(|_| leg != Leg::Fresh || needs_instance);
+        Connected { leg, instance, round_trip: Duration::from_millis(100) }
     }
 
     fn status(&mut self, target: u8) -> Status {
@@ -153,15 +143,16 @@ impl World {
                     assert_eq!(legs[connected.leg as usize].replace(self.connections.len() - 1), None);
                     attempt.handle_connected(self.now, connected);
                 }
-                Action::Send { leg, with_ticket } => {
+                Action::Send(leg) => {
                     self.ticket += u64::from(attempt.is_first_copy());
                     let connection = &mut self.connections[open(leg)];
-                    (connection.has_header, connection.ticket) = (true, with_ticket.then_some(self.ticket));
+                    (connection.has_header, connection.ticket) = (true, Some(self.ticket));
                 }
                 Action::Wait { leg, until, .. } => {
                     self.connections[open(leg)].has_data |= self.one_in(2);
                     let Connection { has_data, process, .. } = self.connections[open(leg)];
-                    attempt.handle_progress(has_data, self.processes[process].instance.filter(|_| self.one_in(2)));
+                    attempt
+                        .handle_progress(has_data, Some(self.processes[process].instance).filter(|_| self.one_in(2)));
                     self.pass_time();
                     if let Some(reply) = self.reply(open(leg)) {
                         attempt.handle_reply(self.now, reply);

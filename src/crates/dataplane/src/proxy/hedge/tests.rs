@@ -30,10 +30,6 @@ fn opened(leg: Leg) -> Action {
     Finish(Outcome::Opened(leg))
 }
 
-fn send(leg: Leg) -> Action {
-    Send { leg, with_ticket: true }
-}
-
 /// A test harness for one connection attempt, with a virtual clock. Each method reports one result and returns the
 /// actions that follow.
 struct World {
@@ -61,26 +57,26 @@ impl World {
     }
 
     /// Creates a connection attempt whose stream was sent on its first connection at time zero.
-    fn sent_on(plan: Plan, leg: Leg, supports_tickets: bool) -> Self {
+    fn sent_on(plan: Plan, leg: Leg) -> Self {
         let mut world = Self::new(plan);
         world.actions();
-        world.connect(leg, supports_tickets);
+        world.connect(leg);
         world
     }
 
     /// Returns a simulated attempt to open a stream, just before it dials a new TCP connection. It has tried kcp until
     /// 425 ms and then a pooled TCP connection until 1,025 ms, without a response.
     fn dialling_second_hedge() -> Self {
-        let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp, true);
+        let mut world = Self::sent_on(Plan::KcpThenTcp, Kcp);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
-        assert_eq!(world.connect(Pooled, true), [send(Pooled), world.wait(Pooled, 1025)]);
+        assert_eq!(world.connect(Pooled), [Send(Pooled), world.wait(Pooled, 1025)]);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Dial)]);
         world
     }
 
     /// Creates an attempt whose client data has left on its first connection, after which the target got a new process.
     fn restarted_after(plan: Plan, leg: Leg) -> Self {
-        let mut world = Self::sent_on(plan, leg, true);
+        let mut world = Self::sent_on(plan, leg);
         world.attempt.handle_progress(true, None);
         Self { has_client_data: true, instance: Some(Instance([2; 8])), ..world }
     }
@@ -102,9 +98,8 @@ impl World {
         self
     }
 
-    fn connect(&mut self, leg: Leg, supports_tickets: bool) -> Vec<Action> {
-        let instance = self.instance.filter(|_| supports_tickets);
-        self.attempt.handle_connected(self.now, Connected { leg, supports_tickets, instance, round_trip: ROUND_TRIP });
+    fn connect(&mut self, leg: Leg) -> Vec<Action> {
+        self.attempt.handle_connected(self.now, Connected { leg, instance: self.instance, round_trip: ROUND_TRIP });
         self.actions()
     }
 
@@ -158,16 +153,16 @@ impl World {
 fn a_pooled_connection_that_gets_a_reply_is_not_hedged() {
     let mut world = World::new(Plan::Tcp);
     assert_eq!(world.actions(), [Action::Connect(Connect::PoolOrDial)]);
-    assert_eq!(world.connect(Pooled, true), [send(Pooled), world.wait(Pooled, 600)]);
+    assert_eq!(world.connect(Pooled), [Send(Pooled), world.wait(Pooled, 600)]);
     assert_eq!(world.after(100).reply(Reply::Accepted), [opened(Pooled)]);
 }
 
 #[test]
 fn a_silent_pooled_connection_is_hedged_after_300_ms_plus_three_rtts() {
-    let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+    let mut world = World::sent_on(Plan::Tcp, Pooled);
     assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Dial)]);
     assert_eq!(world.now - world.start, Duration::from_millis(600));
-    assert_eq!(world.after(200).connect(Fresh, true), [send(Fresh), world.wait(Fresh, 5800)]);
+    assert_eq!(world.after(200).connect(Fresh), [Send(Fresh), world.wait(Fresh, 5800)]);
     assert_eq!(world.reply(Reply::Accepted), [DiscardIdle, opened(Fresh)]);
 }
 
@@ -175,29 +170,25 @@ fn a_silent_pooled_connection_is_hedged_after_300_ms_plus_three_rtts() {
 fn a_slow_destination_or_a_recent_ack_does_not_trigger_a_hedge() {
     let last_ack = |ms| Status { last_ack: Some(Duration::from_millis(ms)), ..SILENT };
     for status in [ACKNOWLEDGED, last_ack(299)] {
-        let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+        let mut world = World::sent_on(Plan::Tcp, Pooled);
         assert_eq!(world.time_out(status), [world.wait(Pooled, 5000)]);
         assert_eq!(world.starve(SILENT), (20_000, false), "silence is tested only once");
     }
-    assert_eq!(World::sent_on(Plan::Tcp, Pooled, true).time_out(last_ack(300)), [Action::Connect(Connect::Dial)]);
+    assert_eq!(World::sent_on(Plan::Tcp, Pooled).time_out(last_ack(300)), [Action::Connect(Connect::Dial)]);
 }
 
 #[test]
-fn never_sends_a_stream_twice_to_a_peer_without_ticket_support() {
-    for (plan, leg) in [(Plan::Tcp, Pooled), (Plan::KcpThenTcp, Kcp)] {
-        assert_eq!(World::sent_on(plan, leg, false).starve(SILENT), (20_000, false));
-    }
-    // The target was replaced by an older agent after the stream had been sent.
+fn data_that_has_left_over_kcp_is_not_sent_to_another_process_over_tcp() {
     let mut world = World::restarted_after(Plan::KcpThenTcp, Kcp);
     world.time_out(SILENT);
-    assert_eq!(world.connect(Pooled, false), [Close(Pooled), Action::Connect(Connect::Dial)]);
-    assert_eq!(world.connect(Fresh, false), [Close(Fresh), world.wait(Kcp, 5425)]);
+    assert_eq!(world.connect(Pooled), [Close(Pooled), Action::Connect(Connect::Dial)]);
+    assert_eq!(world.connect(Fresh), [Close(Fresh), world.wait(Kcp, 5425)]);
 }
 
 #[test]
 fn a_failed_hedge_falls_back_to_the_pooled_connection() {
     let hedged = || {
-        let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+        let mut world = World::sent_on(Plan::Tcp, Pooled);
         world.time_out(SILENT);
         world
     };
@@ -206,7 +197,7 @@ fn a_failed_hedge_falls_back_to_the_pooled_connection() {
     assert_eq!(world.starve(SILENT), (21_000, false), "the reply timeout restarts");
     for reply in [Reply::Refused(StreamRefusal::Repeated), Reply::Broken(ErrorKind::TimedOut.into())] {
         let mut world = hedged();
-        world.connect(Fresh, true);
+        world.connect(Fresh);
         assert_eq!(world.reply(reply), [Close(Fresh), world.wait(Pooled, 5600)]);
         assert_eq!(world.reply(Reply::Accepted), [opened(Pooled)]);
     }
@@ -214,13 +205,13 @@ fn a_failed_hedge_falls_back_to_the_pooled_connection() {
 
 #[test]
 fn a_dead_pooled_connection_is_replaced_once_unless_it_timed_out() {
-    let mut world = World::sent_on(Plan::Tcp, Pooled, false);
+    let mut world = World::sent_on(Plan::Tcp, Pooled);
     assert_eq!(world.break_leg(ErrorKind::ConnectionReset), [Close(Pooled), Action::Connect(Connect::Dial)]);
-    assert_eq!(world.connect(Fresh, false), [Send { leg: Fresh, with_ticket: false }, world.wait(Fresh, 5000)]);
+    assert_eq!(world.connect(Fresh), [Send(Fresh), world.wait(Fresh, 5000)]);
     let reset = ErrorKind::ConnectionReset;
     assert_eq!(world.break_leg(reset), [Close(Fresh), failed(Refusal::NoReply, reset)]);
 
-    let mut world = World::sent_on(Plan::Tcp, Pooled, true);
+    let mut world = World::sent_on(Plan::Tcp, Pooled);
     assert_eq!(world.break_leg(ErrorKind::TimedOut), [Close(Pooled), failed(Refusal::NoReply, ErrorKind::TimedOut)]);
 }
 
@@ -228,16 +219,16 @@ fn a_dead_pooled_connection_is_replaced_once_unless_it_timed_out() {
 fn a_refusal_is_final_and_returns_the_connection_to_the_pool() {
     let refusal = StreamRefusal::ConnectionRefused;
     let end = failed(Refusal::Exit(refusal), target());
-    assert_eq!(World::sent_on(Plan::Tcp, Pooled, true).reply(Reply::Refused(refusal)), [Release(Pooled), end.clone()]);
+    assert_eq!(World::sent_on(Plan::Tcp, Pooled).reply(Reply::Refused(refusal)), [Release(Pooled), end.clone()]);
     let mut world = World::dialling_second_hedge();
-    world.connect(Fresh, true);
+    world.connect(Fresh);
     assert_eq!(world.reply(Reply::Refused(refusal)), [end]);
 }
 
 #[test]
 fn the_reply_is_awaited_for_three_seconds_after_the_client_has_left() {
     let left = || {
-        let mut world = World::sent_on(Plan::Tcp, Pooled, false);
+        let mut world = World::sent_on(Plan::Tcp, Pooled);
         let until = world.start + Duration::from_millis(3050);
         assert_eq!(
             world.after(50).reply(Reply::ClientLeft),
@@ -252,17 +243,16 @@ fn the_reply_is_awaited_for_three_seconds_after_the_client_has_left() {
 }
 
 #[test]
-fn client_data_waits_15_minutes_unless_a_dead_connection_could_go_undetected() {
-    let starved = |plan, leg, supports_tickets, is_target_down| {
-        let mut world = World { has_client_data: true, ..World::sent_on(plan, leg, supports_tickets) };
+fn client_data_waits_15_minutes_for_a_reply() {
+    let starved = |plan, leg, is_target_down| {
+        let mut world = World { has_client_data: true, ..World::sent_on(plan, leg) };
         world.starve(Status { is_target_down, ..ACKNOWLEDGED })
     };
-    assert_eq!(starved(Plan::Kcp, Kcp, false, false), (900_000, false));
-    assert_eq!(starved(Plan::Tcp, Fresh, true, false), (900_000, true));
-    assert_eq!(starved(Plan::Tcp, Pooled, false, true), (900_000, true));
-    assert_eq!(starved(Plan::Tcp, Pooled, false, false), (20_000, false));
+    assert_eq!(starved(Plan::Kcp, Kcp, false), (900_000, false));
+    assert_eq!(starved(Plan::Tcp, Fresh, false), (900_000, true));
+    assert_eq!(starved(Plan::Tcp, Pooled, true), (900_000, true));
 
-    let mut world = World { has_client_data: true, ..World::sent_on(Plan::Tcp, Pooled, true) };
+    let mut world = World { has_client_data: true, ..World::sent_on(Plan::Tcp, Pooled) };
     assert_eq!(world.time_out(SILENT), [LiftUserTimeout(Pooled), Action::Connect(Connect::Dial)]);
 }
 
@@ -273,9 +263,9 @@ fn a_kcp_service_tries_a_second_session_and_never_tcp() {
     assert_eq!(world.actions(), std::slice::from_ref(&session));
     assert_eq!(world.fail_to_connect(), [failed(Refusal::TargetUnreachable, "down")]);
 
-    let (mut world, unseen) = (World::sent_on(Plan::Kcp, Kcp, false), ErrorKind::NotConnected);
+    let (mut world, unseen) = (World::sent_on(Plan::Kcp, Kcp), ErrorKind::NotConnected);
     assert_eq!(world.break_leg(unseen), [Close(Kcp), session]);
-    world.connect(Kcp, false);
+    world.connect(Kcp);
     assert_eq!(world.break_leg(unseen), [Close(Kcp), failed(Refusal::NoReply, unseen)]);
 }
 
@@ -286,7 +276,7 @@ fn auto_falls_back_to_tcp_only_if_the_target_has_not_acknowledged_the_stream() {
     assert_eq!(world.fail_to_connect(), [Action::Connect(Connect::PoolOrDial)]);
     assert_eq!(world.fail_to_connect(), [failed(Refusal::TargetUnreachable, "down")]);
 
-    let broken = |kind| World::sent_on(Plan::KcpThenTcp, Kcp, true).break_leg(kind);
+    let broken = |kind| World::sent_on(Plan::KcpThenTcp, Kcp).break_leg(kind);
     assert_eq!(broken(ErrorKind::NotConnected), [Close(Kcp), Action::Connect(Connect::PoolOrDial)]);
     assert_eq!(broken(ErrorKind::ConnectionReset), [Close(Kcp), failed(Refusal::NoReply, ErrorKind::ConnectionReset)]);
 }
@@ -294,7 +284,7 @@ fn auto_falls_back_to_tcp_only_if_the_target_has_not_acknowledged_the_stream() {
 #[test]
 fn silent_kcp_is_hedged_over_tcp_after_300_ms_plus_five_quarters_of_an_rtt() {
     let hedged = || {
-        let mut world = World::sent_on(Plan::KcpThenTcp, Kcp, true);
+        let mut world = World::sent_on(Plan::KcpThenTcp, Kcp);
         assert_eq!(world.time_out(SILENT), [Action::Connect(Connect::Pool)]);
         assert_eq!(world.now - world.start, Duration::from_millis(425));
         world
@@ -302,7 +292,7 @@ fn silent_kcp_is_hedged_over_tcp_after_300_ms_plus_five_quarters_of_an_rtt() {
     assert_eq!(hedged().find_pool_empty(), [Action::Connect(Connect::Dial)]);
     let reply_on_pooled = |reply| {
         let mut world = hedged();
-        world.connect(Pooled, true);
+        world.connect(Pooled);
         (world.reply(reply), world)
     };
     assert_eq!(reply_on_pooled(Reply::Accepted).0, [opened(Pooled)]);
@@ -318,7 +308,7 @@ fn silent_kcp_is_hedged_over_tcp_after_300_ms_plus_five_quarters_of_an_rtt() {
 fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
     let repeated = || {
         let mut world = World::dialling_second_hedge();
-        world.connect(Fresh, true);
+        world.connect(Fresh);
         assert_eq!(world.reply(Reply::Refused(StreamRefusal::Repeated)), [Close(Fresh), Inspect(Pooled)]);
         world
     };
@@ -332,11 +322,11 @@ fn a_duplicate_stream_is_awaited_on_the_leg_that_delivered_it_first() {
 fn data_that_has_left_goes_to_a_new_process_only_if_the_old_one_declined_it() {
     let mut world = World::restarted_after(Plan::Tcp, Pooled);
     world.break_leg(ErrorKind::ConnectionReset);
-    assert_eq!(world.connect(Fresh, true), [Close(Fresh), failed(Refusal::NoReply, MAY_HAVE_ARRIVED)]);
+    assert_eq!(world.connect(Fresh), [Close(Fresh), failed(Refusal::NoReply, MAY_HAVE_ARRIVED)]);
     for leg in [Pooled, Fresh] {
         let mut world = World::restarted_after(Plan::Tcp, leg);
         assert_eq!(world.reply(Reply::Declined), [Close(leg), Action::Connect(Connect::Dial)]);
-        assert_eq!(world.connect(Fresh, true), [send(Fresh), world.wait(Fresh, 5000)]);
+        assert_eq!(world.connect(Fresh), [Send(Fresh), world.wait(Fresh, 5000)]);
     }
 }
 
@@ -344,7 +334,7 @@ fn data_that_has_left_goes_to_a_new_process_only_if_the_old_one_declined_it() {
 fn data_on_a_silent_connection_waits_20_seconds_if_another_process_is_reachable() {
     let mut world = World::restarted_after(Plan::Tcp, Pooled);
     world.time_out(SILENT);
-    assert_eq!(world.connect(Fresh, true), [DiscardIdle, Close(Fresh), world.wait(Pooled, 5600)]);
+    assert_eq!(world.connect(Fresh), [DiscardIdle, Close(Fresh), world.wait(Pooled, 5600)]);
     assert_eq!(world.starve(SILENT), (20_600, false));
 }
 

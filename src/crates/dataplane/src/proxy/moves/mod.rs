@@ -88,8 +88,6 @@ enum NotMoved {
     Dial(#[from] DialError),
     #[error("the TCP connection has failed: {0}")]
     Broken(#[from] io::Error),
-    #[error("the target peer runs an earlier release")]
-    EarlierRelease,
     #[error("the TCP connection leads to another process than the stream")]
     OtherProcess,
     #[error("the target peer has refused with the code `{}`", .0.label())]
@@ -123,7 +121,7 @@ impl Source {
         let limit = self.chooser.kcp_limit(peer, TrafficClass::Normal)?;
         let driver = self.sessions.driver(peer)?;
         let path = self.forwarding.borrow().peers.get(&peer)?.clone();
-        let pool = self.pools.target(peer, &path).filter(|pool| !pool.lacks_subflows())?;
+        let pool = self.pools.target(peer, &path)?;
 
         let sample = || driver.subflow_candidates().filter(|found| !found.streams.is_empty());
         let first = sample()?;
@@ -186,10 +184,6 @@ impl Move {
     async fn connect(&self) -> Result<(TlsStream, Vec<u8>), NotMoved> {
         // Taking an idle connection would make the pool open several more.
         let mut connection = self.pool.dial_for_flow().await?;
-        if !connection.supports_subflows() {
-            self.pool.give_back(connection);
-            return Err(NotMoved::EarlierRelease);
-        }
 
         // A ticket names one stream only within one process.
         connection.read_greeting().await?;

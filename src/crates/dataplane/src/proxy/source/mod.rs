@@ -22,6 +22,7 @@ use super::{
 use crate::{
     buffers::WINDOW_MIN_BYTES,
     lifecycle::Lifecycle,
+    proxy::Role,
     session::Sessions,
     shaper::Shaper,
     snapshots::{self, Snapshots},
@@ -43,7 +44,7 @@ use arctic_host::{
 };
 use arctic_linux::{conntrack::MarkReader, sockets};
 use arctic_transport::budget::Share;
-use arctic_transport::{Role, packet::OUTAGE_MAX};
+use arctic_transport::packet::OUTAGE_MAX;
 use std::{
     future::pending,
     net::{IpAddr, SocketAddr},

@@ -204,8 +204,6 @@ impl Target {
         let mut stream = TlsStream::new(tcp, secured);
         stream.generation = Some(generation);
         self.connections.watch(&mut stream, self.peer, origin);
-        self.supports_tickets.store(stream.supports_tickets(), Relaxed);
-        self.lacks_subflows.store(!stream.supports_subflows(), Relaxed);
         if let Ok(Some(round_trip)) = sockets::shortest_round_trip(stream.tcp()) {
             lock(&self.ready).round_trip = Some(round_trip);
         }

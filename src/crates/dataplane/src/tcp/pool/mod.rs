@@ -113,11 +113,6 @@ pub(crate) struct Target {
     alarm: Arc<Alarm>,
     /// Wakes the flow that has waited longest when a connection becomes available.
     arrived: Notify,
-    /// Whether the target peer detects duplicate streams by the IDs (tickets) in their headers, according to the last
-    /// TLS handshake.
-    supports_tickets: AtomicBool,
-    /// Whether the last TLS handshake has shown that the target peer accepts no subflows.
-    lacks_subflows: AtomicBool,
     /// Whether a connection that was dialled for a flow has just succeeded. This shows that the target peer is
     /// reachable again, so the task that refills the pool ends its backoff.
     answered: AtomicBool,
@@ -333,8 +328,6 @@ impl Target {
             taken: Notify::new(),
             alarm: Arc::new(Alarm(Notify::new())),
             arrived: Notify::new(),
-            supports_tickets: AtomicBool::new(false),
-            lacks_subflows: AtomicBool::new(false),
             answered: AtomicBool::new(false),
             last_good: Mutex::default(),
             course: Mutex::default(),
@@ -350,14 +343,6 @@ impl Target {
     /// Returns the address at which the peer last accepted a connection.
     pub fn last_good(&self) -> Option<SocketAddr> {
         lock(&self.last_good).map(|(addr, _)| addr)
-    }
-
-    pub fn supports_tickets(&self) -> bool {
-        self.supports_tickets.load(Relaxed)
-    }
-
-    pub fn lacks_subflows(&self) -> bool {
-        self.lacks_subflows.load(Relaxed)
     }
 
     /// Returns the process to which the newest idle connection leads.

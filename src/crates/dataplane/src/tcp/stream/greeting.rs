@@ -7,7 +7,7 @@ use arctic_transport::Instance;
 use std::{future::poll_fn, io};
 
 pub(super) enum Greeting {
-    /// No greeting is expected, because this end is the target peer or the other end runs an earlier release.
+    /// No greeting is expected, because this end is the target peer.
     Absent,
     Expected {
         bytes: [u8; Instance::BYTES],
@@ -36,9 +36,9 @@ impl Greeting {
 }
 
 impl TlsStream {
-    /// Sends this process's instance id if the source peer's protocol variant expects it. Call this before sending anything else.
+    /// Sends this process's instance id. Call this before sending anything else.
     pub fn greet(&mut self, own: Instance) -> io::Result<()> {
-        if self.protocol.names_instance() { self.send(|records, out| records.seal(&own.0, out)) } else { Ok(()) }
+        self.send(|records, out| records.seal(&own.0, out))
     }
 
     /// Returns the target peer's process, once its greeting has been read.

@@ -1,14 +1,11 @@
 //! An established TLS connection to another peer, polled from a single task.
 //!
-//! Only an empty frame ends the peer's data, or close_notify if the connection carries a single stream. A TCP FIN
-//! without either is an error, so a truncated stream is never mistaken for a complete one. Aborting a stream also ends
-//! the connection, unless both ends support final frames. An idle connection holds no buffers of its own.
+//! Only an empty frame ends the peer's data. A TCP FIN without one is an error, so a truncated stream is never mistaken for a
+//! complete one. The connection outlasts an aborted stream. An idle connection holds no buffers of its own.
 
-mod compat;
 mod greeting;
 
 use super::{
-    compat::Protocol,
     frames::{CUT, DONE, END, FRAME_MAX_BYTES, Frames, HEAD_BYTES},
     tls::{Records, Secured},
 };
@@ -22,10 +19,7 @@ use arctic_linux::sockets;
 use greeting::Greeting;
 use std::{
     io,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::SeqCst},
-    },
+    sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -76,9 +70,7 @@ pub(crate) struct TlsStream {
     records: Box<Records>,
     /// Encrypted bytes that the socket has not accepted yet.
     unsent: Buffered,
-    /// The frame parser, or `None` if the connection carries only one stream.
-    frames: Option<Frames>,
-    protocol: Protocol,
+    frames: Frames,
     greeting: Greeting,
     closing: Closing,
     /// The connection's receive buffer size in bytes, as granted by the memory budget that all flows share. The size
@@ -88,8 +80,6 @@ pub(crate) struct TlsStream {
     ahead: Option<usize>,
     /// The number of bytes sent in the current stream.
     sent: u64,
-    /// The number of bytes sent in the current stream, counted after framing and encryption.
-    sealed: usize,
     /// The total bytes that the connection had carried when the current stream began, from which that stream's size is computed.
     carried_before: u64,
     /// The size in bytes of the connection's largest stream so far, which indicates how far its congestion window has grown.
@@ -98,8 +88,6 @@ pub(crate) struct TlsStream {
     restart_at: Option<u64>,
     /// Counts the connection as traffic with its peer until it is dropped.
     pub(super) usage: Option<UsageSource>,
-    /// Whether this host has shut the socket down, after which a read looks as if the peer had sent a FIN.
-    pub(super) is_abandoned: Arc<AtomicBool>,
     /// The pool's generation when the connection was opened. It is reused only while that is unchanged, and never if this is
     /// `None`.
     pub(super) generation: Option<u64>,
@@ -108,34 +96,28 @@ pub(crate) struct TlsStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Closing {
     Open,
-    /// This end has sent `END`, or a TLS close_notify on an unframed stream, but no final frame or FIN yet.
+    /// This end has sent `END`, but no final frame yet.
     Notified,
     /// The state in which this end has sent the stream's final frame (`DONE` or `CUT`).
     FinalFrameSent,
-    /// The state in which this end has sent a FIN, so the connection can send nothing more.
-    Finished,
 }
 
 impl TlsStream {
-    pub fn new(tcp: TcpStream, Secured { records, protocol, .. }: Secured) -> Self {
-        let protocol = Protocol::negotiated(protocol.as_deref());
+    pub fn new(tcp: TcpStream, Secured { records, .. }: Secured) -> Self {
         let stream = Self {
             tcp: Arc::new(tcp),
-            greeting: Greeting::new(protocol.names_instance() && !records.is_server()),
+            greeting: Greeting::new(!records.is_server()),
             records: Box::new(records),
             unsent: Buffered::default(),
-            protocol,
-            frames: protocol.has_frames().then(|| Frames::new(protocol.has_final_frames())),
+            frames: Frames::default(),
             closing: Closing::Open,
             window: WINDOW_MIN_BYTES,
             ahead: None,
             sent: 0,
-            sealed: 0,
             carried_before: 0,
             most_carried: 0,
             restart_at: None,
             usage: None,
-            is_abandoned: Arc::default(),
             generation: None,
         };
         let round_trip = sockets::shortest_round_trip(&stream.tcp).ok().flatten();
@@ -157,20 +139,6 @@ impl TlsStream {
         &self.tcp
     }
 
-    /// Returns whether the target peer detects duplicate streams by the IDs (tickets) in their headers, so that it
-    /// opens a stream only once even if it is sent twice.
-    pub fn supports_tickets(&self) -> bool {
-        self.protocol.supports_tickets()
-    }
-
-    pub fn supports_subflows(&self) -> bool {
-        self.protocol.supports_subflows()
-    }
-
-    fn has_final_frames(&self) -> bool {
-        self.frames.as_ref().is_some_and(Frames::has_final_frames)
-    }
-
     /// Returns the size in bytes of the largest stream that the connection has carried, which indicates how far its
     /// congestion window has grown.
     pub fn most_carried(&self) -> u64 {
@@ -185,7 +153,7 @@ impl TlsStream {
             while !input.is_empty() {
                 let opened = self.records.open(&mut input, &mut out[filled..])?;
                 let opened = self.greeting.strip(&mut out[filled..][..opened]);
-                filled += self.frames.as_mut().map_or(opened, |frames| frames.strip(&mut out[filled..][..opened]));
+                filled += self.frames.strip(&mut out[filled..][..opened]);
             }
             Poll::Ready(Ok(filled))
         })
@@ -212,7 +180,6 @@ impl TlsStream {
             let (room, mut rest) = (sealed.len(), &mut *sealed);
             seal(&mut self.records, &mut rest)?;
             let length = room - rest.len();
-            self.sealed = self.sealed.saturating_add(length);
             let written = match self.unsent.rest() {
                 [] => self.tcp.try_write(&sealed[..length]),
                 _ => Ok(0),
@@ -224,11 +191,7 @@ impl TlsStream {
 
     /// Sends at most `READ_BYTES` of the current stream. Whatever the socket does not accept is buffered until the next flush.
     pub fn send_data(&mut self, data: &[u8]) -> io::Result<()> {
-        let has_frames = self.frames.is_some();
-        self.send(|records, out| match has_frames {
-            true => data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)),
-            false => records.seal(data, out),
-        })?;
+        self.send(|records, out| data.chunks(FRAME_MAX_BYTES).try_for_each(|frame| seal_frame(records, frame, out)))?;
         self.sent += data.len() as u64;
         Ok(())
     }
@@ -244,7 +207,7 @@ impl TlsStream {
 
     fn poll_final_frame(&mut self, cx: &mut Context<'_>, marker: [u8; HEAD_BYTES]) -> Poll<io::Result<()>> {
         ready!(self.poll_flush(cx))?;
-        if matches!(self.closing, Closing::Open | Closing::Notified) {
+        if self.closing != Closing::FinalFrameSent {
             self.send_marker(&marker, Closing::FinalFrameSent)?;
         }
         self.poll_flush(cx)
@@ -259,13 +222,13 @@ impl TlsStream {
     /// Returns whether the peer has sent the frame that finishes the stream (`DONE` or `CUT`), and so expects such a
     /// frame from this end.
     pub fn is_over(&self) -> bool {
-        self.has_final_frames() && self.frames.as_ref().is_some_and(Frames::is_over)
+        self.frames.is_over()
     }
 
     /// Confirms the end of a stream with the `DONE` frame, and waits for the peer's final frame (`DONE` or `CUT`). Call
     /// this after both directions have ended cleanly.
     pub fn poll_done(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.has_final_frames() || ready!(self.poll_final_frame(cx, DONE)).is_err() {
+        if ready!(self.poll_final_frame(cx, DONE)).is_err() {
             return Poll::Ready(());
         }
         if self.may_be_followed() { Poll::Ready(()) } else { self.poll_gone(cx) }
@@ -274,21 +237,14 @@ impl TlsStream {
     /// Tells the source peer that this process will read no further stream from the connection, like GOAWAY (RFC 9113
     /// §6.8). A stream that is already under way can then safely go to another process.
     pub fn decline_streams(&mut self) {
-        if self.protocol.names_instance() {
-            // If the notice is lost, the source peer resets the client of such a stream.
-            let _ = self.send(Records::close);
-        }
+        // If the notice is lost, the source peer resets the client of such a stream.
+        let _ = self.send(Records::close);
         self.disable_reset_on_drop();
     }
 
-    /// Returns whether the target peer has certainly not read the current stream, whose connection ended before the
-    /// reply. `saw_fin` tells whether it ended with a FIN.
-    pub fn was_declined(&self, saw_fin: bool) -> bool {
-        if self.protocol.names_instance() {
-            self.records.is_closed()
-        } else {
-            saw_fin && !self.is_abandoned.load(SeqCst) && self.is_unacknowledged()
-        }
+    /// Returns whether the target peer has certainly not read the current stream, whose connection ended before the reply.
+    pub fn was_declined(&self) -> bool {
+        self.records.is_closed()
     }
 
     /// Makes a drop close the connection normally instead of resetting it. Call this after the stream has ended cleanly.
@@ -302,14 +258,12 @@ impl TlsStream {
     /// `HANDED_ON_BYTES` waits only for the end of the target peer's data, and discards the final frame when it
     /// arrives.
     pub fn may_be_followed(&self) -> bool {
-        let Some(frames) = &self.frames else { return false };
-        frames.is_over() || (frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
+        self.frames.is_over() || (self.frames.is_ended() && !self.is_exit() && self.sent <= HANDED_ON_BYTES)
     }
 
     /// Prepares the TLS connection for its next stream. Returns `None` if the connection cannot be reused.
     pub fn next_stream(mut self) -> Option<Self> {
-        let expected = if self.has_final_frames() { Closing::FinalFrameSent } else { Closing::Notified };
-        if self.closing != expected || !self.unsent.rest().is_empty() || !self.may_be_followed() {
+        if self.closing != Closing::FinalFrameSent || !self.unsent.rest().is_empty() || !self.may_be_followed() {
             return None;
         }
         let carried = sockets::carried_bytes(&self.tcp).ok()?;
@@ -317,10 +271,9 @@ impl TlsStream {
             sockets::set_reset_on_drop(&self.tcp, true).ok()?;
         }
         self.restart_at = Some(RESTART_AFTER_WINDOWS * sockets::congestion_window_bytes(&self.tcp).ok()?);
-        self.frames.as_mut()?.next_stream();
+        self.frames.next_stream();
         self.closing = Closing::Open;
         self.sent = 0;
-        self.sealed = 0;
         self.most_carried = self.most_carried.max(carried - self.carried_before);
         self.carried_before = carried;
         Some(self)
@@ -333,16 +286,16 @@ impl Carrier for TlsStream {
     }
 
     fn poll_receive(&mut self, cx: &mut Context<'_>, wanted: usize, out: &mut [u8]) -> Poll<io::Result<usize>> {
-        let mut filled = self.frames.as_mut().map_or(0, |frames| frames.take_ahead(out));
-        while filled == 0 {
-            match &self.frames {
-                // `poll_gone` reports an abort that follows the clean end.
-                Some(frames) if frames.is_ended() => break,
-                Some(frames) if frames.is_over() => return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into())),
-                Some(_) if self.records.is_closed() => return Poll::Ready(Err(truncated())),
-                None if self.records.is_closed() => break,
-                _ => filled = ready!(self.poll_read(cx, wanted, out))?,
+        let mut filled = self.frames.take_ahead(out);
+        // `poll_gone` reports an abort that follows the clean end.
+        while filled == 0 && !self.frames.is_ended() {
+            if self.frames.is_over() {
+                return Poll::Ready(Err(io::ErrorKind::ConnectionReset.into()));
             }
+            if self.records.is_closed() {
+                return Poll::Ready(Err(truncated()));
+            }
+            filled = ready!(self.poll_read(cx, wanted, out))?;
         }
         Poll::Ready(Ok(filled))
     }
@@ -376,9 +329,6 @@ impl Carrier for TlsStream {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.frames.is_none() {
-            return self.poll_close_unframed(cx);
-        }
         if self.closing == Closing::Open {
             self.send_marker(&END, Closing::Notified)?;
         }
@@ -386,14 +336,14 @@ impl Carrier for TlsStream {
     }
 
     fn poll_close_last(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.closing == Closing::Open && self.has_final_frames() {
+        if self.closing == Closing::Open {
             self.send_marker([END, DONE].as_flattened(), Closing::FinalFrameSent)?;
         }
         self.poll_close(cx)
     }
 
     fn poll_cut(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.has_final_frames() { self.poll_final_frame(cx, CUT) } else { self.poll_end_connection(cx) }
+        self.poll_final_frame(cx, CUT)
     }
 
     fn undelivered_bytes(&self) -> usize {
@@ -432,21 +382,14 @@ impl Carrier for TlsStream {
     }
 
     fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.has_final_frames() { self.poll_gone(cx) } else { self.poll_discard_connection(cx) }
+        self.poll_gone(cx)
     }
 
     fn poll_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.frames.is_none() {
-            // Without frames, the end of the connection is only the end of the peer's direction.
-            return Poll::Pending;
-        }
         with_plain(|plain| {
             // Read until the peer's final frame, an error or bytes of the next stream arrive. One read may yield only TLS control
             // records.
-            while !self.is_over()
-                && ready!(self.poll_read(cx, READ_BYTES, plain)).is_ok()
-                && !self.frames.as_ref().is_some_and(Frames::is_ahead)
-            {}
+            while !self.is_over() && ready!(self.poll_read(cx, READ_BYTES, plain)).is_ok() && !self.frames.is_ahead() {}
             Poll::Ready(())
         })
     }

@@ -1,6 +1,9 @@
 //! Runs the TLS handshake with rustls, and then passes the keys to [`Records`].
 
-use super::records::{HEADER_BYTES, Records, Secrets, invalid};
+use super::{
+    STREAM_PROTOCOL,
+    records::{HEADER_BYTES, Records, Secrets, invalid},
+};
 use rustls::{
     ClientConfig, ServerConfig,
     client::UnbufferedClientConnection,
@@ -20,8 +23,6 @@ const HANDSHAKE_MAX_BYTES: usize = 16 << 10;
 
 pub(crate) struct Secured {
     pub records: Records,
-    /// The protocol that ALPN negotiated.
-    pub protocol: Option<Vec<u8>>,
     pub certificate: Option<CertificateDer<'static>>,
 }
 
@@ -29,16 +30,16 @@ pub(crate) async fn connect(config: Arc<ClientConfig>, tcp: &mut TcpStream) -> i
     // The pinned key identifies the peer, so no server name is sent or checked.
     let name = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
     let mut tls = Box::new(UnbufferedClientConnection::new(config, name).map_err(invalid)?);
-    let (protocol, certificate) = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
+    let certificate = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
     let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(invalid)?;
-    Ok(Secured { records: Records::new(keys, Secrets::Client(secrets))?, protocol, certificate })
+    Ok(Secured { records: Records::new(keys, Secrets::Client(secrets))?, certificate })
 }
 
 pub(crate) async fn accept(config: Arc<ServerConfig>, tcp: &mut TcpStream) -> io::Result<Secured> {
     let mut tls = Box::new(UnbufferedServerConnection::new(config).map_err(invalid)?);
-    let (protocol, certificate) = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
+    let certificate = shake(tcp, &mut tls, |tls, arrived| tls.process_tls_records(arrived)).await?;
     let (keys, secrets) = tls.dangerous_into_kernel_connection().map_err(invalid)?;
-    Ok(Secured { records: Records::new(keys, Secrets::Server(secrets))?, protocol, certificate })
+    Ok(Secured { records: Records::new(keys, Secrets::Server(secrets))?, certificate })
 }
 
 pub(super) type Process<Side> =
@@ -49,7 +50,7 @@ async fn shake<Side>(
     tcp: &mut TcpStream,
     tls: &mut UnbufferedConnectionCommon<Side>,
     process: Process<Side>,
-) -> io::Result<(Option<Vec<u8>>, Option<CertificateDer<'static>>)> {
+) -> io::Result<Option<CertificateDer<'static>>> {
     let (mut arrived, mut flight, mut read) = (vec![], vec![], 0);
     loop {
         if let Err(e) = step(tls, process, &mut arrived, &mut flight) {
@@ -63,8 +64,11 @@ async fn shake<Side>(
         }
         tcp.write_all(&std::mem::take(&mut flight)).await?;
         if !tls.is_handshaking() {
-            let certificate = tls.peer_certificates().and_then(<[_]>::first).cloned();
-            return Ok((tls.alpn_protocol().map(<[u8]>::to_vec), certificate));
+            // rustls completes a handshake in which the other end names no protocol at all.
+            if tls.alpn_protocol() != Some(STREAM_PROTOCOL) {
+                return Err(invalid("the peer does not speak this agent's stream protocol; upgrade it"));
+            }
+            return Ok(tls.peer_certificates().and_then(<[_]>::first).cloned());
         }
         let mut header = [0; HEADER_BYTES];
         tcp.read_exact(&mut header).await.map_err(ended_early)?;

@@ -10,7 +10,6 @@ pub(crate) use arctic_host::raw_keys::presented_key;
 pub(crate) use handshake::{Secured, accept, connect};
 pub(crate) use records::{CONTENT_MAX_BYTES, Records};
 
-use super::compat::Protocol;
 use crate::host::has_aes;
 use arctic_core::{
     model::{PublicKey, SigningKey},
@@ -23,6 +22,9 @@ use rustls::{
 };
 use std::sync::Arc;
 use tokio::sync::watch;
+
+/// The ALPN name of the stream protocol.
+const STREAM_PROTOCOL: &[u8] = b"streams-4";
 
 /// This peer's identity key and the TLS configuration that is built from it.
 pub(crate) struct Identity {
@@ -38,7 +40,7 @@ impl Identity {
         let mut server =
             own.server(move |key| forwarding.borrow().peers.values().any(|peer| peer.public_key == *key))?;
         server.enable_secret_extraction = true;
-        server.alpn_protocols = Protocol::offered();
+        server.alpn_protocols = vec![STREAM_PROTOCOL.to_vec()];
         // A side without AES instructions picks the cipher: as a client by its preference order, and as a server by
         // ignoring the client's order.
         server.ignore_client_order = !aes;
@@ -49,7 +51,7 @@ impl Identity {
     pub fn client(&self, pinned: PublicKey) -> Result<ClientConfig, Error> {
         let mut client = self.own.client(pinned)?;
         client.enable_secret_extraction = true;
-        client.alpn_protocols = Protocol::offered();
+        client.alpn_protocols = vec![STREAM_PROTOCOL.to_vec()];
         Ok(client)
     }
 }

@@ -29,8 +29,8 @@ pub const ANNOUNCEMENT_PROTOCOL: u8 = 253;
 pub const ANNOUNCED_FOR: Duration = Duration::from_secs(4);
 /// The offset of the client's address in the TCP header of a probe.
 pub const PROBED_CLIENT_OFFSET: u8 = 28;
-/// The rules are installed if either of these chains exists. Those of version 0.5.0, which serve during a reload, lack the first.
-pub const DELIVERY_CHAINS: [&str; 2] = ["delivered", "show_client"];
+/// The rules for deliveries are installed if this chain exists.
+pub const DELIVERY_CHAIN: &str = "delivered";
 
 /// The optional kernel features with which the firewall judges deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +84,10 @@ impl Ruleset {
                 ChainKind::Filter,
                 hook,
                 priority::DELIVERED,
-                dispatch("delivered"),
+                dispatch(DELIVERY_CHAIN),
             );
         }
-        table.chain("delivered", self.delivered(support));
+        table.chain(DELIVERY_CHAIN, self.delivered(support));
         table.chain("rejected", rules![in_both_families(return_rejection)]);
     }
 

@@ -1,7 +1,7 @@
 //! How the rules mark a packet, and how they recognise a flow that Arctic carries.
 //!
 //! Such a flow has one of Arctic's connection marks. Many firewalls overwrite that mark, so the rules also *remember* the flow in
-//! a conntrack label. Either sign suffices, because a flow of an earlier release has only the mark. A kernel without labels
+//! a conntrack label. Either sign suffices. A kernel without labels
 //! remembers it in each packet's priority instead, for as long as that packet passes the chains of other programs.
 //!
 //! Conntrack gives an ICMP error the entry of the flow that it is about, so no rule may let such an error make a flow a carried
@@ -171,7 +171,7 @@ impl Ruleset {
         table.chain("other_proxy", rules);
     }
 
-    /// Writes the chains that restore an overwritten connection mark, which the agent and an earlier release read.
+    /// Writes the chains that restore an overwritten connection mark, which the agent reads.
     pub(super) fn write_mark_repair(&self, table: &mut Draft) {
         if !self.is_source() {
             return;

@@ -23,7 +23,7 @@ mod tunnel;
 mod uplinks;
 
 pub use delivery::{
-    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAINS, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP,
+    ANNOUNCED_FOR, ANNOUNCEMENT_PROTOCOL, DELIVERY_CHAIN, DeliverySupport, PROBED_CLIENT_OFFSET, VERDICTS_GROUP,
     main_table_alias, probe_alias, probe_aliases, shared_alias,
 };
 pub use gauges::Gauge;
@@ -62,7 +62,6 @@ pub const VOUCHING_PRIORITY: u32 = 0xa7c6_0000;
 /// the kernel exactly as it was written.
 pub const VOUCHED_FOR: Duration = Duration::from_millis(200);
 pub const LOOPBACK: &str = "lo";
-pub const DHCP_PORTS: [u16; 4] = [67, 68, 546, 547];
 
 /// The names of the sets in Arctic's nftables tables.
 pub mod sets {

@@ -110,7 +110,7 @@ impl Ruleset {
     fn capture_tcp(&self) -> Vec<Rule> {
         rules![
             self.skip_probes(),
-            // A connection of an earlier release has no label, so only its socket shows it once its mark is overwritten.
+            // Only its socket shows a connection that has no label and whose mark was overwritten.
             jump([Match::Established, Match::NotOpening, Match::DestForwarded, Match::TransparentSocket], "adopt"),
             jump([], "plain_tcp"),
             goto([], "routes"),

@@ -9,10 +9,9 @@ use super::{
     marks::{AS_PACKETS, IS_NOT_TCP},
     priority,
 };
-use crate::kernel::{Action, ChainKind, Hook, Label, Match, Rule, Shape, exceptions::Routes};
+use crate::kernel::{Action, ChainKind, Hook, Match, Rule, Shape, exceptions::Routes};
 
-/// The socket priority that identifies the segments that the agent reinjects. It differs from `0xa7c7_0000`, which is taken by an
-/// earlier release.
+/// The socket priority that identifies the segments that the agent reinjects.
 pub const REINJECTED_PRIORITY: u32 = 0xa7c8_0000;
 
 impl Ruleset {
@@ -63,29 +62,7 @@ impl Ruleset {
     }
 
     fn capture_own_tcp(&self) -> Vec<Rule> {
-        // The conntrack entries of version 0.4.0 have no room for a label. If a firewall saves whole fwmarks, they get the mark
-        // for the proxy or that of the agent, which has the same bits and one more.
-        let established = self.mask.established();
-        let has_saved_mark = Match::ConnectionMark { value: established, mask: established };
-        let is_of_program = Match::SocketMark { value: 0, mask: self.mask.bits() };
-
-        rules![
-            accept([self.has_own_socket()], OWN_PACKETS),
-            self.has_labels.then(|| {
-                rule(
-                    [Match::Label(Label::EarlierLocalClient), Match::Original, Match::NotOpening, Match::Alive],
-                    [self.accept_with_mark(established)],
-                    "deliver a connection that version 0.5.0 has captured to the proxy",
-                )
-            }),
-            rule(
-                [has_saved_mark, is_of_program, Match::Original, Match::NotOpening, Match::Alive],
-                [self.accept_with_mark(established)],
-                "deliver a connection that version 0.4.0 has captured to the proxy",
-            ),
-            jump([], "plain_tcp"),
-            goto([], "routes_output"),
-        ]
+        rules![accept([self.has_own_socket()], OWN_PACKETS), jump([], "plain_tcp"), goto([], "routes_output"),]
     }
 
     fn output_routes(&self, table: &mut Draft, shape: Shape) -> Vec<Rule> {

@@ -64,8 +64,7 @@ fn owner(mut arrived: &[u8]) -> Option<Owner> {
     }
 }
 
-/// The data plane of every release offers only raw public keys (RFC 7250), for both sides. Its ALPN names cannot
-/// identify it, because the first release sends none.
+/// The data plane offers only raw public keys (RFC 7250), for both sides. So does a link, which has its own ALPN names.
 fn is_from_data_plane(hello: &ClientHello<'_>) -> bool {
     let only_raw_keys = Some(&[CertificateType::RawPublicKey][..]);
     let is_link = hello.alpn().is_some_and(|mut names| names.any(|name| name.starts_with(LINK_PROTOCOL_PREFIX)));

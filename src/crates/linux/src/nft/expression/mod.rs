@@ -2,12 +2,10 @@
 
 mod connections;
 mod inline;
-mod repeating;
 mod saving;
 mod trials;
 
 pub use inline::RuleBuilder;
-pub use repeating::repeating;
 
 use super::{NF_ACCEPT, NFPROTO_IPV4, NFPROTO_IPV6, OBJECT_COUNTER, OBJECT_CT_HELPER, TFTP_HELPER};
 use crate::netlink::Writer;

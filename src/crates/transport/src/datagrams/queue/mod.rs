@@ -18,6 +18,7 @@ use crate::{
         fair_queue::{FairQueue, cost},
         space::Space,
     },
+    packet::datagram_bytes,
     packet::{MTU_BYTES, loss::SentFrames},
 };
 use arctic_core::model::Mono;
@@ -238,8 +239,8 @@ impl Multiplexer {
             }
             if !out.is_empty() {
                 // Without a call, a one-way stream still counts against the pacer, because BBR's rate includes that stream.
-                let Space { congestion, datagram_queue: queue, mtu, .. } = &mut self.spaces[path];
-                queue.protector.on_sent(now, mtu.wire_bytes(out.len()), queue.load.room());
+                let Space { congestion, datagram_queue: queue, .. } = &mut self.spaces[path];
+                queue.protector.on_sent(now, datagram_bytes(out.len()), queue.load.room());
                 if is_spared && (is_light || congestion.cross_traffic().has_call || !may_overdraw) {
                     congestion.spare_next();
                 }

@@ -227,7 +227,7 @@ impl Multiplexer {
             queue.load.has_ordered = true;
             congestion.on_download();
         }
-        let span = if self.datagrams.has_long_span && !queue.holds.has_call { Span::Long } else { Span::Short };
+        let span = if queue.holds.has_call { Span::Short } else { Span::Long };
         let content = match kind {
             // Parity repairs few of the packets of a burst.
             Kind::Download if loss.comes_in_bursts() => {

@@ -29,7 +29,7 @@ impl Pair {
         let now = Mono::from_ms(1000);
         Self {
             now,
-            ends: [true, false].map(|even| Multiplexer::two_way(now, even, Budget::for_memory(1 << 30))),
+            ends: [true, false].map(|even| Multiplexer::new(now, even, Budget::for_memory(1 << 30))),
             payload: vec![],
         }
     }
@@ -117,7 +117,7 @@ fn tcp_is_a_download_from_its_first_answered_segment() {
     use arctic_core::model::{ExchangeId, Treatment};
     let mut pair = Pair::new();
     pair.open(PATH, DUTY);
-    pair.ends.iter_mut().for_each(|end| end.use_extensions(true, true));
+    pair.ends.iter_mut().for_each(|end| end.set_shows_dscp(true));
     for (from, bytes) in [(0, 60u16), (1, 1400)] {
         let (own, other) = (1 + from as u8, 2 - from as u8);
         let [high, low] = bytes.to_be_bytes();

@@ -94,17 +94,6 @@ impl Peer {
             }
         };
         let (identity, keeps_previous) = (&self.facts.identity, !self.predecessors.is_empty());
-        Hello {
-            index,
-            sender,
-            receiver,
-            aes: identity.aes,
-            parity: identity.parity,
-            keeps_previous,
-            has_extensions: true,
-            has_brief_pieces: true,
-            shares_lines: true,
-            has_long_span: true,
-        }
+        Hello { index, sender, receiver, aes: identity.aes, parity: identity.parity, keeps_previous }
     }
 }

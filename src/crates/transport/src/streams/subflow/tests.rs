@@ -21,10 +21,10 @@ struct Pair {
 impl Pair {
     fn new() -> (Self, [Subflow; 2]) {
         let now = Mono::from_ms(1000);
-        let mut ends = [true, false].map(|even| Multiplexer::two_way(now, even, Budget::for_memory(1 << 30)));
+        let mut ends = [true, false].map(|even| Multiplexer::new(now, even, Budget::for_memory(1 << 30)));
         for end in &mut ends {
-            end.open_path(now, PathId::BASE, ROUND_TRIP, true, None);
-            end.set_duty(PathId::BASE, Duty { takes_streams: true, ..Duty::default() });
+            end.open_path(now, PathId(0), ROUND_TRIP, true, None);
+            end.set_duty(PathId(0), Duty { takes_streams: true, ..Duty::default() });
         }
 
         let stream = ends[0].open(now).unwrap();

@@ -11,10 +11,7 @@ use arctic_core::{
     routing::{Offer, is_single_address},
     wire::record::SiteRecord,
 };
-use arctic_host::{
-    env::inline_status,
-    inline::{InlineStatus, WIRE_CHECK},
-};
+use arctic_host::inline::{InlineStatus, WIRE_CHECK};
 use std::{
     collections::{BTreeMap, BTreeSet},
     convert::Infallible,
@@ -248,7 +245,7 @@ impl Sites {
             .store
             .read::<_, StoreError>(|v| Ok((v.inline_offers(own)?, v.trusted_peers()?, v.service_records()?.len())))?;
         let InlineOffers { own: settings, peers } = offers;
-        let status = inline_status(&self.usage).borrow().clone();
+        let status = self.inline_status.borrow().clone();
 
         let mut report = InlineReport {
             own: settings.iter().flat_map(|settings| settings.offered()).collect(),
@@ -322,7 +319,7 @@ impl Sites {
 
     /// Keeps the findings up to date, and records an event whenever traffic moves between Arctic and the wire.
     pub(super) async fn report_inline(&self) -> Infallible {
-        let (mut status, mut revision) = (inline_status(&self.usage).subscribe(), self.store.revision());
+        let (mut status, mut revision) = (self.inline_status.subscribe(), self.store.revision());
         let mut license = self.local.entitlement_watch();
         let mut last = InlineReport::default();
         loop {
@@ -351,7 +348,7 @@ impl Sites {
 
     /// Waits until this host has set up the wire and tested each address once, and returns what keeps traffic on the wire.
     pub async fn inline_problems(&self) -> Result<Vec<Finding>, Refused> {
-        let (mut status, mut revision) = (inline_status(&self.usage).subscribe(), self.store.revision());
+        let (mut status, mut revision) = (self.inline_status.subscribe(), self.store.revision());
         let settling = async {
             loop {
                 let report = self.inline_report()?;

@@ -29,12 +29,15 @@ use arctic_core::{
     model::{Findings, PeerId, Refused},
     wire::record::{Record, kind},
 };
-use arctic_host::env::{Env, UsageMeter};
 use arctic_host::kernel::HostFacts;
+use arctic_host::{env::Env, inline::InlineStatus};
 use plan::{Host, Planned, needs_routing, plan};
 use routing::RoutingWatch;
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::watch,
+    time::{Instant, sleep, sleep_until},
+};
 use tokio_util::sync::CancellationToken;
 
 /// How long further changes are awaited, so that a burst of them is handled in one pass.
@@ -58,7 +61,7 @@ pub struct Sites {
     ids: Arc<Ids>,
     findings: Findings,
     events: Arc<Events>,
-    usage: Arc<UsageMeter>,
+    inline_status: watch::Sender<InlineStatus>,
     routing: RoutingWatch,
     pub router_claims: RouterClaims,
 }
@@ -75,7 +78,7 @@ impl Sites {
             ids: ids.clone(),
             findings: findings.clone(),
             events: shared.events.clone(),
-            usage: shared.usage.clone(),
+            inline_status: shared.engines.inline_status.clone(),
             routing: RoutingWatch::new(env.kernel.clone(), reachability.proven_addresses()),
             router_claims: RouterClaims::new(shared),
         })

@@ -1,9 +1,8 @@
 //! Measures a voice call for `arctic perf --call`: first alone, then beside a download, and then beside an upload.
 
 use super::{Failure, Over, PerfOptions, PerfRunner};
-use crate::node::state::peers;
 use arctic_core::{
-    model::{Call, CallQuality, Code, PeerId, Refused, Transport, words},
+    model::{Call, CallQuality, PeerId, Refused, Transport, words},
     wire::test_call::quality,
 };
 use arctic_host::env::EchoError;
@@ -62,12 +61,6 @@ impl PerfRunner {
         };
         let trips = match started {
             Ok(trips) => trips,
-            Err(EchoError::TooOld) => {
-                let text =
-                    format!("{} runs a release that cannot answer a test call", peers::name_of(&self.store, peer));
-                return Err(Refused::new(Code::Conflict, text)
-                    .with_hint("upgrade the agent on that host: arctic agent upgrade --from ./arctic"));
-            }
             Err(e) => return Ok(Load::ALL.map(|load| failed(load, e.to_string())).into()),
         };
         let sent = || trips.borrow().len();

@@ -28,7 +28,7 @@ use arctic_core::{
         perf::{Arrived, BLOCK_BYTES, PERF_PATH, Perf, Sent},
     },
 };
-use arctic_host::env::{BoxStream, Clock, Engines, MeasuredStream, UsageMeter, port_holder};
+use arctic_host::env::{BoxStream, Clock, Engines, MeasuredStream};
 use arrivals::Arrivals;
 use serde::Serialize;
 use std::{io, pin::pin, sync::Arc, time::Duration};
@@ -220,7 +220,6 @@ pub struct PerfRunner {
     local: Arc<LocalPeer>,
     engines: Arc<EngineHandle>,
     reachability: Arc<Reachability>,
-    usage: Arc<UsageMeter>,
     /// The lock that is held during a throughput measurement, so that only one runs at a time.
     measuring: Arc<Mutex<()>>,
 }
@@ -234,7 +233,6 @@ impl PerfRunner {
             local: shared.local.clone(),
             engines: shared.engines.clone(),
             reachability: reachability.clone(),
-            usage: shared.usage.clone(),
             measuring: Arc::default(),
         })
     }
@@ -284,7 +282,7 @@ impl PerfRunner {
     pub(in crate::node) async fn holding_ports<T>(&self, peer: PeerId, measurement: impl Future<Output = T>) -> T {
         let mut measurement = pin!(measurement);
         loop {
-            port_holder(&self.usage).inspect(|holder| holder.hold_ports(peer));
+            self.engines.questions().inspect(|engines| engines.hold_ports(peer));
             if let Ok(result) = timeout(HOLD_INTERVAL, &mut measurement).await {
                 return result;
             }
@@ -362,7 +360,7 @@ impl PerfRunner {
     }
 
     fn chosen_by_auto(&self, peer: PeerId, class: TrafficClass) -> Transport {
-        let choice = self.engines.questions().and_then(|engines| engines.choice_for_class(peer, class));
+        let choice = self.engines.questions().and_then(|engines| engines.choice(peer, class));
         choice.map_or(Transport::Tcp, |choice| choice.transport)
     }
 

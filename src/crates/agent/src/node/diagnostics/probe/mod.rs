@@ -20,7 +20,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::{
-    env::{Clock, Handshake, Net, UsageMeter},
+    env::{Clock, Handshake, Net},
     kernel::{
         Blockage, Counts, ForeignChain, Hook, Kernel, KernelError, Leg, MarkMask, Milestone, ProbePacket, Trace,
         Tracer, Watched,
@@ -86,7 +86,6 @@ pub struct ProbeRunner {
     kernel: Arc<dyn Kernel>,
     clock: Arc<dyn Clock>,
     net: Arc<dyn Net>,
-    usage: Arc<UsageMeter>,
     mask: MarkMask,
     /// The agent's TCP ports, which its peers reach by plain routing.
     own_ports: [u16; 2],
@@ -113,7 +112,6 @@ impl ProbeRunner {
             kernel: shared.env.kernel.clone(),
             clock: shared.env.clock.clone(),
             net: shared.env.net.clone(),
-            usage: shared.usage.clone(),
             mask: shared.config.fwmark_mask,
             own_ports: [shared.config.api_bind.port(), shared.config.data_ports.tproxy],
             status: shared.status.clone(),

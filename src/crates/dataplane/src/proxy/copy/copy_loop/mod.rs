@@ -14,15 +14,13 @@ use super::{
 };
 use crate::{
     buffers::{Buffered, READ_BYTES, with_plain},
+    proxy::Role,
     proxy::deliveries::Delivery,
     shaper::SendQuota,
     stats::OpenFlow,
     stream::Carrier,
 };
-use arctic_transport::{
-    Role,
-    budget::{Budget, Pool},
-};
+use arctic_transport::budget::{Budget, Pool};
 use arctic_waits::QueueGauge;
 use std::{
     io,
@@ -604,8 +602,7 @@ impl<S: Carrier, E: Edge> CopyLoop<S, E> {
             return has_failed || undelivered.is_some();
         }
         // Postpone keepalive once the application has finished sending. Its host forgets the socket a minute after the close, and
-        // then responds to a keepalive probe with a reset. A direct connection would have no such probe, and older releases drop
-        // undelivered data when they receive the reset.
+        // then responds to a keepalive probe with a reset. A direct connection would have no such probe.
         if !self.is_keepalive_postponed && self.has_sender_ended() {
             self.edge.postpone_keepalive();
             self.is_keepalive_postponed = true;

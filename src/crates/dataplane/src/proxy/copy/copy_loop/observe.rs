@@ -1,8 +1,8 @@
 //! Tells the flow's [`arctic_waits::WaitRecorder`] what the copy loop has moved, and why it has stopped.
 
 use super::{CopyLoop, Edge, State, TRANSFER_BYTES};
+use crate::proxy::Role;
 use crate::stream::Carrier;
-use arctic_transport::Role;
 use arctic_waits::{Check, End, Progress, Stall};
 use tokio::time::Instant;
 

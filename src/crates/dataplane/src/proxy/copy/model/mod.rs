@@ -8,16 +8,13 @@ use super::{
     edge::Edge,
     linger::Linger,
 };
-use crate::{proxy::deliveries::Deliveries, stats::FlowTable};
+use crate::{proxy::Role, proxy::deliveries::Deliveries, stats::FlowTable};
 use arctic_core::{
     model::{PeerId, Rng, ServiceId, Transport, UnixTime},
     wire::ip::TCP,
 };
 use arctic_host::env::FlowEnds;
-use arctic_transport::{
-    Role,
-    budget::{Budget, Pool},
-};
+use arctic_transport::budget::{Budget, Pool};
 use proptest::{collection::vec, prelude::*, test_runner::RngSeed};
 use std::{
     io::ErrorKind,

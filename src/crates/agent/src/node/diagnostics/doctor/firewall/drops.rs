@@ -10,7 +10,7 @@ use arctic_core::{
     wire::ip::TCP,
 };
 use arctic_host::{
-    env::{Handshakes, wait_observer},
+    env::Handshakes,
     kernel::{Blockage, FirewallObserver, ForeignChain, Gauge, KernelError, Leg},
 };
 use std::{sync::Arc, time::Duration};
@@ -66,7 +66,7 @@ impl Doctor {
     }
 
     pub fn handshakes(&self) -> Option<Arc<Handshakes>> {
-        wait_observer(&self.usage).map(|observer| observer.handshakes())
+        self.engines.questions()?.handshakes()
     }
 
     /// Returns a result for each kind of traffic that the firewall was seen to drop.

@@ -13,10 +13,7 @@ use arctic_core::{
     routing::{Forwarding, is_credible_client, is_routable_host, is_single_address},
     wire::ip::{TCP, UDP},
 };
-use arctic_host::{
-    env::delivery_prober,
-    kernel::{Blockage, Counts, Hook, KernelError, Leg, Milestone, ProbePacket, Trace, Watched},
-};
+use arctic_host::kernel::{Blockage, Counts, Hook, KernelError, Leg, Milestone, ProbePacket, Trace, Watched};
 use ipnet::IpNet;
 use std::{
     net::{IpAddr, SocketAddr},
@@ -174,14 +171,14 @@ impl TargetCheck<'_> {
     }
 
     async fn probe_delivery(&self, client: IpAddr, dest: SocketAddr) -> Result<Option<Blockage>, KernelError> {
-        let prober = delivery_prober(&self.runner.usage);
-        let prober = prober.ok_or_else(|| KernelError::new("sending a probe", "the data plane is not running"))?;
+        let engines = self.runner.engines.questions();
+        let engines = engines.ok_or_else(|| KernelError::new("sending a probe", "the data plane is not running"))?;
         let starting = self.runner.start(|chains, device| Trace::at_target(chains, device, TCP, 0, dest));
         let Some(running) = starting.await? else { return Ok(None) };
 
         let shown = is_credible_client(&self.forwarding, self.peer, client).then_some(client);
         // A dropped probe gets no verdict, and the counts then show where it has ended.
-        drop(timeout(DROPPED_AFTER, prober.send_probe(shown, dest)).await);
+        drop(timeout(DROPPED_AFTER, engines.probe_delivery(shown, dest)).await);
         let counts = running.tracer.read().await;
         running.tracer.close().await;
         Ok(running.blockage(&counts?, &[(Watched::Request, &Hook::ALL, Leg::OutOfTunnel)]))
