@@ -303,6 +303,8 @@ mod tests {
         let mut mtu = MtuDiscovery::new(Mono::default());
         assert_eq!((sizes(&mtu), probes(&mut mtu, 0)), ((1260, 1260), vec![1500, 1480, 1378]));
         mtu.on_report(&[1500, 1480], 1, 1378);
+        assert_eq!(mtu.probe_at(), None, "an idle path gets no further probes");
+        mtu.is_needed = true;
         assert_eq!((sizes(&mtu), probes(&mut mtu, 999)), ((1378, 1378), vec![]));
         assert_eq!((probes(&mut mtu, 1000), mtu.probe_at()), (vec![1500, 1480], Some(Mono::from_ms(3000))));
         mtu.on_report(&[], 1, 1500);
