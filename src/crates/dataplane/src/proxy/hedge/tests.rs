@@ -229,7 +229,9 @@ fn a_refusal_is_final_and_returns_the_connection_to_the_pool() {
 fn the_reply_is_awaited_for_three_seconds_after_the_client_has_left() {
     let left = || {
         let mut world = World::sent_on(Plan::Tcp, Pooled);
-        let until = world.start + Duration::from_millis(3050);
+        // The check for silence comes first.
+        world.time_out(ACKNOWLEDGED);
+        let until = world.now + Duration::from_millis(3050);
         assert_eq!(
             world.after(50).reply(Reply::ClientLeft),
             [Action::Wait { leg: Pooled, until, reads_client: false }]

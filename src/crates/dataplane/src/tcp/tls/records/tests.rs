@@ -35,7 +35,8 @@ async fn ours() -> (Records, Records) {
 async fn with_rustls(suite: SupportedCipherSuite) -> (ClientConnection, Records) {
     let (pair, (client, mut server)) = (Pair::new(), sockets().await);
     let only = rustls::crypto::CryptoProvider { cipher_suites: vec![suite], ..provider(true) };
-    let config = RawKey::new(&pair.a.key, only).and_then(|key| key.client(pair.b.key.public())).unwrap();
+    let mut config = RawKey::new(&pair.a.key, only).and_then(|key| key.client(pair.b.key.public())).unwrap();
+    config.alpn_protocols = pair.client_tls().alpn_protocols;
     let name = ServerName::IpAddress(std::net::Ipv4Addr::LOCALHOST.into());
     let connecting = tokio_rustls::TlsConnector::from(Arc::new(config)).connect(name, client);
     let both = async { tokio::try_join!(connecting, accept(pair.server_tls(), &mut server)) };
