@@ -18,7 +18,8 @@
 //! | `arctic-linux` | `nft`, `routing`, `conntrack`, `sockets`, `tun`, `wire` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
 //! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | `proxy`, `tcp`, `session`, `tunnel`, `inline` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
-//! | `arctic-agent` | `store`, `reconcile`, `explain`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits` and `arctic-host`. |
+//! | `arctic-api-types` | `requests`, `queries`, `responses` | The types of the HTTP API, from which its JSON and its schemas are derived. |
+//! | `arctic-agent` | `store`, `reconcile`, `explain`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits`, `arctic-host` and `arctic-api-types`. |
 //! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
 //!
 //! `arctic-testing`, `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests. Small differences in the formats of

@@ -258,10 +258,10 @@ fn an_old_service_stays_if_its_successor_did_not_get_its_routes() {
 }
 
 #[test]
-fn at_the_limit_an_earlier_release_keeps_its_service() {
+fn at_the_limit_an_old_service_stays_if_its_replacement_is_refused() {
     let pair = Pair::start();
     pair.london.on("GET /v1/license", 200, json!({"services":{"used":1,"max":1}}));
-    pair.london.on("POST /v1/services/replace", 405, json!({"error":"no","code":"METHOD_NOT_ALLOWED"}));
-    pair.apply(&successor(&pair), &["--prune"]).says("upgrade both, or delete another service");
+    pair.london.on("POST /v1/services/replace", 409, json!({"error":"version 1 is stale","code":"CONFLICT"}));
+    pair.apply(&successor(&pair), &["--prune"]).says("version 1 is stale");
     assert_eq!(pair.london.count(&format!("DELETE /v1/services/{SVC}")), 0);
 }

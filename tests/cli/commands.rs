@@ -1,6 +1,6 @@
 //! Tests which API requests each CLI command sends, and what it prints.
 
-use crate::fake::{CLUSTER, FakeAgent, LONDON, Ran, SVC, SVC2, TOKYO, Workstation, whole};
+use crate::fake::{CLUSTER, FakeAgent, LONDON, Ran, SVC, SVC2, TOKYO, Workstation};
 use serde_json::{Value, json};
 
 fn lab() -> (FakeAgent, Workstation) {
@@ -259,31 +259,17 @@ fn routes_are_listed_in_evaluation_order() {
     assert_eq!(all.json()[1]["service_id"], SVC2);
 }
 
-/// Tests `routes list` against a current agent and against one of an earlier release, which ignores the `Prefer` header
-/// and lists services without their routes.
 #[test]
-fn all_routes_are_fetched_in_one_request_if_the_agent_supports_it() {
+fn all_routes_are_fetched_in_one_request() {
     let (agent, station) = lab();
-    let listed = station.run("routes list").ok().out;
-    let asked = |agent: &FakeAgent| agent.seen().iter().filter(|s| s.line.starts_with("GET /v1/services")).count();
-    assert_eq!((agent.one("GET /v1/services").headers["prefer"].as_str(), asked(&agent)), ("return=representation", 3));
-    let route =
-        |id: u32, priority: u32| json!({"id":id,"priority":priority,"source_cidr":null,"dest_cidr":"10.0.0.0/8"});
-    let services = [whole(SVC, "l2t", &[route(2, 200), route(1, 100)]), whole(SVC2, "t2l", &[route(7, 150)])];
-    agent.on("GET /v1/services", 200, json!({ "services": services }));
-    assert_eq!((station.run("routes list").ok().out, asked(&agent)), (listed, 4));
+    station.run("routes list").ok();
+    let asked = agent.seen().iter().filter(|s| s.line.starts_with("GET /v1/services")).count();
+    assert_eq!((agent.one("GET /v1/services").headers["prefer"].as_str(), asked), ("return=representation", 1));
 }
 
-/// Tests `arctic doctor` against an agent of an earlier release, which lacks the API endpoint `/v1/doctor`.
 #[test]
-fn doctor_warns_about_an_agent_without_the_doctor_endpoint() {
+fn doctor_lists_the_checks_of_the_agent() {
     let (agent, station) = lab();
-    agent.on("GET /v1/doctor", 404, json!({"error":"no endpoint /v1/doctor","code":"NOT_FOUND"}));
-    let checks = station.run("doctor -j").ok().json();
-    let (id, cause) = (&checks[0]["id"], checks[0]["cause"].as_str().unwrap());
-    assert_eq!((id, &checks[0]["status"]), (&json!("agent.version"), &json!("warn")));
-    assert_eq!(cause, format!("the agent at {} is too old to run diagnostics (version v9.9.9)", agent.url()));
-    assert_eq!(checks[0]["fix"], "arctic agent upgrade --from ./arctic");
     agent.on(
         "GET /v1/doctor",
         200,

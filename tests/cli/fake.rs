@@ -191,6 +191,16 @@ fn authorized(seen: &Seen) -> (u16, Value) {
         "GET /v1/peers" => (200, json!({"peers":[tokyo(), london()]})),
         "POST /v1/peers" => (201, tokyo()),
         "GET /v1/credentials" => (200, json!({"credentials":[]})),
+        "GET /v1/pause" => (200, json!({"paused":false,"services":[],"blocked":[]})),
+        "GET /v1/sites" => (200, json!({"sites":[],"offers":[]})),
+        "GET /v1/cluster/policy" => (200, json!({"enabled":false,"rules":[],"version":0})),
+        "GET /v1/cluster/hosts" => (200, json!({"hosts":[]})),
+        "GET /v1/capture" => (200, json!({"mode":"forward","delivery":"forward","warnings":[]})),
+        "GET /v1/admission" => (200, json!({"mode":"approval"})),
+        "GET /v1/services" if seen.headers.contains_key("prefer") => {
+            let services = [whole(SVC, "l2t", &[route(2, 200), route(1, 100)]), whole(SVC2, "t2l", &[route(7, 150)])];
+            (200, json!({ "services": services }))
+        }
         "GET /v1/services" => (200, json!({"services":[service(SVC, "l2t"), service(SVC2, "t2l")]})),
         "POST /v1/services" => (201, service(SVC, "l2t")),
         "POST /v1/cluster/sync" => (200, json!({"triggered":true,"peers":2,"reached":1})),

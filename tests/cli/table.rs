@@ -225,11 +225,11 @@ fn lab() -> (FakeAgent, Workstation) {
         .on("GET /v1/audit?limit=1000", 200, json!({"entries":[{"time":"2026-01-01T00:00:00Z","verb":"peers_add"}]}))
         .on_text(
             "GET /v1/events",
-            "id: 1-1\nevent: agent.started\ndata: {\"id\":\"1-1\",\"type\":\"agent.started\"}\n\n",
+            "id: 1-1\nevent: agent.started\ndata: {\"id\":\"1-1\",\"type\":\"agent.started\"}\n\n: live\n\n",
         )
         .on_text(
             "GET /v1/logs",
-            "id: 1-1\ndata: {\"ts\":\"2026-01-01T00:00:00Z\",\"level\":\"info\",\"msg\":\"x\"}\n\n",
+            "id: 1-1\ndata: {\"ts\":\"2026-01-01T00:00:00Z\",\"level\":\"info\",\"msg\":\"x\"}\n\n: live\n\n",
         );
     (agent, station)
 }

@@ -10,9 +10,8 @@ use std::{
 /// The terminal escape sequence with which `arctic top` restores the previous screen and the cursor.
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 
-/// Starts a fake agent. With `is_earlier`, it imitates an earlier release, which reports traffic only in its list of
-/// services.
-fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
+/// Starts a fake agent.
+fn lab() -> (FakeAgent, Workstation) {
     let agent = FakeAgent::start();
     let traffic = json!({"bps_to_target": 8_100_000, "bps_to_source": 0, "bytes_to_target": 9, "bytes_to_source": 1,
         "connections": 1, "connections_total": 1, "refused_total": 0});
@@ -21,11 +20,7 @@ fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
     agent
         .on("GET /v1/cluster/identity", 200, json!({"peer_id": LONDON}))
         .on(&format!("GET /v1/peers/{LONDON}"), 200, london())
-        .on(
-            if is_earlier { "GET /v1/services" } else { "GET /v1/traffic" },
-            200,
-            json!({"services": [{"id": "svc_1", "name": "l2t", "traffic": traffic}]}),
-        )
+        .on("GET /v1/traffic", 200, json!({"services": [{"id": "svc_1", "name": "l2t", "traffic": traffic}]}))
         .on("GET /v1/flows?busiest=true&limit=200", 200, json!({"flows": [flow], "open": 1}))
         .on("GET /v1/flows?busiest=true&limit=24", 200, json!({"flows": [flow], "open": 1}));
     let station = Workstation::with_cluster(&[(LONDON, agent.port)]);
@@ -34,7 +29,7 @@ fn lab(is_earlier: bool) -> (FakeAgent, Workstation) {
 
 #[test]
 fn without_a_terminal_top_suggests_arctic_flows() {
-    let (_agent, station) = lab(false);
+    let (_agent, station) = lab();
     let ran = station.run("top");
     ran.says("hint: use `arctic flows`");
     ran.fails(2, "Error: arctic top needs a terminal");
@@ -45,7 +40,7 @@ fn the_terminal_is_restored_however_top_ends() {
     for (typed, signal, status) in
         [("sspq", None, 0), ("\x03", None, 130), ("\x1c", None, 131), ("", Some("TERM"), 143), ("", Some("HUP"), 129)]
     {
-        let (_agent, station) = lab(signal.is_some());
+        let (_agent, station) = lab();
         let pid = station.path("pid");
         let top = format!("echo $$ > '{}'; exec '{}' top", pid.display(), env!("CARGO_BIN_EXE_arctic"));
         // `stty` prints the terminal settings before and after the command.

@@ -31,24 +31,24 @@ fn up_on_a_member_changes_nothing_and_prints_a_join_command_into_a_pipe_unless_t
 }
 
 #[test]
-fn an_older_agent_without_invitations_is_reported() {
+fn an_agent_that_is_too_old_for_a_request_is_reported_with_the_upgrade_step() {
     let (agent, station) = lab();
     agent.on("POST /v1/invitations", 404, json!({"error":"no endpoint /v1/invitations","code":"NOT_FOUND"}));
-    let text = "Error: this agent runs an older version that does not support invitations";
-    station.run("peers invite").fails(1, text).says("arctic peers add");
-    station.args(&["up", "--invite", "--url", &agent.url()]).fails(1, text);
-    let renamed = station.args(&["up", "--no-invite", "--name", "n", "--url", &agent.url()]).ok();
-    assert!(renamed.err.contains("--name has no effect, because the agent is too old"), "{}", renamed.err);
+    let identity = |version| json!({"peer_id":"","public_key":"","license_id":"","cluster_id":"","version":version});
+    agent.on("GET /v1/cluster/identity", 200, identity("v0.7.0"));
+    station.run("peers invite").fails(1, "Error: no endpoint /v1/invitations");
 
-    let empty = json!({"peer_id":"","public_key":"","license_id":"","cluster_id":"","version":"v0.1.0"});
-    agent.on("GET /v1/cluster/identity", 200, empty);
+    agent.on("GET /v1/cluster/identity", 200, identity("v0.6.0"));
+    let text = &format!("Error: the agent at {} runs v0.6.0, which is too old for this program", agent.url());
+    station.run("peers invite").fails(1, text).says("upgrade that agent to 0.7.0 first");
+
     let refusal = json!({"error":"unknown field `invitation`","code":"INVALID_REQUEST"});
     agent.on("POST /v1/bootstrap", 400, refusal);
     let mut rng = Rng::from_seed([1; 32]);
     let key = SigningKey::from_seed([2; 32]).public();
     let at = vec!["10.0.0.1".parse().unwrap()];
     let invitation = Invitation::mint(CLUSTER.parse().unwrap(), key, at, &mut rng).reveal();
-    station.args(&["up", "--url", &agent.url(), "--join", &invitation]).fails(1, text).says("upgrade the agent");
+    station.args(&["up", "--url", &agent.url(), "--join", &invitation]).fails(1, text);
     assert_eq!(
         agent.one("POST /v1/bootstrap").json(),
         json!({ "invitation": *invitation, "description": crate::fake::own_description() })
@@ -91,11 +91,6 @@ fn a_route_via_a_peer_reuses_or_creates_the_service() {
 
     agent.on("POST /v1/services", 400, json!({"error":"no","code":"INVALID_TRANSPORT"}));
     station.run("routes add 10.1.0.0/16 --via tokyo").fails(2, "Error: no");
-    assert_eq!(
-        agent.seen().last().unwrap().json()["transport_type"],
-        "tcp",
-        "an agent of an earlier release supports tcp but not auto"
-    );
 }
 
 #[test]

@@ -348,7 +348,8 @@ fn events_are_listed_and_filtered_by_time() {
     };
     let stream = event(1, "2020-01-01T00:00:00Z", "peer.added")
         + ": beat\n\n"
-        + &event(2, "2999-01-01T00:00:00Z", "peer.healthy");
+        + &event(2, "2999-01-01T00:00:00Z", "peer.healthy")
+        + ": live\n\n";
     agent.on_text("GET /v1/events", &stream).on_text("GET /v1/events?type=peer.%2A", &stream);
     let all = station.run("events").ok().out;
     assert!(all.contains("2020-01-01T00:00:00Z  peer.added    name=tokyo"), "{all}");

@@ -22,6 +22,7 @@ use super::{
     signed::{self, Claim, Signed},
     token,
 };
+use arctic_api_types::queries::DryRun;
 use arctic_cluster::membership;
 use arctic_core::{
     model::{ApiAccess, ClientId, Code, PeerId, PublicKey, Refused, Scope, ScopeSet, lock},
@@ -56,7 +57,7 @@ pub(super) async fn serve(
     let query = Query::parse(parts.uri.query().unwrap_or("")).unwrap_or_default();
     let deadline = endpoint.deadline + wait_of(&query).ok().flatten().unwrap_or_default();
     let has_token = parts.headers.contains_key(AUTHORIZATION) && endpoint.access != Access::Login;
-    let is_dry_run = query.flag("dry_run") == Ok(Some(true));
+    let is_dry_run = query.read().is_ok_and(|DryRun { dry_run }| dry_run == Some(true));
     // The caller and the audit context live outside the future, so they survive a rejection or a timeout.
     let mut caller = Caller::Anonymous;
     let path = parts.uri.path().to_owned();
@@ -137,12 +138,12 @@ async fn admit_and_handle(
     r.check_precondition()?;
     r.query = Query::parse(r.uri.query().unwrap_or(""))?;
     if r.target.is_none() && r.endpoint.is_for_operators() {
-        r.query.only(r.endpoint.query)?;
+        r.query.only(r.endpoint.query.names)?;
     }
-    if r.target.is_none() && r.endpoint.query.contains(&"dry_run") {
-        r.dry_run = r.query.flag("dry_run")?.unwrap_or(false);
+    if r.target.is_none() && r.endpoint.query.names.contains(&"dry_run") {
+        r.dry_run = r.query.read::<DryRun>()?.dry_run == Some(true);
     }
-    if r.target.is_none() && r.endpoint.query.contains(&"wait") {
+    if r.target.is_none() && r.endpoint.query.names.contains(&"wait") {
         // For a forwarded write, the forwarding peer waits until the change is applied, so this agent does not.
         let waits = !r.dry_run && r.caller.forwarding_peer().is_none();
         r.wait = wait_of(&r.query)?.filter(|_| waits);

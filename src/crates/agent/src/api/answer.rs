@@ -1,7 +1,7 @@
 //! Converts results and errors to HTTP responses (api.md §1).
 
-use super::responses::{Applied, ErrorBody, ErrorView, key};
 use crate::node::{PeerAnswer, SWITCHED_PROTOCOL};
+use arctic_api_types::responses::{Applied, ErrorBody, key};
 use arctic_core::model::{Code, Refused, RequestId, Scope, ScopeSet};
 use axum::{body::Body, response::Response};
 use bytes::Bytes;
@@ -16,10 +16,13 @@ use serde::Serialize;
 use serde_json::{Map, Value, json};
 use std::{
     convert::Infallible,
+    fmt::Display,
     pin::Pin,
     task::{Context, Poll},
 };
 use tokio::sync::mpsc;
+
+pub(super) use arctic_api_types::clip;
 
 /// The key in an API error's `details` object whose value becomes the `Retry-After` header.
 pub(super) const RETRY_AFTER_S: &str = "retry_after_s";
@@ -160,14 +163,14 @@ impl ApiAnswer {
     }
 }
 
-fn error_body(refused: &Refused, request_id: RequestId) -> ErrorView {
-    ErrorView {
+fn error_body(refused: &Refused, request_id: RequestId) -> ErrorBody {
+    ErrorBody {
         error: plain(&refused.text),
-        code: refused.code,
+        code: refused.code.to_string(),
         error_description: None,
         hint: refused.hint.as_deref().map(plain),
         details: refused.details.clone(),
-        request_id: Some(request_id),
+        request_id: Some(request_id.to_string()),
     }
 }
 
@@ -232,10 +235,14 @@ fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() || invisible(c) { char::REPLACEMENT_CHARACTER } else { c }).collect()
 }
 
-/// Shortens user input and removes its control characters, so that an error can quote it.
-pub(super) fn clip(input: &str) -> String {
-    const SHOWN_MAX_CHARS: usize = 64;
-    input.chars().filter(|c| !c.is_control()).take(SHOWN_MAX_CHARS).collect()
+/// Formats an optional id, time or word for a response.
+pub(super) fn text(value: Option<impl Display>) -> Option<String> {
+    value.map(|value| value.to_string())
+}
+
+/// Formats a list of ids, networks or words for a response.
+pub(super) fn texts(values: impl IntoIterator<Item: Display>) -> Vec<String> {
+    values.into_iter().map(|value| value.to_string()).collect()
 }
 
 /// Removes the license signature from an API response unless the caller has the admin scope, because a signed license

@@ -4,12 +4,12 @@
 use super::{
     answer::{ApiAnswer, ApiResult, invalid},
     request::Request,
-    responses::{AppliedView, UnappliedView, sorted},
 };
 use crate::{
     node::overridden,
     reconcile::{PEER_UNREACHABLE, TARGET_UNREACHABLE},
 };
+use arctic_api_types::responses::{self, Applied};
 use arctic_cluster::policy::{EditId, Intent, PolicyApplied};
 use arctic_core::{
     model::{PeerId, PeerStatus, Refused, ServiceId},
@@ -131,9 +131,9 @@ pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit
     Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
 }
 
-fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = UnappliedView> {
-    reply.waiting_for.into_iter().map(move |Unapplied { reconciler, status, reason, message }| UnappliedView {
-        peer_id: peer,
+fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = responses::Unapplied> {
+    reply.waiting_for.into_iter().map(move |Unapplied { reconciler, status, reason, message }| responses::Unapplied {
+        peer_id: peer.to_string(),
         peer_name: name.to_owned(),
         reconciler,
         status,
@@ -142,8 +142,8 @@ fn shown(peer: PeerId, name: &str, reply: AppliedReply) -> impl Iterator<Item = 
     })
 }
 
-fn outcome(waiting_for: Vec<UnappliedView>) -> Value {
-    sorted(&AppliedView { applied: waiting_for.is_empty(), waiting_for })
+fn outcome(waiting_for: Vec<responses::Unapplied>) -> Value {
+    serde_json::json!(Applied { applied: waiting_for.is_empty(), waiting_for })
 }
 
 /// Handles `POST /v1/gossip/applied`, with which a peer waits for this agent to apply a service or the cluster's policy.

@@ -7,11 +7,14 @@ use super::{
     caller::Caller,
     endpoint::Endpoint,
     request::Request,
-    responses::{AuditEntryView, AuditListView, sorted},
 };
 use crate::{
     node::{AuditEntry, Node},
     store::StoreError,
+};
+use arctic_api_types::{
+    queries,
+    responses::{self, AuditList},
 };
 use arctic_core::model::{Refused, RequestId};
 use std::net::IpAddr;
@@ -102,15 +105,15 @@ fn clip_path(path: &str) -> String {
 }
 
 pub(super) async fn list(r: Request) -> ApiResult {
-    let limit = r.query.limit(SHOWN_DEFAULT)?;
+    let limit = r.query.read::<queries::Audit>()?.limit.unwrap_or(SHOWN_DEFAULT);
     let kept = r.node().audit_list().after(0);
     let entries = kept.iter().rev().take(limit).map(|kept| shown(&kept.entry)).collect();
-    ApiAnswer::ok(&sorted(&AuditListView { entries }))
+    ApiAnswer::ok(&AuditList { entries })
 }
 
-fn shown(entry: &AuditEntry) -> AuditEntryView {
-    AuditEntryView {
-        time: entry.time,
+fn shown(entry: &AuditEntry) -> responses::AuditEntry {
+    responses::AuditEntry {
+        time: entry.time.to_string(),
         actor: entry.actor.clone(),
         actor_name: entry.actor_name.clone(),
         source: entry.source.clone(),
@@ -118,6 +121,6 @@ fn shown(entry: &AuditEntry) -> AuditEntryView {
         object: entry.object.clone(),
         object_name: entry.object_name.clone(),
         result: entry.result.clone(),
-        request_id: entry.request_id,
+        request_id: entry.request_id.to_string(),
     }
 }

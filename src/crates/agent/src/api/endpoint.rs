@@ -1,12 +1,15 @@
 //! The properties of one API endpoint, which the endpoint table sets.
 
 use super::rate::RateClass;
+use arctic_api_types::json;
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
     model::{Code, Scope},
     wire::applied::WAIT_MAX_S,
 };
 use hyper::Method;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 
 const KIB: usize = 1024;
@@ -40,12 +43,42 @@ pub(super) enum Access {
     Peer,
 }
 
+/// A function that returns a schema for the OpenAPI document, and adds the schemas that it refers to to the generator.
+pub(super) type SchemaOf = fn(&mut SchemaGenerator) -> Schema;
+
+/// Returns the schema of a body of the type `T`.
+pub(super) fn of<T: JsonSchema>(generator: &mut SchemaGenerator) -> Schema {
+    generator.subschema_for::<T>()
+}
+
+/// Returns the schema of an object whose fields the OpenAPI document does not describe.
+pub(super) fn anything(generator: &mut SchemaGenerator) -> Schema {
+    named(generator, "Anything", json_schema!({"type": "object"}))
+}
+
+/// Adds a schema that no struct has to the components of the OpenAPI document, and returns a reference to it.
+pub(super) fn named(generator: &mut SchemaGenerator, name: &str, schema: Schema) -> Schema {
+    generator.definitions_mut().insert(name.to_owned(), schema.to_value());
+    Schema::new_ref(format!("#/components/schemas/{name}"))
+}
+
+/// The query parameters that an API endpoint accepts.
+#[derive(Clone, Copy)]
+pub(super) struct Parameters {
+    pub(super) names: &'static [&'static str],
+    pub(super) schema: SchemaOf,
+}
+
+pub(super) fn parameters<T: DeserializeOwned + JsonSchema>() -> Parameters {
+    Parameters { names: json::names::<T>(), schema: T::json_schema }
+}
+
 /// The content of an API endpoint's response body.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Clone, Copy)]
 pub(super) enum Content {
     Nothing,
-    /// A JSON response body that follows the named OpenAPI schema.
-    Json(&'static str),
+    /// A JSON response body that follows this schema.
+    Json(SchemaOf),
     /// A text response body with one of the listed media types.
     Text(&'static [&'static str]),
 }
@@ -78,10 +111,9 @@ pub(super) struct Endpoint {
     pub(super) tag: &'static str,
     pub(super) summary: &'static str,
     pub(super) answers: &'static [(u16, Content)],
-    /// The accepted query parameters, which `openapi::schemas` describes.
-    pub(super) query: &'static [&'static str],
-    /// The name of the OpenAPI schema of the request body, or `None` if the API endpoint ignores the body.
-    pub(super) request: Option<&'static str>,
+    pub(super) query: Parameters,
+    /// The schema of the request body, or `None` if the API endpoint ignores the body.
+    pub(super) request: Option<SchemaOf>,
     /// The error codes that are specific to this API endpoint, in addition to those that all similar endpoints can return.
     pub(super) codes: &'static [Code],
     pub(super) body_max_bytes: usize,
@@ -124,8 +156,8 @@ impl Endpoint {
             tag: "",
             summary: "",
             answers: &[],
-            query: &[],
-            request: is_message.then_some("Anything"),
+            query: Parameters { names: &[], schema: anything },
+            request: is_message.then_some(anything),
             codes: &[],
             body_max_bytes: if is_message { JOINING_BODY_MAX_BYTES } else { BODY_MAX_BYTES },
             deadline: DEADLINE,

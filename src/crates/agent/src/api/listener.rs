@@ -42,10 +42,10 @@ pub(super) trait Feed: Send + Sync + 'static {
     fn lost(&self) -> &'static str;
 }
 
-/// Responds with a server-sent event stream of the entries of `feed`.
-pub(super) fn listen(r: &Request, feed: impl Feed) -> ApiResult {
+/// Responds with a server-sent event stream of the entries of `feed` that follow the id `since`.
+pub(super) fn listen(r: &Request, since: Option<&str>, feed: impl Feed) -> ApiResult {
     let last = r.headers.get(&HEADER_LAST_EVENT_ID).map(|v| v.to_str().unwrap_or(""));
-    let from = begin(&feed, last.or(r.query.get("since")))?;
+    let from = begin(&feed, last.or(since))?;
     let place = r.api.streams.clone().try_acquire_owned().map_err(|_| {
         Refused::new(
             Code::RateLimited,

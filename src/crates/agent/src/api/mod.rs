@@ -9,15 +9,14 @@
 //! | `admission`, `request` | The checks, in the order of api.md §1, and the request that has passed them. |
 //! | `caller`, `token`, `signed` | The caller's identity, and authentication by access token or peer signature. |
 //! | `rate`, `slots` | Limits per source address on the request rate and on concurrent connections and bodies. |
-//! | `query`, `fields`, `answer` | Parsing of query strings and JSON bodies, and building of HTTP responses. |
-//! | `requests`, `responses`, `schema` | Request fields, response types (shared with the CLI) and their JSON schemas. |
+//! | `query`, `answer` | Parsing of query strings, and building of HTTP responses. Their types are in `arctic-api-types`. |
 //! | `failover` | The rules for which requests a client may retry on another agent. |
 //! | `forward`, `proxy` | Requests that are passed to the owner of an object, or to the peer that the operator named. |
 //! | `applied` | `?wait=applied`, which delays a response until both peers have applied a change. |
 //! | `transaction` | A request's write to the store, for real or as a dry run. |
 //! | `audit` | The audit log. |
 //! | `listener` | Server-sent event streams. |
-//! | `openapi` | The OpenAPI document, and the schemas that no Rust type describes yet. |
+//! | `openapi` | The OpenAPI document. |
 //! | `handlers` | The handlers, with one module for each resource. |
 
 mod admission;
@@ -28,7 +27,6 @@ mod caller;
 mod endpoint;
 mod endpoints;
 mod failover;
-mod fields;
 mod forward;
 mod handlers;
 mod listener;
@@ -37,10 +35,7 @@ mod proxy;
 mod query;
 mod rate;
 mod request;
-mod requests;
-pub mod responses;
 mod running_requests;
-mod schema;
 mod server;
 mod signed;
 mod slots;
@@ -53,8 +48,6 @@ mod transaction;
 pub(crate) mod tests;
 
 pub use failover::may_fail_over;
-pub use handlers::health::{DATABASE_LOST, JOIN_UNFINISHED, NO_PASS_YET};
-pub use responses::{CredentialView, FlowView, PeerView, RouteView, ServiceTrafficView, ServiceView, TrafficView};
 
 use crate::node::{Node, RecoveryToken};
 use arctic_core::model::{Mono, RequestId, Rng, lock};

@@ -1,10 +1,9 @@
 //! Parses `application/x-www-form-urlencoded` data: query strings and the body of the token request.
 
-use super::{answer::invalid, fields::suggestion};
+use super::answer::invalid;
+use arctic_api_types::{queries, requests::suggestion};
 use arctic_core::model::Refused;
-
-/// The largest value of the `limit` query parameter, which caps the length of a list response.
-pub(super) const LIMIT_MAX: usize = 10_000;
+use serde::de::DeserializeOwned;
 
 /// The decoded parameters of a query string or form body, in their original order. The keys are unique.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -27,12 +26,13 @@ impl Query {
         Ok(Self(pairs))
     }
 
-    pub(super) fn get(&self, key: &str) -> Option<&str> {
-        self.0.iter().find(|(k, _)| k == key).map(|(_, v)| v.as_str())
+    pub(super) fn pairs(&self) -> &[(String, String)] {
+        &self.0
     }
 
-    pub(super) fn into_pairs(self) -> Vec<(String, String)> {
-        self.0
+    /// Reads the parameters that `T` has.
+    pub(super) fn read<T: DeserializeOwned>(&self) -> Result<T, Refused> {
+        queries::read(&self.0)
     }
 
     /// Rejects any query or form parameter that is not in `known`.
@@ -43,25 +43,6 @@ impl Query {
             }
             None => Ok(()),
         }
-    }
-
-    /// Parses a boolean query parameter. A parameter without a value counts as true.
-    pub(super) fn flag(&self, key: &str) -> Result<Option<bool>, Refused> {
-        match self.get(key) {
-            None => Ok(None),
-            Some("" | "true") => Ok(Some(true)),
-            Some("false") => Ok(Some(false)),
-            Some(_) => Err(invalid(format!("parameter `{key}` must be true or false"))),
-        }
-    }
-
-    /// Parses the `limit` query parameter, which must be between 1 and [`LIMIT_MAX`].
-    pub(super) fn limit(&self, default: usize) -> Result<usize, Refused> {
-        let Some(text) = self.get("limit") else { return Ok(default) };
-        text.parse().ok().filter(|n| (1..=LIMIT_MAX).contains(n)).ok_or_else(|| {
-            let text = super::answer::clip(text);
-            invalid(format!("parameter `limit` must be a number from 1 to {LIMIT_MAX}, but it is `{text}`"))
-        })
     }
 }
 
@@ -90,7 +71,8 @@ mod tests {
     #[test]
     fn decodes_forms_and_rejects_duplicate_or_malformed_parameters() {
         let q = Query::parse("a=1%202+3&b=%C3%A9&c").unwrap();
-        assert_eq!((q.get("a"), q.get("b"), q.flag("c")), (Some("1 2 3"), Some("é"), Ok(Some(true))));
+        assert_eq!(Vec::from_iter(q.pairs().iter().map(|(_, value)| value)), ["1 2 3", "é", ""]);
+        assert_eq!(Query::parse("dry_run").unwrap().read::<queries::DryRun>().unwrap().dry_run, Some(true));
         assert!(Query::parse("a=1&a=2").is_err() && Query::parse("a=%f").is_err() && Query::parse("a=%ff").is_err());
         let refused = q.only(&["a", "b", "d"]).unwrap_err();
         assert!(refused.text.contains("unknown parameter `c`"));

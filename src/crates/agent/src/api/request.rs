@@ -11,11 +11,9 @@ use crate::{
     node::{Identity, Node},
     store::ClusterFacts,
 };
+use arctic_api_types::queries;
 use arctic_cluster::license::Entitlement;
-use arctic_core::{
-    model::{Code, PeerId, PublicKey, Refused, RequestId, Scope, Secret, UnixTime},
-    wire::applied::WAIT_MAX_S,
-};
+use arctic_core::model::{Code, PeerId, PublicKey, Refused, RequestId, Scope, Secret, UnixTime};
 use axum::body::Body;
 use bytes::Bytes;
 use hyper::{HeaderMap, Method, Uri, header::HeaderName, upgrade::OnUpgrade};
@@ -120,16 +118,12 @@ impl Request {
 
 /// Parses `?wait=applied&timeout_s=…` and returns how long to wait for the reconcilers to apply the request's change.
 pub(super) fn wait_of(query: &Query) -> Result<Option<Duration>, Refused> {
-    match query.get("wait") {
-        None if query.get("timeout_s").is_some() => Err(invalid("parameter `timeout_s` needs `wait=applied`")),
-        None => Ok(None),
-        Some("applied") => {
-            let seconds = query.get("timeout_s").map_or(Ok(WAIT_DEFAULT_S), str::parse);
-            let seconds = seconds.ok().filter(|s| (1..=WAIT_MAX_S).contains(s));
-            let text = || invalid(format!("parameter `timeout_s` must be a number of seconds from 1 to {WAIT_MAX_S}"));
-            Ok(Some(Duration::from_secs(seconds.ok_or_else(text)?)))
+    match query.read()? {
+        queries::Wait { wait: Some(_), timeout_s, .. } => {
+            Ok(Some(Duration::from_secs(timeout_s.unwrap_or(WAIT_DEFAULT_S))))
         }
-        Some(_) => Err(invalid("parameter `wait` must be `applied`")),
+        queries::Wait { timeout_s: Some(_), .. } => Err(invalid("parameter `timeout_s` needs `wait=applied`")),
+        _ => Ok(None),
     }
 }
 

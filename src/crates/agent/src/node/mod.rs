@@ -38,11 +38,7 @@ mod uplinks;
 pub(crate) mod usage;
 
 pub(crate) use apply::{applied::overridden, confirm::confirming_peers};
-pub use apply::{
-    boot::install_stored_guards,
-    confirm::{CONFIRM_MAX, CONFIRM_MIN},
-    kernel::clear_kernel_state,
-};
+pub use apply::{boot::install_stored_guards, kernel::clear_kernel_state};
 pub(crate) use cluster::sites::{RuleContext, hiding_warnings, inline_addresses_for, publish_policy};
 pub use cluster::{
     gossip::SyncOutcome,
@@ -94,9 +90,9 @@ pub use reachability::{
     switched::Switched,
 };
 pub use reports::report::is_advisory;
-pub(crate) use reports::{Host, Reports, Severity};
+pub(crate) use reports::{Host, Reports};
 pub use run::RunError;
-pub(crate) use uplinks::{Interfaces, UplinkState, UplinkStatus};
+pub(crate) use uplinks::{Interfaces, UplinkStatus};
 
 use crate::store::Store;
 use apply::Apply;

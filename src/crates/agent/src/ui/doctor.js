@@ -38,12 +38,12 @@ export default {
         );
     },
     view(page) {
-        const { value: checks, error } = page.loaded;
+        const { value: checks } = page.loaded;
         const of = (status) => (checks ?? []).filter((check) => check.status === status);
         const isHealthy = checks && !of("fail").length && !of("warn").length;
         return [
-            peerHead(page, "Doctor", error?.status === 404 ? null : ["doctor"]),
-            placeholder(page.loaded, "the doctor's checks", "Running checks…"),
+            peerHead(page, "Doctor", ["doctor"]),
+            placeholder(page.loaded, "Running checks…"),
             isHealthy &&
                 verdict(
                     "ok",

@@ -182,7 +182,7 @@ export default {
     },
     view(page) {
         const { cluster, query, go, loaded } = page;
-        const { value, error } = loaded;
+        const { value } = loaded;
         const [filter, id] = ["state", "service"].map((name) => query.get(name));
         const service = cluster.services.find((service) => service.id === id);
         const line = filter === BUSIEST ? ["top"] : ["flows", service?.name, filter && "--state", filter];
@@ -193,7 +193,7 @@ export default {
             peerHead(
                 page,
                 "Flows",
-                error?.status === 404 ? null : line,
+                line,
                 choice("Show ", filter, (state) => go({ state }), CHOICES),
                 search(page, "Address, port, service"),
             ),
@@ -204,7 +204,7 @@ export default {
                     `Showing only the flows of ${service.name}. `,
                     h("a", { href: "#/flows" }, "Show all flows"),
                 ),
-            placeholder(loaded, "the list of flows"),
+            placeholder(loaded),
             value && quiet(summary(value, found, shown, words.length > 0)),
             value?.flows.length === 0 &&
                 empty(

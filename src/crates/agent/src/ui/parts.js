@@ -174,14 +174,10 @@ export const address = (text) =>
 export const waiting = (text = "Loading…") => h("p", { class: "waiting", role: "status" }, text);
 
 /** Returns the error if a page's data failed to load, a progress message while it is loading, and otherwise nothing. */
-export const placeholder = ({ value, error }, feature, text) =>
-    error ? errorMessage(error, feature) : !value && waiting(text);
+export const placeholder = ({ value, error }, text) => (error ? errorMessage(error) : !value && waiting(text));
 
-/** Shows an error from the API. If `feature` is given, a 404 means that the agent is too old to have that feature. */
-export function errorMessage(e, feature = null) {
-    if (e.status === 404 && feature) {
-        return empty(`This agent is too old to provide ${feature}. Upgrade it to use this page.`);
-    }
+/** Shows an error from the API. */
+export function errorMessage(e) {
     return h(
         "div",
         { class: "error", role: "alert" },

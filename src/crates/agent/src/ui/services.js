@@ -121,7 +121,7 @@ function list(page) {
         sorted.length > 0 &&
             !isMeasured &&
             quiet(
-                "No traffic statistics are available. The source peers are not responding, or are too old to report them.",
+                "No traffic statistics are available. The source peers are not responding.",
             ),
         sorted.length > SHOWN_MAX &&
             quiet(`Showing the first ${SHOWN_MAX} of ${count(sorted.length, "service")}. Search to find the others.`),

@@ -26,13 +26,11 @@ const SITE_COLUMNS = [
 const RULE_COLUMNS = [
     { name: "Rule", cell: (rule) => `${rule.number}. ${rule.rule}` },
     { name: "Status", cell: (rule) => ruleState(rule.warnings) },
-    { name: "Reason", cell: (rule) => rule.warnings?.join("; ") ?? "" },
+    { name: "Reason", cell: (rule) => rule.warnings.join("; ") },
     { name: "Refused flows", class: "figure", cell: (rule) => rule.refused_total },
 ];
 
-/** An agent of an earlier release does not examine its rules. */
 function ruleState(warnings) {
-    if (!warnings) return state("unknown", "none");
     return warnings.length ? state("needs attention", "warn") : state("in force", "ok");
 }
 
@@ -56,19 +54,18 @@ export default {
     every: 5_000,
     async load({ query }) {
         const peer = query.get("peer");
-        const [sites, policy] = await Promise.all([call("v1/sites", { peer }), call("v1/policy", { peer })]);
-        // An agent of an earlier release knows no policy of the cluster.
-        const isCurrent = sites.sites.some((site) => site.transport_type);
-        return { ...sites, policy, ofCluster: isCurrent ? await call("v1/cluster/policy", { peer }) : null };
+        const paths = ["v1/sites", "v1/policy", "v1/cluster/policy"];
+        const [sites, policy, ofCluster] = await Promise.all(paths.map((path) => call(path, { peer })));
+        return { ...sites, policy, ofCluster };
     },
     view(page) {
-        const { value, error } = page.loaded;
+        const { value } = page.loaded;
         return [
-            peerHead(page, "Sites", error?.status === 404 ? null : ["sites", "list"]),
-            placeholder(page.loaded, "sites", "Loading sites…"),
+            peerHead(page, "Sites", ["sites", "list"]),
+            placeholder(page.loaded, "Loading sites…"),
             value && section("Offers", offerTable(value.offers)),
             value && section("Policy of this host", policyTable(value.policy, value.ofCluster)),
-            value?.ofCluster?.enabled && section("Policy of the cluster", policyTable(value.ofCluster)),
+            value?.ofCluster.enabled && section("Policy of the cluster", policyTable(value.ofCluster)),
             value &&
                 section(
                     "Peers",

@@ -168,7 +168,7 @@ export default {
                     h("a", { href: href(query, { [name]: "" }) }, "Remove this filter"),
                 ),
             ),
-            placeholder(loaded, "the usage record"),
+            placeholder(loaded),
             report?.has_clients === false &&
                 quiet("This host does not record clients and destinations, because USAGE_CLIENTS is off."),
             report?.rows.length === 0 && empty("No matching traffic was recorded in this period."),

@@ -1,6 +1,6 @@
 //! The CLI's errors: exit codes and the error format of cli.md §2.
 
-use arctic_agent::api::responses::{ErrorBody, FromJson, Response, key};
+use arctic_api_types::responses::{ErrorBody, key};
 use arctic_core::model::nearest;
 use serde_json::{Value, json};
 use std::fmt::Write;
@@ -122,12 +122,13 @@ impl CliError {
     /// Builds the error for an HTTP error response. If the body is not an error object, the message gives the HTTP
     /// status.
     pub fn from_response(status: u16, body: &[u8], request_id: Option<&str>) -> Self {
-        let mut body = match serde_json::from_slice(body).map(|json| ErrorBody::read(&json)) {
-            Ok(Ok(body)) if body.has(key!(ErrorBody.error)) => body,
+        let mut json: Value = serde_json::from_slice(body).unwrap_or_default();
+        let mut body = match arctic_api_types::json::read::<ErrorBody>(&json) {
+            Ok(body) if json[key!(ErrorBody.error)].is_string() => body,
             _ => return Self::from_bare_status(status, request_id),
         };
         // In an OAuth 2.0 error, `error` is a machine-readable code and `error_description` is the message.
-        if let (Some(description), Some(object)) = (body.error_description.take(), body.json.as_object_mut()) {
+        if let (Some(description), Some(object)) = (body.error_description.take(), json.as_object_mut()) {
             object.remove(key!(ErrorBody.error_description));
             object.insert(key!(ErrorBody.error).to_owned(), json!(description));
             body.error = description;
@@ -137,7 +138,7 @@ impl CliError {
         error.hint = body.hint.map(|hint| one_line(&hint).into());
         error.request_id = body.request_id.as_deref().or(request_id).map(|id| one_line(id).into());
         error.facts = facts_of(body.details.as_ref());
-        error.response = Some(Box::new(body.json));
+        error.response = Some(Box::new(json));
         error
     }
 

@@ -11,7 +11,7 @@
 //! | `config`, `files` | Read the config file, and write private files atomically. |
 //! | `names` | Resolves an argument to an object, such as a peer or a service. |
 //!
-//! Commands read responses as the types of `api::responses`. Each of those keeps its original JSON, which is what `--json`
+//! Commands read responses as the types of `arctic-api-types`. `Received` keeps their original JSON, which is what `--json`
 //! and the other structured formats print, so fields that this version does not know are shown too.
 //! Data goes to stdout and everything else to stderr. The program itself starts `agent run`, not this module.
 

@@ -2,11 +2,12 @@
 //! objects by name.
 
 use super::{
+    client::Received,
     config::PeerEntry,
     errors::{CliError, Exit},
     output::{amounts::counted, or_empty, visible},
 };
-use arctic_agent::api::responses::{Credential, Peer, Service, WaitingHost};
+use arctic_api_types::responses::{Credential, Peer, Service, WaitingHost};
 use arctic_core::model::{NameError, OrderBy, same_name};
 use std::{fmt::Display, str::FromStr};
 
@@ -45,6 +46,12 @@ impl Named for WaitingHost {
 impl Named for Credential {
     fn id_and_name(&self) -> (&str, &str) {
         (&self.client_id, "")
+    }
+}
+
+impl<T: Named> Named for Received<T> {
+    fn id_and_name(&self) -> (&str, &str) {
+        self.body.id_and_name()
     }
 }
 

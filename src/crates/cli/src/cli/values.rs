@@ -2,7 +2,7 @@
 
 use super::errors::{CliError, Exit};
 use super::zone::Zone;
-use arctic_agent::node::{CONFIRM_MAX, CONFIRM_MIN};
+use arctic_api_types::requests::{CONFIRM_MAX, CONFIRM_MIN};
 use arctic_core::model::{BANDWIDTH_MAX_MBPS, CidrError, Endpoint, UnixTime, parse_whole, whole_number};
 use arctic_host::env::{Clock, SystemClock};
 use ipnet::IpNet;
@@ -128,7 +128,7 @@ pub fn is_https(url: &str) -> bool {
     url.split_once("://").is_some_and(|(scheme, _)| scheme.eq_ignore_ascii_case("https"))
 }
 
-/// Returns the URL under which the CLI stores and shows an agent, which earlier releases can read too. The scheme does
+/// Returns the URL under which the CLI stores and shows an agent. The scheme does
 /// not keep the CLI from using TLS.
 pub fn agent_url(endpoint: &Endpoint) -> String {
     format!("http://{endpoint}")

@@ -4,12 +4,13 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid},
         caller::Caller,
-        fields::Fields,
         request::Request,
-        requests::{Settable, cluster::BootstrapBody},
-        responses::{BootstrappedView, sorted},
     },
     node::BootstrapRequest,
+};
+use arctic_api_types::{
+    requests::{Body, Bootstrap, missing},
+    responses::Bootstrapped,
 };
 use arctic_core::model::{ApiAccess, Code, Endpoint, Invitation, Refused};
 use hyper::header::HOST;
@@ -17,7 +18,7 @@ use serde_json::json;
 
 pub(in crate::api) async fn bootstrap(r: Request) -> ApiResult {
     check_caller(&r)?;
-    r.query.only(&["dry_run"])?;
+    r.query.only(r.endpoint.query.names)?;
     let (mut request, invitation) = read(&r.body)?;
     request.called_at = called_at(&r);
     if let Some(invitation) = invitation {
@@ -30,30 +31,30 @@ pub(in crate::api) async fn bootstrap(r: Request) -> ApiResult {
     }
     if r.dry_run {
         let license = r.node().check_bootstrap(&request)?;
-        return ApiAnswer::ok(&sorted(&BootstrappedView {
+        return ApiAnswer::ok(&Bootstrapped {
             peer_id: None,
             peer_public_key: None,
             client_id: None,
             client_secret: None,
             cluster_id: None,
-            license_id: license.license_id(),
-            expires_at: license.expires_at(),
+            license_id: license.license_id().to_string(),
+            expires_at: license.expires_at().to_string(),
             max_nodes: license.max_nodes(),
             max_services: license.max_services(),
-        }));
+        });
     }
     let made = r.node().bootstrap(request).await?;
-    let body = sorted(&BootstrappedView {
-        peer_id: Some(made.peer_id),
-        peer_public_key: Some(made.peer_public_key),
-        client_id: Some(made.client_id),
+    let body = Bootstrapped {
+        peer_id: Some(made.peer_id.to_string()),
+        peer_public_key: Some(made.peer_public_key.to_string()),
+        client_id: Some(made.client_id.to_string()),
         client_secret: Some(made.client_secret.reveal().to_owned()),
-        cluster_id: Some(made.cluster_id),
-        license_id: made.license_id,
-        expires_at: made.expires_at,
+        cluster_id: Some(made.cluster_id.to_string()),
+        license_id: made.license_id.to_string(),
+        expires_at: made.expires_at.to_string(),
         max_nodes: made.max_nodes,
         max_services: made.max_services,
-    });
+    };
     Ok(ApiAnswer::created(&body)?.uncached())
 }
 
@@ -81,7 +82,7 @@ fn check_caller(r: &Request) -> Result<(), Refused> {
 /// Parses the body of a bootstrap request, which is either a bare license document or an object that contains a license
 /// or an invitation.
 fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> {
-    let fields = Fields::parse(body)?;
+    let body = Body::parse(body)?;
     let none = BootstrapRequest {
         license: serde_json::Value::Null,
         name: None,
@@ -89,17 +90,16 @@ fn read(body: &[u8]) -> Result<(BootstrapRequest, Option<Invitation>), Refused> 
         endpoints: Vec::new(),
         called_at: None,
     };
-    if !fields.has("license") && fields.has("signature") {
-        return Ok((BootstrapRequest { license: fields.into_value(), ..none }, None));
+    if !body.has("license") && body.has("signature") {
+        return Ok((BootstrapRequest { license: body.into_value(), ..none }, None));
     }
 
-    let fields = fields.only(BootstrapBody::KEYS)?.without_nulls();
-    let BootstrapBody { license, name, description, endpoints, invitation } = BootstrapBody::read(&fields)?;
+    let Bootstrap { license, name, description, endpoints, invitation } = body.read()?;
     match (&invitation, &license) {
         (Some(_), Some(_)) => {
             Err(invalid("send either `invitation` or `license`, not both; an invitation supplies the license"))
         }
-        (None, None) => Err(fields.missing("license")),
+        (None, None) => Err(missing("license")),
         _ => {
             let (license, endpoints) = (license.unwrap_or_default(), endpoints.unwrap_or_default());
             Ok((BootstrapRequest { license, name, description, endpoints, ..none }, invitation))

@@ -3,11 +3,12 @@
 use crate::api::{
     answer::{ApiAnswer, ApiResult},
     applied::wait_until_applied_locally,
-    fields::Fields,
     request::Request,
-    requests::{Settable, host::CaptureRequest},
-    responses::{CaptureModeView, sorted},
     transaction,
+};
+use arctic_api_types::{
+    requests::{self, SetCaptureMode},
+    responses::CaptureMode,
 };
 use arctic_core::model::{DeliveryMode, PeerId, Refused, TcpCapture};
 
@@ -20,10 +21,9 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(CaptureRequest::KEYS)?.without_nulls();
-    let CaptureRequest { mode, delivery } = CaptureRequest::read(&fields)?;
+    let SetCaptureMode { mode, delivery } = requests::parse(&r.body)?;
     if mode.is_none() && delivery.is_none() {
-        return Err(fields.missing("mode"));
+        return Err(requests::missing("mode"));
     }
 
     if let Some(mode) = mode {
@@ -70,10 +70,10 @@ async fn shown(r: &Request, mode: Option<TcpCapture>, delivery: Option<DeliveryM
         warnings.extend(doctor.unseen_firewall_warning().await);
     }
     let unencrypted_connections = doctor.plain_connections().await.ok().map(|connections| connections.len());
-    ApiAnswer::ok(&sorted(&CaptureModeView {
-        mode: mode.text(),
-        delivery: Some(delivery.text()),
+    ApiAnswer::ok(&CaptureMode {
+        mode: mode.text().to_owned(),
+        delivery: Some(delivery.text().to_owned()),
         warnings,
         unencrypted_connections,
-    }))
+    })
 }

@@ -3,37 +3,35 @@
 
 use super::{lock, peers::approval};
 use crate::api::{
-    answer::{ApiAnswer, ApiResult},
+    answer::{ApiAnswer, ApiResult, text, texts},
     request::Request,
-    requests::{Settable, cluster::InitRequest},
-    responses::{
-        CheckListView, CheckView, ClusterInitView, ClusterStatusView, FindingView, IdentityView, PeerSummaryView,
-        RegistryView, SyncedView, sorted,
-    },
+};
+use arctic_api_types::{
+    requests::{self, InitCluster},
+    responses::{self, Check, CheckList, ClusterInit, ClusterStatus, Identity, PeerSummary, Registry, Synced},
 };
 use arctic_core::model::{CollectMap, Finding, VERSION, build, lock};
 
 /// Returns this agent's identity. Ids that do not exist yet are empty strings.
 pub(in crate::api) async fn identity(r: Request) -> ApiResult {
-    let text = |id: Option<String>| id.unwrap_or_default();
     let identity = r.node().identity();
     let cluster = r.node().store().read(|v| v.cluster())?;
-    ApiAnswer::ok(&sorted(&IdentityView {
-        peer_id: text(identity.as_ref().map(|i| i.peer_id.to_string())),
-        public_key: text(identity.as_ref().map(|i| i.key.public().to_string())),
-        license_id: text(r.node().entitlement().map(|e| e.document.license_id().to_string())),
-        cluster_id: text(cluster.map(|c| c.cluster_id.to_string())),
-        version: VERSION,
-        build: build(),
+    ApiAnswer::ok(&Identity {
+        peer_id: text(identity.as_ref().map(|i| i.peer_id)).unwrap_or_default(),
+        public_key: text(identity.as_ref().map(|i| i.key.public())).unwrap_or_default(),
+        license_id: text(r.node().entitlement().map(|e| e.document.license_id())).unwrap_or_default(),
+        cluster_id: text(cluster.map(|c| c.cluster_id)).unwrap_or_default(),
+        version: VERSION.to_string(),
+        build: build().to_string(),
         tls: true,
-    }))
+    })
 }
 
 pub(in crate::api) async fn status(r: Request) -> ApiResult {
     let (cluster, own, entitlement) = (r.cluster()?, r.identity()?, r.entitlement()?);
     let own_id = own.peer_id;
     let view = r.node().cluster_view();
-    let registries = view.registries.into_iter().map(|(name, (count, digest))| (name, RegistryView { count, digest }));
+    let registries = view.registries.into_iter().map(|(name, (count, digest))| (name, Registry { count, digest }));
     let peers = r.node().store().read(|v| v.peers())?;
     let mut warnings = entitlement.warnings();
     warnings.extend(r.node().member_findings(&peers)?.into_iter().map(|finding| finding.cause));
@@ -43,32 +41,34 @@ pub(in crate::api) async fn status(r: Request) -> ApiResult {
     let mut lines = Vec::with_capacity(peers.len());
     for peer in &peers {
         let health = r.node().peer_health(peer.peer_id);
-        lines.push(PeerSummaryView {
-            id: peer.peer_id,
+        lines.push(PeerSummary {
+            id: peer.peer_id.to_string(),
             name: peer.display_name(),
-            status: health.status,
+            status: health.status.to_string(),
             reason: health.reason,
-            last_seen: health.last_seen,
-            endpoint: health.endpoint,
+            last_seen: text(health.last_seen),
+            endpoint: text(health.endpoint),
             rtt_ms: health.rtt_ms,
             version: peer.body.as_ref().map(|b| b.version.clone()),
             registries: health.registries,
         });
     }
     let findings = crate::store::with_names(r.node().findings().all(), &peers).into_iter();
-    ApiAnswer::ok(&sorted(&ClusterStatusView {
-        cluster_id: cluster.cluster_id,
-        aliases: cluster.aliases,
-        local_peer_id: own_id,
+    ApiAnswer::ok(&ClusterStatus {
+        cluster_id: cluster.cluster_id.to_string(),
+        aliases: texts(cluster.aliases),
+        local_peer_id: own_id.to_string(),
         converged: view.converged,
         registries: registries.collect_map(),
         peers: lines,
-        license_state: entitlement.state,
-        admission_mode,
+        license_state: entitlement.state.to_string(),
+        admission_mode: admission_mode.to_string(),
         lock: r.node().lock_view()?.map(|view| lock::shown(&view, None)),
         warnings,
-        findings: findings.map(|Finding { id, cause, fix }| FindingView { id, cause, fix }).collect(),
-    }))
+        findings: findings
+            .map(|Finding { id, cause, fix }| responses::Finding { id: id.to_string(), cause, fix })
+            .collect(),
+    })
 }
 
 /// Runs the `doctor` checks and returns their results, worst first.
@@ -81,21 +81,22 @@ pub(in crate::api) async fn doctor(r: Request) -> ApiResult {
     let others = async { if r.prefers("probe-others") { r.node().probe_others().await } else { Ok(vec![]) } };
     let mut found = tokio::join!(targets, others).1?;
     found.extend(lock(&r.api.old_secrets).findings(r.now()));
-    let checks = Vec::from_iter(r.node().examine(found).await?.into_iter().map(CheckView::from));
+    let checks = r.node().examine(found).await?;
     let warnings = checks.iter().filter(|check| check.status == arctic_core::model::Verdict::Warn);
-    let advice = warnings.map(|check| check.id).filter(|id| crate::node::is_advisory(id)).collect();
-    ApiAnswer::ok(&sorted(&CheckListView { checks, advice }))
+    let advice = warnings.map(|check| check.id).filter(|id| crate::node::is_advisory(id)).map(str::to_owned).collect();
+    let checks = checks.into_iter().map(Check::from).collect();
+    ApiAnswer::ok(&CheckList { checks, advice })
 }
 
 pub(in crate::api) async fn sync(r: Request) -> ApiResult {
     let outcome = r.node().sync_with_optional(|peer| r.prefers(&format!("optional={peer}"))).await;
-    ApiAnswer::ok(&sorted(&SyncedView { triggered: true, peers: outcome.peers, reached: outcome.reached }))
+    ApiAnswer::ok(&Synced { triggered: true, peers: outcome.peers, reached: outcome.reached })
 }
 
 /// Handles `POST /v1/cluster/init`. With `force`, this agent creates a new cluster and drops all state from other
 /// peers. Without `force`, the response only describes the cluster that the agent has had since its bootstrap.
 pub(in crate::api) async fn init(r: Request) -> ApiResult {
-    let force = InitRequest::parse(&r.body)?.force.unwrap_or(false);
+    let force = requests::parse::<InitCluster>(&r.body)?.force.unwrap_or(false);
     let init = r.node().init_cluster(force, r.dry_run).await?;
     let message = match init.was_created {
         true if r.dry_run => {
@@ -104,11 +105,11 @@ pub(in crate::api) async fn init(r: Request) -> ApiResult {
         true => format!("Cluster {} created; all state from other peers was dropped", init.cluster_id),
         false => format!("Cluster {} already exists", init.cluster_id),
     };
-    ApiAnswer::ok(&sorted(&ClusterInitView {
-        cluster_id: init.cluster_id,
-        created_by: init.created_by,
-        oldest_peer_id: init.oldest_peer_id,
+    ApiAnswer::ok(&ClusterInit {
+        cluster_id: init.cluster_id.to_string(),
+        created_by: text(init.created_by),
+        oldest_peer_id: init.oldest_peer_id.to_string(),
         was_created: init.was_created,
         message,
-    }))
+    })
 }

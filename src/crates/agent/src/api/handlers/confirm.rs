@@ -2,20 +2,16 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
-        fields::Fields,
+        answer::{ApiAnswer, ApiResult, invalid, text, texts},
         request::Request,
-        requests::{
-            Settable,
-            cluster::{ConfirmRequest, PENDING_ID_MAX_BYTES, PENDING_SERVICES_EXPECTED},
-        },
-        responses::{
-            Confirmed, ConfirmedView, FromJson, NewPendingChangeView, PendingChange, PendingChangeView, PendingList,
-            PendingListView, received, sorted,
-        },
         transaction,
     },
     node::PeerRequest,
+};
+use arctic_api_types::{
+    json, queries,
+    requests::{self, BeginConfirm, PENDING_ID_MAX_BYTES, PENDING_SERVICES_EXPECTED},
+    responses::{Confirmed, NewPendingChange, PendingChange, PendingList},
 };
 use arctic_cluster::membership::{self, PendingConfirm};
 use arctic_core::{
@@ -23,25 +19,26 @@ use arctic_core::{
     wire::request::OnBehalf,
 };
 use hyper::Method;
+use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::task::JoinSet;
 
 const PATH: &str = "/v1/cluster/pending-confirm";
 
-fn shown(owner: PeerId, pending: &PendingConfirm) -> PendingChangeView {
-    PendingChangeView {
+fn shown(owner: PeerId, pending: &PendingConfirm) -> PendingChange {
+    PendingChange {
         id: pending.id.clone(),
-        peer_id: owner,
-        client_id: pending.client_id,
+        peer_id: owner.to_string(),
+        client_id: text(pending.client_id),
         services: pending.kept.iter().map(|kept| kept.named.clone()).collect(),
-        created_at: pending.created_at,
-        deadline: pending.deadline,
+        created_at: pending.created_at.to_string(),
+        deadline: pending.deadline.to_string(),
     }
 }
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let (pending, unreached) = everywhere(&r).await?;
-    ApiAnswer::ok(&sorted(&PendingListView { pending, unreached }))
+    ApiAnswer::ok(&PendingList { pending, unreached: texts(unreached) })
 }
 
 /// Returns the pending service changes, which are reverted unless an operator confirms them, and the peers that did not
@@ -49,7 +46,7 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Refused> {
     let own_id = r.identity()?.peer_id;
     let here = r.node().store().read(|v| v.pending_confirm())?;
-    let mut pending: Vec<PendingChange> = here.iter().map(|here| received(&shown(own_id, here))).collect();
+    let mut pending: Vec<PendingChange> = here.iter().map(|here| shown(own_id, here)).collect();
     let (answers, unreached) = ask_other_peers::<PendingList>(r, Method::GET, "").await?;
     pending.extend(answers.into_iter().flat_map(|answer| answer.pending));
     Ok((pending, unreached))
@@ -58,13 +55,13 @@ async fn everywhere(r: &Request) -> Result<(Vec<PendingChange>, Vec<PeerId>), Re
 /// Sends a request for `/v1/cluster/pending-confirm` to every other trusted peer, and returns the responses and the
 /// peers that gave no valid response. The request has `local=true`, so that the peers do not pass it on. If the caller
 /// used the recovery token, which other peers do not accept, nothing is sent and all peers count as not responding.
-async fn ask_other_peers<T: FromJson>(
+async fn ask_other_peers<T: DeserializeOwned>(
     r: &Request,
     method: Method,
     more: &str,
 ) -> Result<(Vec<T>, Vec<PeerId>), Refused> {
     // A request that has `local=true`, or that another peer has forwarded, concerns only this agent.
-    if r.caller.forwarding_peer().is_some() || r.query.flag("local")?.unwrap_or(false) {
+    if r.caller.forwarding_peer().is_some() || r.query.read::<queries::PendingChanges>()?.local == Some(true) {
         return Ok((Vec::new(), Vec::new()));
     }
     let own_id = r.identity()?.peer_id;
@@ -81,7 +78,7 @@ async fn ask_other_peers<T: FromJson>(
     let (mut answers, mut silent) = (Vec::new(), Vec::new());
     for (peer, answer) in requests.join_all().await {
         let good = answer.ok().filter(|answer| answer.status == 200);
-        match good.and_then(|answer| T::read(&serde_json::from_slice(&answer.body).ok()?).ok()) {
+        match good.and_then(|answer| json::read(&serde_json::from_slice(&answer.body).ok()?).ok()) {
             Some(body) => answers.push(body),
             None => silent.push(peer),
         }
@@ -91,14 +88,13 @@ async fn ask_other_peers<T: FromJson>(
 }
 
 pub(in crate::api) async fn begin(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(ConfirmRequest::KEYS)?.without_nulls();
-    let ConfirmRequest { within_s, services, site, cluster_policy, id } = ConfirmRequest::read(&fields)?;
+    let BeginConfirm { within_s, services, site, cluster_policy, id } = requests::parse(&r.body)?;
     let (site, policy) = (site == Some(true), cluster_policy == Some(true));
     if policy && r.identity()?.peer_id.is_restricted() {
         return Err(Refused::new(Code::Forbidden, "a restricted member cannot change the policy of the cluster"));
     }
     if services.is_empty() && !site && !policy {
-        return Err(fields.wrong("services", PENDING_SERVICES_EXPECTED));
+        return Err(invalid(format!("field `services` must be {PENDING_SERVICES_EXPECTED}")));
     }
 
     if id.is_none()
@@ -121,7 +117,7 @@ pub(in crate::api) async fn begin(r: Request) -> ApiResult {
         tx.check_caught_up()?;
         let kept = membership::keep_services(tx, &author, &services)?;
         let mut pending = match tx.pending_confirm()? {
-            Some(other) if other.id != id => return Err(already_pending(&received(&shown(own_id, &other)))),
+            Some(other) if other.id != id => return Err(already_pending(&shown(own_id, &other))),
             Some(same) => same,
             None => PendingConfirm { id, client_id, created_at: now, deadline, kept: Vec::new() },
         };
@@ -132,19 +128,19 @@ pub(in crate::api) async fn begin(r: Request) -> ApiResult {
         Ok(pending)
     });
     let pending = pending.await?;
-    Ok(ApiAnswer::created(&sorted(&NewPendingChangeView { pending: shown(own_id, &pending) }))?.about(&pending.id))
+    Ok(ApiAnswer::created(&NewPendingChange { pending: shown(own_id, &pending) })?.about(&pending.id))
 }
 
 fn already_pending(other: &PendingChange) -> Refused {
     let text = format!("another change is waiting for confirmation: {} on {}", other.id, other.peer_id);
     Refused::new(Code::Conflict, text)
-        .with_details(other.json.clone())
+        .with_details(serde_json::json!(other))
         .with_hint("confirm that change with `arctic compose confirm`, or wait until it is reverted")
 }
 
 /// Confirms pending changes to services (`DELETE`), so that they are not reverted.
 pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
-    let wanted = r.query.get("id").map(str::to_owned);
+    let wanted = r.query.read::<queries::Confirm>()?.id;
     let plain = |id: &String| id.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     if wanted.as_ref().is_some_and(|id| id.len() > PENDING_ID_MAX_BYTES || !plain(id)) {
         return Err(invalid("parameter `id` must be the id of a pending change"));
@@ -158,10 +154,9 @@ pub(in crate::api) async fn confirm(r: Request) -> ApiResult {
         }
         Ok(pending)
     });
-    let mut confirmed: Vec<PendingChange> =
-        here.await?.iter().map(|pending| received(&shown(own_id, pending))).collect();
+    let mut confirmed: Vec<PendingChange> = here.await?.iter().map(|pending| shown(own_id, pending)).collect();
     let dry = if r.dry_run { "&dry_run=true" } else { "" };
     let (answers, unreached) = ask_other_peers::<Confirmed>(&r, Method::DELETE, &format!("{more}{dry}")).await?;
     confirmed.extend(answers.into_iter().flat_map(|answer| answer.confirmed));
-    ApiAnswer::ok(&sorted(&ConfirmedView { confirmed, unreached }))
+    ApiAnswer::ok(&Confirmed { confirmed, unreached: texts(unreached) })
 }

@@ -2,23 +2,23 @@
 
 use super::peers;
 use crate::api::{
-    answer::{ApiAnswer, ApiResult, invalid},
+    answer::{ApiAnswer, ApiResult},
     request::Request,
-    responses::{PingView, PlaneView, sorted},
+};
+use arctic_api_types::{
+    queries,
+    responses::{Ping, Plane},
 };
 
 const COUNT_DEFAULT: u32 = 5;
-const COUNT_MAX: u32 = 100;
 
 pub(in crate::api) async fn ping(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
-    let count = r.query.get("count").map_or(Some(COUNT_DEFAULT), |text| text.parse().ok());
-    let count = count.filter(|count| (1..=COUNT_MAX).contains(count));
-    let count = count.ok_or_else(|| invalid(format!("parameter `count` must be a number from 1 to {COUNT_MAX}")))?;
+    let count = r.query.read::<queries::Ping>()?.count.unwrap_or(COUNT_DEFAULT);
     let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
-    let planes = r.node().ping(peer.peer_id, count).await.map(|plane| PlaneView {
-        plane: plane.plane,
-        status: plane.status,
+    let planes = r.node().ping(peer.peer_id, count).await.map(|plane| Plane {
+        plane: plane.plane.to_string(),
+        status: plane.status.to_string(),
         asked: plane.asked,
         answered: plane.answered,
         loss: plane.loss,
@@ -29,5 +29,5 @@ pub(in crate::api) async fn ping(r: Request) -> ApiResult {
         mtu: plane.mtu,
         reason: plane.reason,
     });
-    ApiAnswer::ok(&sorted(&PingView { peer_id: peer.peer_id, peer_name: peer.display_name(), planes: planes.into() }))
+    ApiAnswer::ok(&Ping { peer_id: peer.peer_id.to_string(), peer_name: peer.display_name(), planes: planes.into() })
 }

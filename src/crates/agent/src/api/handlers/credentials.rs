@@ -2,24 +2,22 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-        fields::Fields,
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found, text, texts},
         forward,
         request::Request,
-        requests::{CredentialRequest, Settable},
-        responses::{
-            CredentialListView, CredentialView, NewCredentialView, RotatedCredentialView, SharedCredentialView, sorted,
-        },
         transaction,
     },
     store::{Author, Tx, View},
+};
+use arctic_api_types::{
+    requests::{self, CreateCredential},
+    responses::{self, CredentialList, Deleted, RotatedCredential, SharedCredential},
 };
 use arctic_cluster::membership::{self, Credential, NewCredential, ROTATION_OVERLAP};
 use arctic_core::{
     model::{ClientId, Code, Finding, PeerId, Refused, ScopeSet, Secret, UnixTime, lock},
     wire::record::{CredentialBody, kind},
 };
-use serde_json::json;
 use std::{collections::BTreeMap, net::IpAddr};
 
 /// The maximum number of unrevoked credentials that one peer may have issued.
@@ -73,24 +71,23 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let credentials = r.node().store().read(|v| v.credentials_at(r.node().peer_id()))?;
     let uses = lock(&r.api.used);
     let credentials = credentials.iter().map(|(issuer, body)| view(*issuer, body, &uses)).collect();
-    ApiAnswer::ok(&sorted(&CredentialListView { credentials }))
+    ApiAnswer::ok(&CredentialList { credentials })
 }
 
-fn view(issuer_peer_id: PeerId, body: &CredentialBody, uses: &LastUses) -> CredentialView {
-    CredentialView {
-        client_id: body.client_id,
-        scopes: body.scopes.clone(),
+fn view(issuer_peer_id: PeerId, body: &CredentialBody, uses: &LastUses) -> responses::Credential {
+    responses::Credential {
+        client_id: body.client_id.to_string(),
+        scopes: texts(&body.scopes.0),
         description: body.description.clone(),
-        issuer_peer_id,
-        license_id: body.license_id,
-        created_at: body.created_at,
-        last_used_at: uses.0.get(&body.client_id).copied(),
+        issuer_peer_id: issuer_peer_id.to_string(),
+        license_id: body.license_id.to_string(),
+        created_at: body.created_at.to_string(),
+        last_used_at: text(uses.0.get(&body.client_id)),
     }
 }
 
 pub(in crate::api) async fn create(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(CredentialRequest::KEYS)?.without_nulls();
-    let CredentialRequest { scopes, description } = CredentialRequest::read(&fields)?;
+    let CreateCredential { scopes, description } = requests::parse(&r.body)?;
     let (scopes, description) = (scopes.unwrap_or_else(|| r.caller.scopes()), description.unwrap_or_default());
     if !r.caller.scopes().covers(&scopes) {
         return Err(scope_exceeded(&scopes, &r.caller.scopes()));
@@ -113,11 +110,11 @@ pub(in crate::api) async fn create(r: Request) -> ApiResult {
         Ok(secret)
     });
     let secret = secret.await?;
-    let body = sorted(&NewCredentialView {
-        client_id: (!r.dry_run).then_some(client_id),
+    let body = responses::NewCredential {
+        client_id: (!r.dry_run).then_some(client_id.to_string()),
         client_secret: (!r.dry_run).then(|| secret.reveal().to_owned()),
-        scopes,
-    });
+        scopes: texts(&scopes.0),
+    };
     Ok(ApiAnswer::created(&body)?.uncached().about(client_id))
 }
 
@@ -147,13 +144,13 @@ pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
         }
     }
     transaction::write(&r, move |tx| Ok(membership::revoke_credential(tx, &author, issuer, client_id, now)?)).await?;
-    let answer = ApiAnswer::ok(&json!({"deleted": true}))?;
+    let answer = ApiAnswer::ok(&Deleted { deleted: true })?;
     forward::name_written(&r, answer, kind::CREDENTIAL, &client_id.to_string())
 }
 
 pub(in crate::api) async fn shared(r: Request) -> ApiResult {
     let shared = r.node().store().read(find_shared)?;
-    ApiAnswer::ok(&sorted(&shown(&shared)))
+    ApiAnswer::ok(&shown(&shared))
 }
 
 fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
@@ -164,14 +161,14 @@ fn find_shared(view: &View<'_>) -> Result<Credential, Refused> {
     membership::shared_credential(view)?.ok_or_else(none)
 }
 
-fn shown(shared: &Credential) -> SharedCredentialView {
+fn shown(shared: &Credential) -> SharedCredential {
     let body = &shared.body;
     let by = body.rotated_at.map(|_| body.rotated_by.map_or("recovery".to_owned(), |id| id.to_string()));
-    SharedCredentialView {
-        client_id: body.client_id,
+    SharedCredential {
+        client_id: body.client_id.to_string(),
         version: shared.version,
         rotated_by: by,
-        rotated_at: body.rotated_at,
+        rotated_at: text(body.rotated_at),
     }
 }
 
@@ -186,15 +183,16 @@ pub(in crate::api) async fn rotate(r: Request) -> ApiResult {
     let (secret, by) = (Secret::mint(&mut r.api.fork_rng()), r.caller.client_id());
     let (rotated, secret) =
         transaction::write(&r, move |tx| Ok((rotate_own(tx, &author, &held, &secret, by, now)?, secret))).await?;
-    let SharedCredentialView { client_id: id, version, rotated_by, rotated_at } = shown(&rotated);
-    let body = sorted(&RotatedCredentialView {
-        client_id: id,
+    let SharedCredential { client_id, version, rotated_by, rotated_at } = shown(&rotated);
+    let id = rotated.body.client_id;
+    let body = RotatedCredential {
+        client_id,
         client_secret: (!r.dry_run).then(|| secret.reveal().to_owned()),
         version,
         rotated_by,
         rotated_at,
-        old_valid_until: now.plus(ROTATION_OVERLAP),
-    });
+        old_valid_until: now.plus(ROTATION_OVERLAP).to_string(),
+    };
     let answer = ApiAnswer::ok(&body)?.uncached().about(id);
     forward::name_written(&r, answer, kind::CREDENTIAL, &id.to_string())
 }

@@ -3,13 +3,12 @@
 use crate::{
     api::{
         answer::{ApiResult, clip, invalid},
-        fields::suggestion,
         listener::{self, Feed},
         request::Request,
-        responses::{EventView, sorted},
     },
     node::{EVENT_TYPES, Event, Node, Numbered},
 };
+use arctic_api_types::{queries, requests::suggestion, responses};
 use arctic_core::model::Refused;
 use serde_json::Value;
 use tokio::sync::watch;
@@ -57,14 +56,15 @@ impl Feed for Events {
 }
 
 pub(in crate::api) async fn listen(r: Request) -> ApiResult {
-    let wanted = r.query.get("type").map(read_patterns).transpose()?.unwrap_or_default();
-    listener::listen(&r, Events { node: r.node().clone(), wanted })
+    let queries::Events { r#type, since } = r.query.read()?;
+    let wanted = r#type.as_deref().map(read_patterns).transpose()?.unwrap_or_default();
+    listener::listen(&r, since.as_deref(), Events { node: r.node().clone(), wanted })
 }
 
 fn frame(event: &Numbered<Event>) -> String {
-    let view = EventView { id: event.id(), at: event.entry.at, r#type: event.entry.kind.clone() };
+    let view = responses::Event { id: event.id(), at: event.entry.at.to_string(), r#type: event.entry.kind.clone() };
     let mut fields = event.data();
-    if let Value::Object(common) = sorted(&view) {
+    if let Value::Object(common) = serde_json::json!(view) {
         fields.extend(common);
     }
     format!("id: {}\nevent: {}\ndata: {}\n\n", view.id, view.r#type, Value::Object(fields))

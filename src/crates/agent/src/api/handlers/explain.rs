@@ -6,13 +6,15 @@ use super::{
 };
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
+        answer::{ApiAnswer, ApiResult, invalid, text},
         request::Request,
-        requests::{Settable, probes::PacketRequest},
-        responses::{CandidateView, ExplanationView, sorted},
     },
     explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain},
     reconcile::Status,
+};
+use arctic_api_types::{
+    requests::{self, Packet},
+    responses,
 };
 use arctic_core::{
     model::{CollectMap, PeerId, Refused, Service, ServiceBody, ServiceId},
@@ -28,16 +30,17 @@ const EXCLUDED: &str = "EXCLUDED";
 
 pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
-    let (mut explained, policies) = (explanation(&r, &flow).await?, Policies::read(&r)?);
+    let Explained { mut response, winner } = explanation(&r, &flow).await?;
+    let policies = Policies::read(&r)?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
-    let crossing = crossing(&r, &policies, &flow, explained.target_peer_id, &host)?;
+    let crossing = crossing(&r, &policies, &flow, winner.map(|route| route.target), &host)?;
     if crossing.is_some_and(|crossing| r.identity().is_ok_and(|own| own.peer_id != crossing.from)) {
-        explained
+        response
             .message
             .push_str("; the source is at another site, so that site's routes apply instead of this host's");
     }
-    explained.policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
-    ApiAnswer::ok(&sorted(&explained))
+    response.policy_decisions = crossing.map(|crossing| policies.decisions(crossing)).unwrap_or_default();
+    ApiAnswer::ok(&response)
 }
 
 /// Returns the peers between which a packet would travel. Normally that is from this host to `routed_to`, the target of its
@@ -71,8 +74,14 @@ fn explain_inline(r: &Request, own: PeerId, dest: IpAddr) -> Result<Option<Strin
     }))
 }
 
+pub(super) struct Explained {
+    pub response: responses::Explanation,
+    /// The route that matches the packet first.
+    pub winner: Option<CompiledRoute>,
+}
+
 /// Explains what this agent would do with a packet, and why. It leaves `policy_decisions` empty.
-pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<ExplanationView, Refused> {
+pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Explained, Refused> {
     let own_id = r.identity()?.peer_id;
     let (services, peers) =
         r.node().store().read::<_, Refused>(|v| Ok((v.capturing_services()?, v.trusted_peers()?)))?;
@@ -123,8 +132,10 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         }
         if let Some(route) = direct_route(r, cause)? {
             let message = "this direct route leaves the traffic to plain routing".to_owned();
-            candidates
-                .insert(0, CandidateView { message, ..shown(&Candidate { route, reason: Reason::Wins }, &names) });
+            candidates.insert(
+                0,
+                responses::Candidate { message, ..shown(&Candidate { route, reason: Reason::Wins }, &names) },
+            );
             candidates.truncate(CANDIDATES_MAX);
             candidates_total += 1;
         }
@@ -157,23 +168,24 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         CaptureVerdict::NotCaptured(why) => ("not_captured", why.clone(), None, None),
     };
     let limit = winner.map(|(_, s)| s.body.limit_towards(target.is_none_or(|t| t.qos_enabled)));
-    Ok(ExplanationView {
-        result,
+    let response = responses::Explanation {
+        result: result.to_string(),
         message,
-        plane,
-        service_id: winner.map(|(_, s)| s.id),
+        plane: text(plane),
+        service_id: text(winner.map(|(_, s)| s.id)),
         service_name: winner.map(|(_, s)| s.body.name.clone()),
         route_id: winner.and_then(|(route, _)| route.route),
-        target_peer_id: winner.map(|(route, _)| route.target),
+        target_peer_id: text(winner.map(|(route, _)| route.target)),
         target_peer_name: target.map(|t| t.display_name()),
-        transport: winner.map(|(_, s)| s.body.transport_type),
+        transport: text(winner.map(|(_, s)| s.body.transport_type)),
         mark,
         limit_mbps: limit,
         candidates,
         policy_refusal,
         candidates_total,
         policy_decisions: vec![],
-    })
+    };
+    Ok(Explained { response, winner: winner.map(|(route, _)| route.clone()) })
 }
 
 /// Explains a TCP segment, if its route carries it as a packet.
@@ -211,7 +223,7 @@ fn plane_name(plane: Plane) -> &'static str {
 }
 
 fn read(body: &[u8]) -> Result<FirstPacket, Refused> {
-    let PacketRequest { src: source, dst: dest, proto, dport, iface } = PacketRequest::parse(body)?;
+    let Packet { src: source, dst: dest, proto, dport, iface } = requests::parse(body)?;
     if source.is_ipv4() != dest.is_ipv4() {
         return Err(invalid(format!("src {source} and dst {dest} must both be IPv4 or both be IPv6")));
     }
@@ -226,21 +238,21 @@ fn chosen(all: &[Candidate]) -> impl Iterator<Item = &Candidate> {
     matching.chain(all.iter().filter(move |c| !matches(c))).take(CANDIDATES_MAX)
 }
 
-fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> CandidateView {
+fn shown(candidate: &Candidate, services: &BTreeMap<ServiceId, &Service>) -> responses::Candidate {
     let Candidate { route, reason } = candidate;
     let (code, message) = reason_text(reason, services);
-    CandidateView {
-        service_id: route.service,
+    responses::Candidate {
+        service_id: route.service.to_string(),
         service_name: services.get(&route.service).map(|s| s.body.name.clone()),
         route_id: route.route,
-        source_cidr: route.source,
-        dest_cidr: route.dest,
+        source_cidr: text(route.source),
+        dest_cidr: text(route.dest),
         ports: (!route.ports.is_any()).then(|| route.ports.to_string()),
         automatic: route.automatic.then_some(true),
         priority: route.priority,
         interface: route.interface.clone(),
-        outcome: if *reason == Reason::Wins { "wins" } else { "loses" },
-        reason: code,
+        outcome: if *reason == Reason::Wins { "wins" } else { "loses" }.to_owned(),
+        reason: code.to_string(),
         message,
     }
 }

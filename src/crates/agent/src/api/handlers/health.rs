@@ -4,21 +4,20 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
         request::Request,
-        responses::{LivenessView, ReadinessCheckView, ReadinessView},
     },
     node::Node,
     reconcile::ReconcilerStatus,
+};
+use arctic_api_types::{
+    queries,
+    responses::{DATABASE_LOST, JOIN_UNFINISHED, Liveness, NO_PASS_YET, Readiness, ReadinessCheck},
 };
 use arctic_cluster::{license::State, membership::IDENTITY_CONFLICT_HINT};
 use arctic_core::model::Refused;
 use hyper::StatusCode;
 
-/// The `/readyz` message for a reconciler that has not completed its first pass. The CLI matches this exact text to
-/// show that the agent is starting rather than degraded.
-pub const NO_PASS_YET: &str = "no pass has succeeded yet";
-
-fn word(is_healthy: bool) -> &'static str {
-    if is_healthy { "ok" } else { "fail" }
+fn word(is_healthy: bool) -> String {
+    if is_healthy { "ok" } else { "fail" }.to_owned()
 }
 
 fn http_status(is_healthy: bool) -> StatusCode {
@@ -27,13 +26,14 @@ fn http_status(is_healthy: bool) -> StatusCode {
 
 pub(in crate::api) async fn live(r: Request) -> ApiResult {
     let is_healthy = database(r.node()).is_ok();
-    ApiAnswer::json(http_status(is_healthy), &LivenessView { status: word(is_healthy), timestamp: r.now() })
+    ApiAnswer::json(http_status(is_healthy), &Liveness { status: word(is_healthy), timestamp: r.now().to_string() })
 }
 
 pub(in crate::api) async fn ready(r: Request) -> ApiResult {
-    r.query.only(&["verbose", "exclude", "gateway"])?;
-    let as_gateway = if r.query.flag("gateway")? == Some(true) { Some(("gateway", gateway(&r).await)) } else { None };
-    let excluded: Vec<&str> = r.query.get("exclude").unwrap_or("").split(',').map(str::trim).collect();
+    r.query.only(r.endpoint.query.names)?;
+    let query: queries::Readiness = r.query.read()?;
+    let as_gateway = if query.gateway == Some(true) { Some(("gateway", gateway(&r).await)) } else { None };
+    let excluded: Vec<&str> = query.exclude.as_deref().unwrap_or("").split(',').map(str::trim).collect();
     let node = r.node();
     let status = node.reconcile_status();
     let reconcilers = status.reconcilers().map(|(name, status)| (name.text(), reconciler(status)));
@@ -44,9 +44,9 @@ pub(in crate::api) async fn ready(r: Request) -> ApiResult {
     let is_healthy = results.iter().all(|(_, result)| result.is_ok());
     let checks = results.into_iter().map(|(name, result)| {
         let status = word(result.is_ok());
-        ReadinessCheckView { name, status, message: result.unwrap_or_else(|e| e) }
+        ReadinessCheck { name: name.to_string(), status, message: result.unwrap_or_else(|e| e) }
     });
-    let readiness = ReadinessView { status: word(is_healthy), timestamp: r.now(), checks: checks.collect() };
+    let readiness = Readiness { status: word(is_healthy), timestamp: r.now().to_string(), checks: checks.collect() };
     ApiAnswer::json(http_status(is_healthy), &readiness)
 }
 
@@ -67,12 +67,6 @@ fn database(node: &Node) -> Result<String, String> {
     let state = refusal.map_or("readable".into(), |finding| format!("readable, but {}", finding.cause));
     node.store().read(|v| v.own_version()).map(|_| state).map_err(|e| Refused::from(e).text)
 }
-
-/// The message of the readiness check `identity`, which the CLI recognises.
-pub const DATABASE_LOST: &str = "not bootstrapped, because the database was lost; fail-closed traffic is still dropped";
-
-/// How that message begins while a join is unfinished. The reason follows.
-pub const JOIN_UNFINISHED: &str = "not bootstrapped, because this host has not finished joining: ";
 
 fn identity(r: &Request) -> Result<String, String> {
     let node = r.node();

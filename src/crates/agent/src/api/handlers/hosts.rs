@@ -2,36 +2,36 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult},
+        answer::{ApiAnswer, ApiResult, text},
         request::Request,
-        responses::{HostListView, HostUplinkView, HostView, ProblemView},
     },
     node::Host,
 };
+use arctic_api_types::responses::{self, HostList, HostUplink, Problem};
 use arctic_core::model::OrderBy;
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let own = r.identity()?.peer_id;
     let view = |Host { id, name, is_reachable, as_of, report, missing_endpoints }| {
-        let problems = report.problems.into_iter().map(|p| ProblemView {
+        let problems = report.problems.into_iter().map(|p| Problem {
             id: p.id,
-            severity: p.severity.text(),
+            severity: p.severity.text().to_owned(),
             cause: p.cause,
             fix: p.fix,
         });
-        let uplinks = report.uplinks.into_iter().map(|u| HostUplinkView {
+        let uplinks = report.uplinks.into_iter().map(|u| HostUplink {
             name: u.name,
             role: u.role,
             state: u.state,
             degradation: u.degradation,
             metered: u.metered,
         });
-        HostView {
-            id,
+        responses::Host {
+            id: id.to_string(),
             name,
             is_local: id == own,
             reachable: is_reachable,
-            as_of,
+            as_of: text(as_of),
             age_s: as_of.map(|at| r.now().saturating_since(at).as_secs()),
             on_reserve: report.on_reserve,
             problems: problems.collect(),
@@ -41,7 +41,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     };
     let mut hosts: Vec<_> = r.node().reports().hosts()?.into_iter().map(view).collect();
     hosts.order_by(|a, b| a.name.cmp(&b.name));
-    ApiAnswer::ok(&HostListView { hosts })
+    ApiAnswer::ok(&HostList { hosts })
 }
 
 pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {

@@ -2,9 +2,10 @@
 
 use super::host_offers::{choose, is_vpn, offerable_links, private_address_notice, public_address, wait_for_offers};
 use crate::{
-    api::{answer::invalid, request::Request, requests::SiteRequest},
+    api::{answer::invalid, request::Request},
     node::inline_addresses_for,
 };
+use arctic_api_types::requests::UpdateSite;
 use arctic_cluster::membership;
 use arctic_core::{
     model::{Finding, InlineSettings, Refused},
@@ -25,7 +26,7 @@ pub(super) enum InlineChange {
 }
 
 impl InlineChange {
-    pub async fn read(r: &Request, request: &SiteRequest) -> Result<Self, Refused> {
+    pub async fn read(r: &Request, request: &UpdateSite) -> Result<Self, Refused> {
         let own = r.identity()?.peer_id;
         let old = r.node().store().read(|v| v.inline_settings(own))?;
         let turns_on = request.inline.unwrap_or(request.inline_interfaces.is_some());
@@ -43,7 +44,7 @@ impl InlineChange {
         }
     }
 
-    async fn turn_on(r: &Request, request: &SiteRequest, old: InlineSettings) -> Result<Self, Refused> {
+    async fn turn_on(r: &Request, request: &UpdateSite, old: InlineSettings) -> Result<Self, Refused> {
         let links = offerable_links(r).await?;
         let interfaces = request.inline_interfaces.clone().unwrap_or(old.interfaces.clone());
         check_one_layer(&choose(&links, &interfaces, "--inline")?)?;

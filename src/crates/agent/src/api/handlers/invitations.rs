@@ -2,12 +2,13 @@
 
 use super::bootstrap::called_at;
 use crate::api::{
-    answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-    fields::Fields,
+    answer::{ApiAnswer, ApiResult, clip, invalid, not_found, texts},
     request::Request,
-    requests::{InvitationRequest, Settable, cluster::PresentRequest},
-    responses::{InvitationListView, IssuedView, NewInvitationView, sorted},
     transaction,
+};
+use arctic_api_types::{
+    requests::{self, CustomInvitation, PresentInvitation},
+    responses::{InvitationList, Issued, NewInvitation},
 };
 use arctic_cluster::{
     handshake::{INVITATION_LIFETIME, InvitationTerms, IssuedInvitation},
@@ -25,54 +26,54 @@ pub(in crate::api) async fn create_restricted(r: Request) -> ApiResult {
     invite(r, true, InvitationTerms::default()).await
 }
 
-/// Creates an invitation with custom terms. It has its own URL, because an earlier release would ignore the terms on
-/// the other two URLs and create an ordinary invitation.
+/// Creates an invitation with custom terms.
 pub(in crate::api) async fn create_custom(r: Request) -> ApiResult {
-    let request = InvitationRequest::read(&Fields::parse(&r.body)?.only(InvitationRequest::KEYS)?)?;
+    let request = requests::parse_change::<CustomInvitation>(&r.body)?;
     let is_restricted = request.restricted.unwrap_or(false);
     if request.networks.is_some() && !is_restricted {
         return Err(invalid("field `networks` needs `restricted`, because an administrator may offer any network"));
     }
     let valid_for = request.valid_for_s.map_or(INVITATION_LIFETIME, Duration::from_secs);
-    let terms = InvitationTerms { uses: request.uses.unwrap_or(1) as usize, valid_for, grant: request.networks };
+    let terms = InvitationTerms { uses: request.uses.unwrap_or(1), valid_for, grant: request.networks };
     invite(r, is_restricted, terms).await
 }
 
 async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiResult {
     if r.dry_run {
-        return ApiAnswer::created(&sorted(&NewInvitationView { invitation: None, expires_at: None, id: None }));
+        return ApiAnswer::created(&NewInvitation { invitation: None, expires_at: None, id: None });
     }
     let (made, id) = r.node().invite_on(called_at(&r), is_restricted, terms).await?;
-    let view = NewInvitationView {
+    let view = NewInvitation {
         invitation: Some(made.invitation.reveal().to_string()),
-        expires_at: Some(made.expires_at),
+        expires_at: Some(made.expires_at.to_string()),
         id: Some(id.clone()),
     };
-    Ok(ApiAnswer::created(&sorted(&view))?.about(&id).uncached())
+    Ok(ApiAnswer::created(&view)?.about(&id).uncached())
 }
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
     let (book, members) = r.node().store().read::<_, Refused>(|v| Ok((v.invitations()?, v.trusted_peers()?)))?;
-    let shown = |issued: IssuedInvitation| IssuedView {
+    let shown = |issued: IssuedInvitation| Issued {
         id: issued.name(),
         status: match (issued.is_used_up(), issued.is_expired(r.now())) {
             (true, _) => "used",
             (_, true) => "expired",
             _ => "valid",
-        },
+        }
+        .to_owned(),
         restricted: issued.is_restricted,
         uses: issued.terms.uses,
         used: issued.used_by.len(),
         peer_ids: members
             .iter()
             .filter(|peer| issued.used_by.contains(&peer.public_key))
-            .map(|peer| peer.peer_id)
+            .map(|peer| peer.peer_id.to_string())
             .collect(),
-        created_at: issued.created_at,
-        expires_at: issued.expires_at(),
-        networks: issued.terms.grant,
+        created_at: issued.created_at.to_string(),
+        expires_at: issued.expires_at().to_string(),
+        networks: issued.terms.grant.map(texts),
     };
-    ApiAnswer::ok(&sorted(&InvitationListView { invitations: book.0.into_iter().map(shown).collect() }))
+    ApiAnswer::ok(&InvitationList { invitations: book.0.into_iter().map(shown).collect() })
 }
 
 pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
@@ -93,7 +94,7 @@ pub(in crate::api) async fn revoke(r: Request) -> ApiResult {
 
 /// Makes this agent, which has its license already, redeem an invitation, so that the inviting peer lets it in.
 pub(in crate::api) async fn present(r: Request) -> ApiResult {
-    let PresentRequest { invitation } = PresentRequest::parse(&r.body)?;
+    let PresentInvitation { invitation } = requests::parse(&r.body)?;
     if !r.dry_run {
         r.node().present(&invitation).await?;
     }

@@ -2,10 +2,11 @@
 
 use crate::api::{
     answer::{ApiAnswer, ApiResult, hide_license_signature},
-    fields::Fields,
     request::Request,
-    requests::{Settable, cluster::LicenseRequest},
-    responses::{LicenseStateView, UsageView, sorted},
+};
+use arctic_api_types::{
+    requests::{Body, UpdateLicense, missing},
+    responses::{LicenseState, Usage},
 };
 use arctic_cluster::license::Entitlement;
 use arctic_core::model::Refused;
@@ -24,11 +25,11 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
 
 /// Extracts the license from a body that is either a bare license document or an object with a `license` field.
 fn offered(body: &[u8]) -> Result<Value, Refused> {
-    let fields = Fields::parse(body)?;
-    if !fields.has("license") && fields.has("signature") {
-        return Ok(fields.into_value());
+    let body = Body::parse(body)?;
+    if !body.has("license") && body.has("signature") {
+        return Ok(body.into_value());
     }
-    Ok(LicenseRequest::read(&fields.only(LicenseRequest::KEYS)?.without_nulls())?.license)
+    body.read::<UpdateLicense>()?.license.ok_or_else(|| missing("license"))
 }
 
 fn shown(r: &Request, e: &Entitlement) -> ApiResult {
@@ -39,21 +40,21 @@ fn shown(r: &Request, e: &Entitlement) -> ApiResult {
     warnings.extend(over_limit("services", services, e.document.max_services()));
     let mut license = e.document.as_value().clone();
     hide_license_signature(&r.caller.scopes(), &mut license);
-    let answer = ApiAnswer::ok(&sorted(&LicenseStateView {
+    let answer = ApiAnswer::ok(&LicenseState {
         license,
-        state: e.state,
-        state_since: e.state_since,
-        effective_time: e.effective_time,
-        expires_at: e.document.expires_at(),
-        grace_ends_at: e.grace_ends_at(),
-        read_only_ends_at: e.read_only_ends_at(),
+        state: e.state.to_string(),
+        state_since: e.state_since.to_string(),
+        effective_time: e.effective_time.to_string(),
+        expires_at: e.document.expires_at().to_string(),
+        grace_ends_at: e.grace_ends_at().to_string(),
+        read_only_ends_at: e.read_only_ends_at().to_string(),
         days_left: e.days_left(),
         clock_suspect: e.clock_suspect,
-        nodes: UsageView { used: nodes, max: e.document.max_nodes() },
-        services: UsageView { used: services, max: e.document.max_services() },
+        nodes: Usage { used: nodes, max: e.document.max_nodes() },
+        services: Usage { used: services, max: e.document.max_services() },
         features: e.document.features().names().map(str::to_owned).collect(),
         warnings,
-    }))?;
+    })?;
     Ok(answer.uncached())
 }
 

@@ -3,14 +3,16 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult},
-        fields::Fields,
+        answer::{ApiAnswer, ApiResult, text},
         forward,
         request::{Request, lock_token, missing_scope},
-        requests::{Settable, cluster::LockRequest},
-        responses::{ClearedLockView, ClusterLockView, LockStateView, sorted},
     },
     node::{LockOptions, LockView},
+};
+use arctic_api_types::{
+    queries,
+    requests::{Body, TakeLock, missing},
+    responses::{ClearedLock, ClusterLock, LockState},
 };
 use arctic_core::{
     model::{Code, Refused, Scope, Secret},
@@ -20,43 +22,43 @@ use arctic_core::{
         record::kind,
     },
 };
-use serde_json::Value;
+use serde_json::json;
 use std::time::Duration;
 
 /// Builds the description of the cluster lock for an API response. Pass `token` only if the caller holds the lock.
-pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLockView {
-    ClusterLockView {
-        holder_peer: view.lease.holder_peer,
+pub(super) fn shown(view: &LockView, token: Option<&Secret>) -> ClusterLock {
+    ClusterLock {
+        holder_peer: view.lease.holder_peer.to_string(),
         holder_name: Some(view.holder_name.clone()),
-        client_id: view.lease.client_id,
+        client_id: text(view.lease.client_id),
         purpose: view.lease.purpose.clone(),
-        acquired_at: view.lease.acquired_at,
+        acquired_at: view.lease.acquired_at.to_string(),
         ttl_s: view.lease.ttl_s,
-        expires_at: view.expires_at,
+        expires_at: view.expires_at.to_string(),
         token: token.map(|token| Some(token.reveal().to_owned())),
     }
 }
 
-fn held(lock: ClusterLockView) -> Value {
-    sorted(&LockStateView { lock: Some(lock) })
+fn held(lock: ClusterLock) -> LockState {
+    LockState { lock: Some(lock) }
 }
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let lock = r.node().lock_view()?.map(|view| shown(&view, None));
-    ApiAnswer::ok(&sorted(&LockStateView { lock }))
+    ApiAnswer::ok(&LockState { lock })
 }
 
 pub(in crate::api) async fn take(r: Request) -> ApiResult {
-    let mut fields = Fields::parse(&r.body)?.only(LockRequest::KEYS)?.without_nulls();
-    if fields.has("token") {
-        fields = fields.without("purpose");
+    let mut body = Body::parse(&r.body)?;
+    if body.has_value("token") {
+        body.remove("purpose");
     }
-    let LockRequest { purpose, ttl_s, token } = LockRequest::read(&fields)?;
+    let TakeLock { purpose, ttl_s, token } = body.read()?;
     if let Some(token) = token {
         return renew(&r, &Secret::from_input(&token), ttl_s).await;
     }
 
-    let purpose = purpose.ok_or_else(|| fields.missing("purpose"))?;
+    let purpose = purpose.ok_or_else(|| missing("purpose"))?;
     let options = LockOptions { client_id: r.caller.client_id(), purpose, ttl_s: ttl_s.unwrap_or(TTL_DEFAULT_S) };
     if r.dry_run {
         return ApiAnswer::created(&held(would_be(&r, &options)?));
@@ -67,19 +69,19 @@ pub(in crate::api) async fn take(r: Request) -> ApiResult {
 
 /// Returns the description of the cluster lock that the caller would get, for a dry run of acquiring the lock. Fails if
 /// the lock is already held.
-fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLockView, Refused> {
+fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLock, Refused> {
     r.node().check_lock(None)?;
     let own_id = r.identity()?.peer_id;
     let own = r.node().store().read(|v| v.peer(own_id))?;
     let now = r.now();
-    Ok(ClusterLockView {
-        holder_peer: own_id,
+    Ok(ClusterLock {
+        holder_peer: own_id.to_string(),
         holder_name: own.map(|row| row.display_name()),
-        client_id: options.client_id,
+        client_id: text(options.client_id),
         purpose: options.purpose.clone(),
-        acquired_at: now,
+        acquired_at: now.to_string(),
         ttl_s: options.ttl_s,
-        expires_at: now.plus(Duration::from_secs(options.ttl_s.into())),
+        expires_at: now.plus(Duration::from_secs(options.ttl_s.into())).to_string(),
         token: Some(None),
     })
 }
@@ -103,16 +105,16 @@ async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
 }
 
 pub(in crate::api) async fn clear(r: Request) -> ApiResult {
-    let force = r.query.flag("force")?.unwrap_or(false);
+    let force = r.query.read::<queries::ClearLock>()?.force == Some(true);
     if force && !r.caller.scopes().grants(Scope::Admin) {
         return Err(missing_scope(Scope::Admin));
     }
-    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&ClearedLockView { cleared: None }) };
+    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&ClearedLock { cleared: None }) };
     let own_id = r.identity()?.peer_id;
     if !force {
         if !is_holder(&r, &view)? {
             let text = format!("the cluster lock is held by {} for `{}`", view.holder_name, view.lease.purpose);
-            return Err(Refused::new(Code::ClusterLocked, text).with_details(sorted(&shown(&view, None))).with_hint(
+            return Err(Refused::new(Code::ClusterLocked, text).with_details(json!(shown(&view, None))).with_hint(
                 "only the holder can release the lock; to override that, run `arctic cluster lock clear --force`",
             ));
         }
@@ -127,7 +129,7 @@ pub(in crate::api) async fn clear(r: Request) -> ApiResult {
         }
         r.node().clear_lock(&view).await?;
     }
-    let answer = ApiAnswer::ok(&sorted(&ClearedLockView { cleared: Some(shown(&view, None)) }))?;
+    let answer = ApiAnswer::ok(&ClearedLock { cleared: Some(shown(&view, None)) })?;
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
 }
 

@@ -5,6 +5,7 @@ use crate::api::{
     listener::{self, Feed},
     request::Request,
 };
+use arctic_api_types::queries;
 use arctic_host::recent::{LEVELS, LevelGuard, Recent, recent};
 use tokio::sync::watch;
 use tracing::Level;
@@ -40,7 +41,8 @@ impl Feed for Logs {
 
 pub(in crate::api) async fn listen(r: Request) -> ApiResult {
     let recent = recent();
-    let level = match r.query.get("level") {
+    let queries::Logs { level, since } = r.query.read()?;
+    let level = match level.as_deref() {
         None => recent.level(),
         Some(text) => {
             let known = LEVELS.into_iter().find(|level| level.as_str().eq_ignore_ascii_case(text));
@@ -48,5 +50,5 @@ pub(in crate::api) async fn listen(r: Request) -> ApiResult {
         }
     };
     let start = r.node().start_id().to_owned();
-    listener::listen(&r, Logs { recent, level, start, _raised: recent.raise_to(level) })
+    listener::listen(&r, since.as_deref(), Logs { recent, level, start, _raised: recent.raise_to(level) })
 }

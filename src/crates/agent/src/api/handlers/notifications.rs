@@ -4,26 +4,27 @@ use crate::{
     api::{
         answer::{ApiAnswer, ApiResult},
         request::{Request, restricted},
-        requests::{Settable, cluster::WebhookRequest},
-        responses::{WebhookListView, WebhookView},
     },
     node::Webhook,
 };
-use serde_json::json;
+use arctic_api_types::{
+    requests::{self, AddWebhook},
+    responses::{self, Deleted, WebhookList},
+};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    ApiAnswer::ok(&WebhookListView { webhooks: r.node().notifier().list()?.into_iter().map(view).collect() })
+    ApiAnswer::ok(&WebhookList { webhooks: r.node().notifier().list()?.into_iter().map(view).collect() })
 }
 
 pub(in crate::api) async fn add(r: Request) -> ApiResult {
-    let WebhookRequest { webhook_url } = WebhookRequest::parse(&r.body)?;
+    let AddWebhook { webhook_url } = requests::parse(&r.body)?;
     let added = view(r.node().notifier().add(&webhook_url, r.dry_run).await?);
     Ok(ApiAnswer::created(&added)?.about(added.id))
 }
 
 pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     r.node().notifier().delete(r.param("id"), r.dry_run).await?;
-    ApiAnswer::ok(&json!({"deleted": true}))
+    ApiAnswer::ok(&Deleted { deleted: true })
 }
 
 pub(in crate::api) async fn test(r: Request) -> ApiResult {
@@ -39,6 +40,6 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     Ok(ApiAnswer::no_content())
 }
 
-fn view(Webhook { id, origin, posted_by, failure }: Webhook) -> WebhookView {
-    WebhookView { id, origin, posted_by, failure }
+fn view(Webhook { id, origin, posted_by, failure }: Webhook) -> responses::Webhook {
+    responses::Webhook { id, origin, posted_by, failure }
 }

@@ -1,11 +1,14 @@
 //! `POST /v1/oauth/token` (RFC 6749 §4.4) and the discovery documents for OAuth and OpenID clients (api.md §2).
 
 use crate::api::{
-    answer::{ApiAnswer, ApiResult, clip, error_object, invalid, unauthorized},
+    answer::{ApiAnswer, ApiResult, clip, error_object, invalid, texts, unauthorized},
+    query::Query,
     request::Request,
-    requests::token::{GRANT, TokenRequest},
-    responses::{ErrorBody, TokenView, key, sorted},
     token::{self, TOKEN_LIFETIME},
+};
+use arctic_api_types::{
+    requests::{Body, GRANT, TokenForm, missing},
+    responses::{AuthorizationServer, ErrorBody, Keys, OpenidConfiguration, Token, WebKey, key},
 };
 use arctic_core::{
     model::{ClientId, Code, Endpoint, Refused, Scope, ScopeSet, Secret, UnixTime, lock},
@@ -65,7 +68,7 @@ fn described(text: &str) -> String {
 }
 
 fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
-    let form = TokenRequest::parse_form(&r.body)?;
+    let form = parse_form(&r.body)?;
     if form.grant_type != GRANT {
         let text = format!("unsupported grant_type `{}`: expected {GRANT}", clip(&form.grant_type));
         return Err(Denied("unsupported_grant_type", invalid(text)));
@@ -77,21 +80,23 @@ fn issue(r: &Request) -> Result<ApiAnswer, Denied> {
     let (identity, cluster) = (r.identity()?, r.cluster()?);
     let mut rng = r.api.fork_rng();
     let token = token::issue(&identity, cluster.cluster_id, credential.client_id, &scopes, r.now(), &mut rng)?;
-    let body = TokenView {
+    let body = Token {
         access_token: token,
-        token_type: "Bearer",
+        token_type: "Bearer".to_owned(),
         expires_in: TOKEN_LIFETIME.as_secs(),
         scope: scopes.to_string(),
     };
-    Ok(ApiAnswer::ok(&sorted(&body))?)
+    Ok(ApiAnswer::ok(&body)?)
 }
 
-fn missing(field: &str) -> Refused {
-    Refused::new(Code::MissingField, format!("field `{field}` is missing"))
+/// Parses the form of a token request. Unknown parameters are ignored, as RFC 6749 §3.2 requires.
+fn parse_form(body: &[u8]) -> Result<TokenForm, Refused> {
+    let text = std::str::from_utf8(body).map_err(|_| invalid("the form body is not valid UTF-8"))?;
+    Body::of_form(Query::parse(text)?.pairs()).read()
 }
 
 /// Reads the OAuth client id and secret from either HTTP Basic authentication or the form body. Using both is an error.
-fn offered(headers: &HeaderMap, form: &TokenRequest) -> Result<(String, Secret), Refused> {
+fn offered(headers: &HeaderMap, form: &TokenForm) -> Result<(String, Secret), Refused> {
     let Some(header) = headers.get(AUTHORIZATION) else {
         let id = form.client_id.as_deref().ok_or_else(|| missing("client_id"))?;
         let secret = form.client_secret.as_deref().ok_or_else(|| missing("client_secret"))?;
@@ -173,28 +178,28 @@ fn called_at(headers: &HeaderMap, is_tls: bool) -> Result<String, Refused> {
 /// claim of an access token is the id of the peer that signed the token.
 pub(in crate::api) async fn server(r: Request) -> ApiResult {
     let agent = called_at(&r.headers, r.is_tls)?;
-    ApiAnswer::ok(&json!({
-        "issuer": agent,
-        "token_endpoint": format!("{agent}/v1/oauth/token"),
-        "jwks_uri": format!("{agent}/.well-known/jwks.json"),
-        "response_types_supported": [],
-        "grant_types_supported": [GRANT],
-        "scopes_supported": Scope::ALL,
-        "token_endpoint_auth_methods_supported": ["client_secret_basic", "client_secret_post"],
-    }))
+    ApiAnswer::ok(&AuthorizationServer {
+        token_endpoint: format!("{agent}/v1/oauth/token"),
+        jwks_uri: format!("{agent}/.well-known/jwks.json"),
+        issuer: agent,
+        response_types_supported: vec![],
+        grant_types_supported: texts([GRANT]),
+        scopes_supported: texts(Scope::ALL),
+        token_endpoint_auth_methods_supported: texts(["client_secret_basic", "client_secret_post"]),
+    })
 }
 
 pub(in crate::api) async fn configuration(r: Request) -> ApiResult {
     let agent = called_at(&r.headers, r.is_tls)?;
-    ApiAnswer::ok(&json!({
-        "issuer": r.identity()?.peer_id,
-        "token_endpoint": format!("{agent}/v1/oauth/token"),
-        "jwks_uri": format!("{agent}/.well-known/jwks.json"),
-        "grant_types_supported": [GRANT],
-        "scopes_supported": Scope::ALL,
-        "id_token_signing_alg_values_supported": ["EdDSA"],
-        "token_endpoint_auth_methods_supported": ["client_secret_post", "client_secret_basic"],
-    }))
+    ApiAnswer::ok(&OpenidConfiguration {
+        issuer: r.identity()?.peer_id.to_string(),
+        token_endpoint: format!("{agent}/v1/oauth/token"),
+        jwks_uri: format!("{agent}/.well-known/jwks.json"),
+        grant_types_supported: texts([GRANT]),
+        scopes_supported: texts(Scope::ALL),
+        id_token_signing_alg_values_supported: texts(["EdDSA"]),
+        token_endpoint_auth_methods_supported: texts(["client_secret_post", "client_secret_basic"]),
+    })
 }
 
 /// Returns the JSON Web Key Set with which access tokens can be verified. It has the public key of every trusted peer,
@@ -204,12 +209,16 @@ pub(in crate::api) async fn keys(r: Request) -> ApiResult {
     let keys: Vec<_> = peers
         .iter()
         .filter(|p| token::accepts_issuer(r.node().peer_id(), p.peer_id))
-        .map(|p| {
-            let x = URL_SAFE_NO_PAD.encode(p.public_key.as_bytes());
-            json!({"kty": "OKP", "crv": "Ed25519", "x": x, "kid": p.peer_id, "use": "sig", "alg": "EdDSA"})
+        .map(|p| WebKey {
+            kty: "OKP".to_owned(),
+            crv: "Ed25519".to_owned(),
+            x: URL_SAFE_NO_PAD.encode(p.public_key.as_bytes()),
+            kid: p.peer_id.to_string(),
+            r#use: "sig".to_owned(),
+            alg: "EdDSA".to_owned(),
         })
         .collect();
-    ApiAnswer::ok(&json!({ "keys": keys }))
+    ApiAnswer::ok(&Keys { keys })
 }
 
 #[cfg(test)]
@@ -238,7 +247,7 @@ mod tests {
 
     #[test]
     fn accepts_form_or_basic_authentication_but_not_both() {
-        let form = |s: &str| TokenRequest::parse_form(format!("grant_type={GRANT}&unknown=1&{s}").as_bytes()).unwrap();
+        let form = |s: &str| parse_form(format!("grant_type={GRANT}&unknown=1&{s}").as_bytes()).unwrap();
         let basic_header: HeaderMap =
             [(AUTHORIZATION, format!("Basic {}", STANDARD.encode("cli_a:sec_b")).parse().unwrap())]
                 .into_iter()

@@ -6,11 +6,13 @@ use crate::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
         applied::wait_until_applied_locally,
         request::Request,
-        requests::{Settable, host::PauseRequest},
-        responses::PauseView,
         transaction,
     },
     store::View,
+};
+use arctic_api_types::{
+    requests::{self, SetPause},
+    responses::Pause,
 };
 use arctic_cluster::membership::site_record;
 use arctic_core::model::{PeerId, Refused, ServiceId};
@@ -21,7 +23,7 @@ pub(in crate::api) async fn get(r: Request) -> ApiResult {
 }
 
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let PauseRequest { paused: is_paused, service_id } = PauseRequest::parse(&r.body)?;
+    let SetPause { paused: is_paused, service_id } = requests::parse(&r.body)?;
     let unknown = |id: &str| not_found(format!("service `{}` not found", clip(id)));
     let service = service_id.map(|id| id.parse::<ServiceId>().map_err(|_| unknown(&id))).transpose()?;
     let own = r.identity()?.peer_id;
@@ -55,13 +57,13 @@ pub(in crate::api) async fn put(r: Request) -> ApiResult {
     wait_until_applied_locally(&r, answer).await
 }
 
-fn shown(view: &View<'_>, own: PeerId) -> Result<PauseView, Refused> {
+fn shown(view: &View<'_>, own: PeerId) -> Result<Pause, Refused> {
     let (pause, all) = (view.pause()?, view.services()?);
     let services = Vec::from_iter(all.iter().filter(|service| service.body.source_peer_id == own));
     let names = |is_listed: &dyn Fn(ServiceId, bool) -> bool| {
         services.iter().filter(|s| is_listed(s.id, s.body.fail_closed)).map(|s| s.body.name.clone()).collect()
     };
-    Ok(PauseView {
+    Ok(Pause {
         paused: pause.host,
         services: names(&|id, _| pause.services.contains(&id)),
         blocked: names(&|id, fails_closed| fails_closed && pause.covers(id)),

@@ -9,18 +9,15 @@ use super::{
 };
 use crate::api::{
     answer::{ApiAnswer, ApiResult, invalid},
-    fields::Fields,
     forward,
     request::Request,
-    requests::{
-        Settable,
-        lists::{OldService, ReplaceRequest, new_service_keys},
-    },
-    responses::{ServiceList, key},
     transaction,
 };
+use arctic_api_types::{
+    requests::{self, NewService, OldService, ReplaceServices},
+    responses::ServiceList,
+};
 use arctic_core::model::{Refused, ServiceId};
-use serde_json::{Value, json};
 
 struct Replacement {
     source: Option<String>,
@@ -31,23 +28,18 @@ struct Replacement {
 
 impl Replacement {
     fn read(body: &[u8]) -> Result<Self, Refused> {
-        let fields = Fields::parse(body)?.only(ReplaceRequest::KEYS)?.without_nulls();
-        let ReplaceRequest { source_peer_id, delete, create } = ReplaceRequest::read(&fields)?;
+        let ReplaceServices { source_peer_id, delete, create } = requests::parse(body)?;
 
-        let old = |fields: Fields| {
-            let OldService { id, version } = OldService::read(&fields.only(OldService::KEYS)?.without_nulls())?;
-            Ok((id.parse().map_err(|_| unknown(&id))?, version))
-        };
-        let keys = new_service_keys();
-        let new = |fields: Fields| {
-            let fields = fields.only(&keys)?.without_nulls();
-            let routes = if fields.has("routes") { RouteRequest::listed_in(&fields)? } else { vec![] };
-            Ok((ServiceRequest::of(&fields)?, routes))
+        let old = |OldService { id, version }| Ok((id.parse().map_err(|_| unknown(&id))?, version));
+        let new = |service: NewService| {
+            let settings = service.settings();
+            let routes = RouteRequest::all_of(service.routes.unwrap_or_default())?;
+            Ok((ServiceRequest::new(None, service.target_peer_id, settings)?, routes))
         };
         Ok(Self {
             source: source_peer_id,
-            delete: fields.entries("delete", delete)?.into_iter().map(old).collect::<Result<_, Refused>>()?,
-            create: fields.entries("create", create)?.into_iter().map(new).collect::<Result<_, Refused>>()?,
+            delete: delete.into_iter().map(old).collect::<Result<_, Refused>>()?,
+            create: create.into_iter().map(new).collect::<Result<_, Refused>>()?,
         })
     }
 }
@@ -92,7 +84,7 @@ pub(in crate::api) async fn replace(r: Request) -> ApiResult {
         Ok(made)
     });
     let made = made.await?;
-    let shown: Vec<Value> = made.iter().map(|service| whole(&r, service)).collect::<Result<_, _>>()?;
-    let answer = with_notices(ApiAnswer::ok(&json!({ key!(ServiceList.services): shown }))?, notices);
+    let services = made.iter().map(|service| whole(&r, service)).collect::<Result<_, _>>()?;
+    let answer = with_notices(ApiAnswer::ok(&ServiceList { services })?, notices);
     finish(&r, answer, &made[last]).await
 }

@@ -2,28 +2,31 @@
 
 use super::{
     bypass::bypass_warnings,
-    services::{check_options, check_version, class_notice, find, finish, if_match, in_order, to_source, with_notices},
+    services::{
+        check_options, check_version, class_notice, find, finish, if_match, in_order, show_route, to_source,
+        with_notices,
+    },
 };
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
-        fields::Fields,
         request::Request,
-        requests::{Settable, lists::RoutesRequest},
-        responses::{AddedRoutesView, RouteList, RouteView, key, sorted},
         transaction,
     },
     store::{PeerRow, Tx},
 };
+use arctic_api_types::{
+    requests::{self, AddRoutes, RouteFields},
+    responses::{AddedRoutes, RouteList},
+};
 use arctic_core::{
     model::{
-        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, RouteSettings,
-        ServiceBody, ServiceOptions, ServiceRecord, TrafficClass, UnixTime, check_route, default_priority,
+        Code, Ports, ROUTES_PER_SERVICE_MAX, Refused, Route, RouteError, RouteId, RouteKind, ServiceBody,
+        ServiceOptions, ServiceRecord, TrafficClass, UnixTime, check_route, default_priority,
     },
     routing::{covers_among_others, is_default_route},
 };
 use ipnet::IpNet;
-use serde_json::json;
 use std::collections::BTreeSet;
 
 /// A route from an API request whose CIDRs and priority are valid. It has not yet been compared with the service's
@@ -42,13 +45,11 @@ pub(in crate::api) struct RouteRequest {
 
 impl RouteRequest {
     pub(in crate::api) fn read_all(body: &[u8]) -> Result<Vec<Self>, Refused> {
-        Self::listed_in(&Fields::parse(body)?.only(RoutesRequest::KEYS)?.without_nulls())
+        Self::all_of(requests::parse::<AddRoutes>(body)?.routes)
     }
 
-    pub(super) fn listed_in(fields: &Fields) -> Result<Vec<Self>, Refused> {
-        let routes = fields.entries("routes", RoutesRequest::read(fields)?.routes)?;
-        let read = |fields: Fields| {
-            let settings = RouteSettings::read(&fields.only(RouteSettings::KEYS)?.without_nulls())?;
+    pub(super) fn all_of(routes: Vec<RouteFields>) -> Result<Vec<Self>, Refused> {
+        let read = |settings| {
             let priority = default_priority();
             Self { source: None, dest: None, ports: Ports::ANY, priority, class: None, is_direct: false, yields: None }
                 .with(settings)
@@ -57,8 +58,8 @@ impl RouteRequest {
     }
 
     /// Sets the route fields that `settings` contains, keeps the others, and validates the result.
-    fn with(self, settings: RouteSettings) -> Result<Self, Refused> {
-        let RouteSettings { source_cidr, dest_cidr, ports, priority, class, direct, yields } = settings;
+    fn with(self, settings: RouteFields) -> Result<Self, Refused> {
+        let RouteFields { source_cidr, dest_cidr, ports, priority, class, direct, yields } = settings;
         let source = source_cidr.unwrap_or(self.source);
         let dest = dest_cidr.unwrap_or(self.dest);
         check_route(source, dest).map_err(|e| {
@@ -81,7 +82,7 @@ impl RouteRequest {
     }
 
     /// Returns an existing route as it is after an update with `settings`.
-    fn changing(route: &Route, options: &ServiceOptions, settings: RouteSettings) -> Result<Self, Refused> {
+    fn changing(route: &Route, options: &ServiceOptions, settings: RouteFields) -> Result<Self, Refused> {
         Self {
             source: route.source_cidr,
             dest: route.dest_cidr,
@@ -115,12 +116,8 @@ impl RouteRequest {
     }
 }
 
-fn read_change(body: &[u8]) -> Result<RouteSettings, Refused> {
-    RouteSettings::read(&Fields::parse(body)?.only(RouteSettings::KEYS)?)
-}
-
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    ApiAnswer::ok(&json!({ key!(RouteList.routes): in_order(&find(&r)?) }))
+    ApiAnswer::ok(&RouteList { routes: in_order(&find(&r)?) })
 }
 
 pub(in crate::api) async fn add(r: Request) -> ApiResult {
@@ -149,7 +146,7 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
         warnings.extend(super::route_check::warnings(&r, std::slice::from_ref(&new.service)).await);
     }
     let warnings = (!warnings.is_empty()).then_some(warnings);
-    let added = sorted(&AddedRoutesView { count: ids.len(), route_ids: ids, warnings });
+    let added = AddedRoutes { count: ids.len(), route_ids: ids, warnings };
     finish(&r, with_notices(ApiAnswer::created(&added)?, class_notice(&r, &new)?), &service).await
 }
 
@@ -247,7 +244,7 @@ fn append(
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let if_match = if_match(&r)?;
-    let settings = read_change(&r.body)?;
+    let settings = requests::parse_change(&r.body)?;
     let (service, id) = find_route(&r)?;
     let (author, now) = (r.identity()?, r.now());
     if service.body.source_peer_id != author.peer_id {
@@ -278,7 +275,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     });
     let service = updated.await?;
     let at = position(&service.body, id)?;
-    let answer = ApiAnswer::ok(&RouteView::of(&service.body.routes[at], &service))?;
+    let answer = ApiAnswer::ok(&show_route(&service.body.routes[at], &service))?;
     let hidden = r.node().store().read(|v| crate::node::hiding_warnings(v, &service, &[id]))?;
     let hidden = hidden.filter(|_| !service.options.is(id, RouteKind::Direct));
     let answer = with_notices(answer, class_notice(&r, &service)?.into_iter().chain(hidden));
@@ -455,7 +452,7 @@ mod tests {
         );
         append(&mut s.body, &two, 1, now).unwrap();
         let mut patched = |at: usize, body: &str| {
-            let settings = read_change(body.as_bytes()).map_err(|e| e.code)?;
+            let settings = requests::parse_change(body.as_bytes()).map_err(|e| e.code)?;
             let request = RouteRequest::changing(&s.body.routes[at], &s.options, settings).map_err(|e| e.code)?;
             change(&mut s.body, at, &request, 9, now).map_err(|e| e.code)
         };

@@ -8,42 +8,42 @@ use super::{
 };
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
-        fields::Fields,
+        answer::{ApiAnswer, ApiResult, invalid, texts},
         request::Request,
-        requests::{GrantRequest, Settable, SiteRequest},
-        responses::{OfferView, SiteListView, SiteView, sorted},
         transaction,
     },
     store::{PeerRow, StoreError, View},
 };
+use arctic_api_types::{
+    requests::{self, SetGrant, UpdateSite},
+    responses::{self, Site, SiteList},
+};
 use arctic_cluster::membership::{self, Grants, published_policy};
 use arctic_core::{
-    model::{Code, Refused, ServiceBody, SiteOptions, SiteSettings, Transport},
+    model::{Code, Refused, ServiceBody, SiteOptions, Transport},
     routing::{Offer, overlap},
     wire::record::{SiteBody, SiteRecord},
 };
 use ipnet::IpNet;
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let mut sites: Vec<SiteView> = r.node().store().read::<_, StoreError>(|v| {
+    let mut sites: Vec<Site> = r.node().store().read::<_, StoreError>(|v| {
         let grants = membership::grants(v)?;
         v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
     })?;
-    let offers = r.node().offers().await?.into_iter().map(|seen| OfferView {
-        network: seen.offer.network,
-        peer_id: seen.offer.peer,
+    let offers = r.node().offers().await?.into_iter().map(|seen| responses::Offer {
+        network: seen.offer.network.to_string(),
+        peer_id: seen.offer.peer.to_string(),
         peer_name: seen.peer_name,
-        status: seen.status.text(),
+        status: seen.status.text().to_owned(),
         reason: seen.reason,
     });
     annotate_sites(&r, &mut sites)?;
-    ApiAnswer::ok(&sorted(&SiteListView { sites, offers: offers.collect() }))
+    ApiAnswer::ok(&SiteList { sites, offers: offers.collect() })
 }
 
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?.only(&[SiteSettings::KEYS, SiteRequest::KEYS].concat())?;
-    let (mut settings, options) = (SiteSettings::read(&fields)?, SiteRequest::read(&fields)?);
+    let mut options: UpdateSite = requests::parse_change(&r.body)?;
     let author = r.identity()?;
     let requested = ServiceBody::plain("", author.peer_id, author.peer_id, r.now());
     r.entitlement()?.document.check_features_of(&changed(SiteOptions::default(), &options)?.applied_to(requested))?;
@@ -54,8 +54,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     }
     let mut notices = vec![];
     if let Some(names) = &options.advertise_interfaces {
-        let offers = HostOffers::read(&r, names, settings.advertise.take().unwrap_or_default()).await?;
-        settings.advertise = Some(offers.networks);
+        let offers = HostOffers::read(&r, names, options.advertise.take().unwrap_or_default()).await?;
+        options.advertise = Some(offers.networks);
         notices.extend(offers.notices);
     }
     let inline = InlineChange::read(&r, &options).await?;
@@ -65,8 +65,8 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
     let site = transaction::configure(&r, move |tx| -> Result<_, Refused> {
         tx.check_caught_up()?;
         let old = membership::site_record(&**tx, author.peer_id)?;
-        let advertise = settings.advertise.unwrap_or_else(|| old.site.advertise.clone());
-        let site = SiteBody { advertise, accept_routes: settings.accept_routes.unwrap_or(old.site.accept_routes) };
+        let advertise = options.advertise.take().unwrap_or_else(|| old.site.advertise.clone());
+        let site = SiteBody { advertise, accept_routes: options.accept_routes.unwrap_or(old.site.accept_routes) };
         let keep_addresses = options.keep_addresses.unwrap_or(old.keep_addresses);
         let mut new = SiteRecord { site, options: changed(old.options, &options)?, keep_addresses, ..old.clone() };
         inline.apply(&mut new);
@@ -109,7 +109,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
 }
 
 /// Applies a request to the options. Only `kcp` can avoid metered uplinks, so `avoid_metered` changes `auto` to `kcp`.
-fn changed(old: SiteOptions, request: &SiteRequest) -> Result<SiteOptions, Refused> {
+fn changed(old: SiteOptions, request: &UpdateSite) -> Result<SiteOptions, Refused> {
     let avoid_metered = request.avoid_metered.unwrap_or(old.avoid_metered);
     let kept = if avoid_metered && old.transport_type == Transport::Auto { Transport::Kcp } else { old.transport_type };
     let transport_type = request.transport_type.unwrap_or(kept);
@@ -126,18 +126,13 @@ fn changed(old: SiteOptions, request: &SiteRequest) -> Result<SiteOptions, Refus
     })
 }
 
-fn respond(r: &Request, mut site: SiteView) -> ApiResult {
+fn respond(r: &Request, mut site: Site) -> ApiResult {
     annotate_sites(r, std::slice::from_mut(&mut site))?;
-    ApiAnswer::ok(&sorted(&site))
-}
-
-fn read_grant(body: &[u8]) -> Result<Vec<IpNet>, Refused> {
-    let fields = Fields::parse(body)?.only(GrantRequest::KEYS)?;
-    Ok(GrantRequest::read(&fields)?.networks)
+    ApiAnswer::ok(&site)
 }
 
 pub(in crate::api) async fn set_grant(r: Request) -> ApiResult {
-    write_grant(&r, Some(read_grant(&r.body)?)).await
+    write_grant(&r, Some(requests::parse_change::<SetGrant>(&r.body)?.networks)).await
 }
 
 pub(in crate::api) async fn delete_grant(r: Request) -> ApiResult {
@@ -159,26 +154,26 @@ async fn write_grant(r: &Request, networks: Option<Vec<IpNet>>) -> ApiResult {
     respond(r, site.await?)
 }
 
-fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<SiteView, StoreError> {
+fn described(view: &View<'_>, peer: &PeerRow, grants: &Grants) -> Result<Site, StoreError> {
     let SiteRecord { site, options, keep_addresses, inline, .. } = membership::site_record(view, peer.peer_id)?;
     let policy = published_policy(view, peer.peer_id)?;
 
-    Ok(SiteView {
-        peer_id: peer.peer_id,
+    Ok(Site {
+        peer_id: peer.peer_id.to_string(),
         peer_name: peer.display_name(),
-        advertise: site.advertise,
+        advertise: texts(site.advertise),
         accept_routes: site.accept_routes,
         restricted: peer.peer_id.is_restricted(),
         policy: policy.map(|policy| policy.rules.iter().map(|rule| policy.text_of(rule)).collect()),
         fail_closed: options.fail_closed,
         keep_addresses,
-        transport_type: options.transport_type,
+        transport_type: options.transport_type.to_string(),
         bandwidth_limit_mbps: options.bandwidth_limit_mbps,
         class: options.class.map(|class| class.text().to_owned()),
         avoid_metered: options.avoid_metered,
-        granted: grants.get(&peer.peer_id).cloned(),
+        granted: grants.get(&peer.peer_id).map(texts),
         inline: inline.is_some(),
-        inline_addresses: inline.iter().flat_map(|inline| inline.offered()).map(IpNet::from).collect(),
+        inline_addresses: texts(inline.iter().flat_map(|inline| inline.offered()).map(IpNet::from)),
         short_cut: inline.is_some_and(|inline| inline.short_cut),
         policy_notes: None,
     })

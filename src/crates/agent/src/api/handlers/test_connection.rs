@@ -4,16 +4,18 @@
 use super::explain;
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
+        answer::{ApiAnswer, ApiResult, invalid, text},
         request::Request,
-        requests::{Settable, probes::TestRequest},
-        responses::{ConnectionTestView, ExplanationView, sorted},
     },
     explain::FirstPacket,
     node::probe::{Fate, Passage, Stop, Unwatched, WatchRequest, Watching},
 };
+use arctic_api_types::{
+    requests::{self, TestConnection},
+    responses::{ConnectionTest, Explanation},
+};
 use arctic_core::{
-    model::{Endpoint, Refused, ServiceId},
+    model::{Endpoint, PeerId, Refused, ServiceId},
     wire::{
         ip::{TCP, UDP},
         stream::StreamRefusal,
@@ -87,7 +89,8 @@ struct Test<'a> {
     protocol: u8,
     client: SocketAddr,
     dest: SocketAddr,
-    route: ExplanationView,
+    route: Explanation,
+    target: Option<PeerId>,
     outcome: Outcome,
     /// How long the TCP connection took to open or fail.
     took: Option<Duration>,
@@ -95,11 +98,11 @@ struct Test<'a> {
 
 /// Handles `POST /v1/test`. Without `src`, the client is the agent's own host. Nothing is sent unless a route would capture it.
 pub(in crate::api) async fn test(r: Request) -> ApiResult {
-    let TestRequest { dest, src, protocol } = TestRequest::parse(&r.body)?;
+    let TestConnection { dest, src, protocol } = requests::parse(&r.body)?;
     let protocol = protocol.unwrap_or(TCP);
     let protocol_name = if protocol == TCP { "tcp" } else { "udp" };
     let (source, dest) = ends(&r, src, &dest).await?;
-    let Test { route, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
+    let Test { route, target, outcome, took, .. } = Test::run(&r, protocol, source, dest, HUBS_MAX).await?;
     let Outcome { refusal, is_unanswered, warnings } = outcome;
     let (result, message) = match &refusal {
         Some(refusal) => (if refusal.by == "route" { "not_carried" } else { "refused" }, refusal.message.as_str()),
@@ -110,21 +113,21 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
     let used = (result != "not_carried").then_some(&route);
     let stop = refusal.as_ref().and_then(|refusal| refusal.stop.as_ref());
 
-    let test = ConnectionTestView {
-        source,
-        dest,
-        result,
-        refused_by: refusal.as_ref().map(|refusal| refusal.by),
-        reason: refusal.as_ref().and_then(|refusal| refusal.reason),
+    let test = ConnectionTest {
+        source: source.to_string(),
+        dest: dest.to_string(),
+        result: result.to_string(),
+        refused_by: text(refusal.as_ref().map(|refusal| refusal.by)),
+        reason: text(refusal.as_ref().and_then(|refusal| refusal.reason)),
         message: message.to_owned(),
-        service_id: used.and_then(|route| route.service_id),
+        service_id: used.and_then(|route| route.service_id.clone()),
         service_name: used.and_then(|route| route.service_name.clone()),
-        target_peer_id: used.and_then(|route| route.target_peer_id),
+        target_peer_id: used.and_then(|route| route.target_peer_id.clone()),
         target_peer_name: used.and_then(|route| route.target_peer_name.clone()),
-        transport: used.and_then(|route| route.transport),
+        transport: used.and_then(|route| route.transport.clone()),
         took_ms: took.map(|time| (time.as_secs_f64() * 10_000.0).round() / 10.0),
-        peer_rtt_ms: used.and_then(|route| r.node().peer_health(route.target_peer_id?).rtt_ms),
-        protocol: protocol_name,
+        peer_rtt_ms: used.and(target).and_then(|target| r.node().peer_health(target).rtt_ms),
+        protocol: protocol_name.to_string(),
         firewall_host: stop.map(|stop| stop.host.clone()),
         firewall_hook: stop.map(|stop| stop.hook.clone()),
         fix: stop.map(|Stop { host, fix, .. }| {
@@ -135,7 +138,7 @@ pub(in crate::api) async fn test(r: Request) -> ApiResult {
         firewall_chains: stop.map(|stop| stop.chains.clone()).unwrap_or_default(),
         warnings,
     };
-    ApiAnswer::ok(&sorted(&test))
+    ApiAnswer::ok(&test)
 }
 
 /// Returns the client's address and the server's address and port.
@@ -209,10 +212,12 @@ impl<'a> Test<'a> {
         hubs_left: u8,
     ) -> Result<Self, Refused> {
         let flow = FirstPacket { source, dest: dest.ip(), protocol, dest_port: Some(dest.port()), interface: None };
-        let (route, probes) = (explain::explanation(r, &flow).await?, r.node().probes());
+        let explain::Explained { response: route, winner } = explain::explanation(r, &flow).await?;
+        let target = winner.as_ref().map(|route| route.target);
+        let probes = r.node().probes();
         let client = SocketAddr::new(source, probes.next_port());
-        let mut test = Self { r, protocol, client, dest, route, outcome: Outcome::default(), took: None };
-        let captured = test.route.service_id.zip(test.route.target_peer_id).filter(|_| test.route.result == "captured");
+        let mut test = Self { r, protocol, client, dest, route, target, outcome: Outcome::default(), took: None };
+        let captured = winner.map(|route| route.service).zip(target).filter(|_| test.route.result == "captured");
         let Some((service, target)) = captured else {
             test.outcome.refusal = Some(Refusal::new("route", None, test.route.message.clone()));
             return Ok(test);
@@ -367,9 +372,9 @@ impl<'a> Test<'a> {
 }
 
 /// Replaces the target peer's id in `message` with its name.
-fn with_name(message: &str, route: &ExplanationView) -> String {
-    match (route.target_peer_id, &route.target_peer_name) {
-        (Some(id), Some(name)) => message.replace(&id.to_string(), name),
+fn with_name(message: &str, route: &Explanation) -> String {
+    match (&route.target_peer_id, &route.target_peer_name) {
+        (Some(id), Some(name)) => message.replace(id, name),
         _ => message.to_owned(),
     }
 }

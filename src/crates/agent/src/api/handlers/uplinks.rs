@@ -2,25 +2,26 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found, text, texts},
         caller::Caller,
         request::Request,
-        requests::{Settable, host::UplinkRequest},
-        responses::{UplinkView, sorted},
         transaction,
     },
-    node::{Interfaces, UplinkState, UplinkStatus},
+    node::{Interfaces, UplinkStatus},
 };
-use arctic_core::model::{Degradation, Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole};
-use serde_json::{Value, json};
+use arctic_api_types::{
+    requests::{self, PutUplink},
+    responses::{Deleted, Uplink, UplinkList, UplinkState},
+};
+use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    ApiAnswer::ok(&json!({"uplinks": r.node().uplinks().iter().map(|status| view(status, None)).collect::<Value>()}))
+    ApiAnswer::ok(&UplinkList { uplinks: r.node().uplinks().iter().map(|status| view(status, None)).collect() })
 }
 
 /// Adds an uplink, or changes the settings that the body names.
 pub(in crate::api) async fn put(r: Request) -> ApiResult {
-    let UplinkRequest { role, metered, allowance, renewal_day: day } = UplinkRequest::parse(&r.body)?;
+    let PutUplink { role, metered, allowance, renewal_day: day } = requests::parse(&r.body)?;
     let interfaces = r.node().read_interfaces().await.map_err(Refused::internal)?;
     let name = r.param("name").to_owned();
     let known = r.node().uplinks();
@@ -123,19 +124,19 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
     });
     deleted.await?;
     r.node().reload_uplinks().await;
-    ApiAnswer::ok(&json!({"deleted": true}))
+    ApiAnswer::ok(&Deleted { deleted: true })
 }
 
-fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
+fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Uplink {
     let (named, [bps_sent, bps_received]) = (&status.named, status.bits_per_second());
-    sorted(&UplinkView {
+    Uplink {
         name: named.name.clone(),
-        role: named.role.text(),
-        state: status.state.text(),
+        role: named.role.text().to_owned(),
+        state: status.state.text().to_owned(),
         reason: status.problem().map(|finding| finding.cause),
         preferred: status.is_preferred,
         metered: named.is_metered(),
-        addresses: status.announced().addresses,
+        addresses: texts(status.announced().addresses),
         rtt_ms: status.paths.round_trip.map(|rtt| (rtt.as_secs_f64() * 100_000.0).round() / 100.0),
         loss_percent: status.loss().map(|loss| (loss * 10_000.0).round() / 100.0),
         bps_sent,
@@ -143,9 +144,9 @@ fn view(status: &UplinkStatus, warnings: Option<Vec<String>>) -> Value {
         allowance_bytes: named.allowance_bytes,
         used_bytes: status.tally.bytes,
         renewal_day: named.renewal_day.into(),
-        renews_at: status.tally.renews_at,
-        degradation: Some(status.degradation.map(Degradation::text)),
-        device: Some(status.device().map(str::to_owned)),
+        renews_at: status.tally.renews_at.to_string(),
+        degradation: text(status.degradation),
+        device: text(status.device()),
         warnings,
-    })
+    }
 }

@@ -1,21 +1,23 @@
-//! Generates the document for `GET /v1/openapi.json` from the API endpoint table and `schemas`.
+//! Generates the document for `GET /v1/openapi.json` from the API endpoint table and the types that it names.
 
 mod schemas;
 
-use super::{
-    endpoint::{Access, Content, Endpoint},
-    schema::refer,
-};
+pub(super) use schemas::{added_peer, replaced_services, scrape_targets};
+
+use super::endpoint::{Access, Content, Endpoint, of};
+use arctic_api_types::responses::ErrorBody;
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::model::{Code, VERSION};
+use schemas::Schemas;
 use serde_json::{Map, Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn document(endpoints: &[Endpoint]) -> Value {
+    let mut schemas = Schemas::new();
     let mut paths: BTreeMap<&str, Map<String, Value>> = BTreeMap::new();
     for endpoint in endpoints {
         let method = endpoint.method.as_str().to_ascii_lowercase();
-        paths.entry(endpoint.path).or_default().insert(method, described(endpoint));
+        paths.entry(endpoint.path).or_default().insert(method, described(endpoint, &mut schemas));
     }
     json!({
         "openapi": "3.1.0",
@@ -28,7 +30,7 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
         },
         "paths": paths,
         "components": {
-            "schemas": schemas::all(),
+            "schemas": schemas.into_components(),
             "securitySchemes": {
                 "token": {"type": "http", "scheme": "bearer", "bearerFormat": "JWT",
                           "description": "An access token from POST /v1/oauth/token."},
@@ -42,35 +44,31 @@ pub(super) fn document(endpoints: &[Endpoint]) -> Value {
     })
 }
 
-fn described(endpoint: &Endpoint) -> Value {
+fn described(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
     let mut described = json!({
         "operationId": endpoint.id,
         "tags": [endpoint.tag],
         "summary": endpoint.summary,
-        "parameters": parameters(endpoint),
-        "responses": responses(endpoint),
+        "parameters": parameters(endpoint, schemas),
+        "responses": responses(endpoint, schemas),
         "security": security(endpoint.access),
     });
     if let Access::Scoped(scope) | Access::ScopedOrForwarded(scope) = endpoint.access {
         described["description"] = json!(format!("Requires the scope {scope}."));
     }
     if let (Some(schema), Some(media)) = (endpoint.request, endpoint.media_type()) {
-        described["requestBody"] = json!({"required": true, "content": {media: {"schema": refer(schema)}}});
+        described["requestBody"] =
+            json!({"required": true, "content": {media: {"schema": schemas.of_request(schema)}}});
     }
     described
 }
 
-fn parameters(endpoint: &Endpoint) -> Vec<Value> {
+fn parameters(endpoint: &Endpoint, schemas: &mut Schemas) -> Vec<Value> {
     let segments = endpoint.path.split('/').filter_map(|s| s.strip_prefix('{')?.strip_suffix('}'));
     let mut parameters: Vec<Value> = segments
         .map(|name| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string", "minLength": 1}}))
         .collect();
-    for name in endpoint.query {
-        let mut parameter = schemas::parameter(name);
-        parameter["name"] = json!(name);
-        parameter["in"] = json!("query");
-        parameters.push(parameter);
-    }
+    parameters.extend(schemas.of_query(endpoint.query));
     let header = |name: &str, schema: Value, description: &str| json!({"name": name, "in": "header", "schema": schema, "description": description});
     if endpoint.is_versioned {
         let text = "The version that you expect the service or route to have now. The request fails with CONFLICT \
@@ -115,14 +113,14 @@ fn security(access: Access) -> Value {
     }
 }
 
-fn responses(endpoint: &Endpoint) -> Value {
+fn responses(endpoint: &Endpoint, schemas: &mut Schemas) -> Value {
     let mut responses = Map::new();
     for (status, content) in endpoint.answers {
         let mut response = json!({"description": description(*status)});
         match content {
             Content::Nothing => {}
             Content::Json(schema) => {
-                response["content"] = json!({"application/json": {"schema": refer(schema)}});
+                response["content"] = json!({"application/json": {"schema": schemas.of_response(*schema)}});
             }
             Content::Text(media) => {
                 let text = |media: &&str| ((*media).to_owned(), json!({"schema": {"type": "string"}}));
@@ -138,7 +136,7 @@ fn responses(endpoint: &Endpoint) -> Value {
     for (status, codes) in by_status {
         let response = json!({
             "description": codes.join(", "),
-            "content": {"application/json": {"schema": refer("Error")}},
+            "content": {"application/json": {"schema": schemas.of_response(of::<ErrorBody>)}},
         });
         responses.entry(status.to_string()).or_insert(response);
     }
@@ -202,7 +200,7 @@ mod tests {
             let name = format!("{} {}", endpoint.method, endpoint.path);
             assert!(endpoint.summary.len() > 8 && endpoint.summary.ends_with('.'), "{name}");
             assert!(endpoint.answers.iter().any(|(status, _)| (100..400).contains(status)), "{name}");
-            let takes = endpoint.query.contains(&"dry_run");
+            let takes = endpoint.query.names.contains(&"dry_run");
             assert_eq!(
                 takes,
                 (endpoint.is_write() && !endpoint.path.ends_with("/sync")) || endpoint.is_bootstrap(),
@@ -233,8 +231,9 @@ mod tests {
 
     #[test]
     fn every_reference_resolves_and_every_schema_is_used() {
-        let document = document(&endpoints()).to_string();
-        let schemas = schemas::all();
+        let document = document(&endpoints());
+        let schemas = &document["components"]["schemas"];
+        let document = document.to_string();
         let references: BTreeSet<&str> = document
             .split("#/components/schemas/")
             .skip(1)

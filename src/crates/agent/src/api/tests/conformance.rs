@@ -43,7 +43,7 @@ fn find<'a>(document: &'a Value, method: &Method, path: &str) -> Option<&'a Valu
     fitting.iter().find_map(|(_, operations)| operations.get(&method))
 }
 
-/// Validates `value` against the subset of JSON Schema that `schemas` uses.
+/// Validates `value` against the subset of JSON Schema that the document uses.
 fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), String> {
     if let Some(reference) = schema["$ref"].as_str() {
         let pointer = reference.trim_start_matches('#');
@@ -53,8 +53,7 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
         let failures: Vec<String> = any.iter().filter_map(|s| conforms(document, s, value).err()).collect();
         return if failures.len() < any.len() { Ok(()) } else { Err(failures.join("; ")) };
     }
-    let is_type = match schema["type"].as_str() {
-        None => true,
+    let is_of_type = |name: &Value| match name.as_str() {
         Some("object") => value.is_object(),
         Some("array") => value.is_array(),
         Some("string") => value.is_string(),
@@ -62,9 +61,10 @@ fn conforms(document: &Value, schema: &Value, value: &Value) -> Result<(), Strin
         Some("number") => value.is_number(),
         Some("boolean") => value.is_boolean(),
         Some("null") => value.is_null(),
-        Some(other) => return Err(format!("schema has type {other}")),
+        _ => name.is_null(),
     };
-    if !is_type {
+    let types = schema["type"].as_array().map_or(std::slice::from_ref(&schema["type"]), Vec::as_slice);
+    if !types.iter().any(is_of_type) {
         return Err(format!("{value} is not of type {}", schema["type"]));
     }
     if schema["enum"].as_array().is_some_and(|words| !words.contains(value)) {

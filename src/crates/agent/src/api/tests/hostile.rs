@@ -47,11 +47,14 @@ fn writes(right: &Map<String, Value>) -> Vec<(Method, String, Value)> {
     let document = document(&endpoints());
     let mut found = Vec::new();
     for endpoint in endpoints().into_iter().filter(|e| e.is_for_operators()) {
-        let Some(name) = endpoint.request else { continue };
+        let operation = &document["paths"][endpoint.path][endpoint.method.as_str().to_ascii_lowercase()];
+        let Some(reference) = operation["requestBody"]["content"]["application/json"]["schema"]["$ref"].as_str() else {
+            continue;
+        };
         let text = |key: &str| right[key].as_str().unwrap().to_owned();
         let path = endpoint.path.replace("{sid}", &text("sid")).replace("{rid}", "1").replace("{id}", &text("peer"));
         let dry = if endpoint.is_write() { "?dry_run=true" } else { "" };
-        let schema = document["components"]["schemas"][name].clone();
+        let schema = document.pointer(&reference[1..]).unwrap().clone();
         found.push((endpoint.method.clone(), format!("{path}{dry}"), schema));
     }
     found
@@ -78,6 +81,9 @@ fn right_body(schema: &Value, right: &Map<String, Value>) -> Value {
 fn types(schema: &Value) -> Vec<String> {
     if let Some(any) = schema["anyOf"].as_array() {
         return any.iter().flat_map(types).collect();
+    }
+    if let Some(names) = schema["type"].as_array() {
+        return names.iter().filter_map(Value::as_str).map(str::to_owned).collect();
     }
     schema["type"].as_str().or(schema["const"].as_str().map(|_| "string")).map(str::to_owned).into_iter().collect()
 }

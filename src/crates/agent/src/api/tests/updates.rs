@@ -285,21 +285,16 @@ async fn wait_applied_covers_both_peers_even_for_a_forwarded_write() {
 }
 
 #[tokio::test]
-async fn tcp_as_packets_needs_the_ip_tunnel_and_a_target_that_announces_it() {
-    for (features, refusal, cause) in [
-        (Features::every(), (409, "CONFLICT"), "tokyo-9 runs an earlier release"),
-        (Features::default(), (422, "LICENSE_FEATURE_DISABLED"), "ip_tunnel"),
+async fn tcp_as_packets_needs_the_ip_tunnel() {
+    let agent = licensed(Features::default()).await;
+    let target = add_peer_to_store(&agent, 9, true).await;
+    let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
+    let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
+    for reply in [
+        service(&agent, json!({ "target_peer_id": target, "tcp_as_packets": true })).await,
+        agent.caller.put(&path, json!({ "tcp_as_packets": true })).await,
     ] {
-        let agent = licensed(features).await;
-        let target = add_peer_to_store(&agent, 9, true).await;
-        let made = service(&agent, json!({ "target_peer_id": target })).await.expect(201);
-        let path = format!("/v1/services/{}", made["id"].as_str().unwrap());
-        for reply in [
-            service(&agent, json!({ "target_peer_id": target, "tcp_as_packets": true })).await,
-            agent.caller.put(&path, json!({ "tcp_as_packets": true })).await,
-        ] {
-            assert_eq!(reply.refusal(), refusal);
-            assert!(reply.error().contains(cause), "{}", reply.error());
-        }
+        assert_eq!(reply.refusal(), (422, "LICENSE_FEATURE_DISABLED"));
+        assert!(reply.error().contains("ip_tunnel"), "{}", reply.error());
     }
 }

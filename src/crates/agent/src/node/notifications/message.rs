@@ -1,6 +1,7 @@
 //! The text of a notification.
 
-use crate::node::reports::{Severity, journal::Notice};
+use crate::node::reports::journal::Notice;
+use arctic_api_types::responses::Severity;
 
 /// Some chat services refuse a message of more than 2,000 characters.
 const TEXT_MAX_CHARS: usize = 1900;

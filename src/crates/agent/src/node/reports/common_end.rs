@@ -1,7 +1,8 @@
 //! Turns the same fault on many paths of one host into one problem of that host. Otherwise one closed port among fifty sites
 //! would be a hundred problems.
 
-use super::{Host, Severity, report::Problem};
+use super::{Host, report::Problem};
+use arctic_api_types::responses::Severity;
 use arctic_core::model::{OrderBy, PeerId, shell_word};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -10,8 +10,6 @@ pub mod journal;
 pub mod report;
 pub mod saved;
 
-pub use report::Severity;
-
 use super::{
     cluster::{Cluster, sites::Sites, view::HealthView},
     diagnostics::{
@@ -29,6 +27,7 @@ use super::{
     uplinks::Uplinks,
 };
 use crate::store::{PeerRow, Revision, Store};
+use arctic_api_types::responses::Severity;
 use arctic_cluster::gossip::SILENCE_LIMIT;
 use arctic_core::model::{
     Check, Code, Endpoint, Finding, Mono, OrderBy, PeerId, PeerStatus, Refused, UnixTime, Verdict, lock, shell_word,

@@ -1,7 +1,8 @@
 //! What a host reports about itself.
 
 use crate::node::UplinkStatus;
-use arctic_core::model::{Check, OrderBy, PeerId, UPLINKS_MAX, UnixTime, Verdict, json_words};
+use arctic_api_types::responses::Severity;
+use arctic_core::model::{Check, OrderBy, PeerId, UPLINKS_MAX, UnixTime, Verdict};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,15 +29,6 @@ const ADVISORY: &[&str] = &[
     "kernel.buffers",
     "kernel.offload",
 ];
-
-json_words! {
-    pub enum Severity {
-        Fail, "fail";
-        Warn, "warn";
-        /// Nobody is alerted to this.
-        Advice, "advice";
-    }
-}
 
 pub fn is_advisory(check: &str) -> bool {
     ADVISORY.contains(&check)

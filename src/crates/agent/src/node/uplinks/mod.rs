@@ -10,7 +10,7 @@ mod status;
 mod trial;
 
 pub use interfaces::Interfaces;
-pub use status::{UplinkState, UplinkStatus};
+pub use status::UplinkStatus;
 
 use super::{
     events::{
@@ -25,6 +25,7 @@ use crate::{
     reconcile::Status,
     store::{Store, StoreError, allowed_to_block},
 };
+use arctic_api_types::responses::UplinkState;
 use arctic_core::{
     model::{
         CollectMap, Degradation, Findings, HostUplinks, InterfaceId, Mono, OrderBy, PeerId, Tally, lock, period_start,

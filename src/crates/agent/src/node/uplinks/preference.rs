@@ -1,6 +1,7 @@
 //! Chooses the preferred uplink, which carries the traffic for which no session chooses one. It does no I/O.
 
-use super::status::{UplinkState, UplinkStatus};
+use super::status::UplinkStatus;
+use arctic_api_types::responses::UplinkState;
 use arctic_core::model::{Mono, PeerId};
 use std::{cmp::Reverse, collections::BTreeSet, time::Duration};
 

@@ -1,9 +1,10 @@
 //! The state and the figures of one uplink, and what is wrong with it.
 
 use super::Interfaces;
+use arctic_api_types::responses::UplinkState;
 use arctic_core::model::{
     Degradation, Finding, InterfaceId, Mono, NamedUplink, OrderBy, PathHealth, SessionReport, Tally, UnixTime, Uplink,
-    UplinkPaths, UplinkRole, allowance_text, json_words, shell_word,
+    UplinkPaths, UplinkRole, allowance_text, shell_word,
 };
 use arctic_host::kernel::UplinkFacts;
 use std::{collections::VecDeque, net::IpAddr, time::Duration};
@@ -15,34 +16,6 @@ const LOSS_SPAN: Duration = Duration::from_secs(60);
 const LOSS_MIN_PACKETS: u64 = 20;
 
 const ALLOWANCE_WARN_PERCENT: u64 = 80;
-
-json_words! {
-    pub enum UplinkState {
-        /// The uplink carries traffic, or would if there were any.
-        Active, "active";
-        /// The uplink works, but its role keeps it unused for now.
-        Standby, "standby";
-        /// No session shows whether the uplink works.
-        Untested, "untested";
-        /// The interface is up, but no peer responds through it.
-        Silent, "silent";
-        Exhausted, "exhausted";
-        NoRoute, "no_route";
-        Down, "down";
-        Missing, "missing";
-    }
-}
-
-impl UplinkState {
-    /// Returns whether the agent may send through the uplink.
-    pub fn is_usable(self) -> bool {
-        self <= Self::Silent
-    }
-
-    pub fn is_working(self) -> bool {
-        self <= Self::Standby
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 struct Sample {

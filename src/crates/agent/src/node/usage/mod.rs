@@ -9,8 +9,9 @@ mod summary;
 mod tests;
 
 pub(super) use recorder::Recorder;
-pub use summary::{Dimension, Group, RowKind, UsageAnswer, UsageQuery};
+pub use summary::{Group, UsageAnswer, UsageQuery};
 
+use arctic_api_types::queries::Dimension;
 use arctic_core::model::{Account, Accounts, Mono, Tally, UnixTime, lock};
 use files::Files;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,8 @@
 //! Filters and groups the recorded hours.
 
 use super::{Period, attribution::scaled};
-use arctic_core::model::{Account, AccountPurpose, OrderBy, UnixTime, json_words};
+use arctic_api_types::{queries::Dimension, responses::RowKind};
+use arctic_core::model::{Account, AccountPurpose, OrderBy, UnixTime};
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -9,32 +10,6 @@ use std::{
 
 /// The most groups in memory. Beyond that, the smaller half of them is merged into groups of the kind `Other`.
 const GROUPS_MAX: usize = 24_000;
-
-json_words! {
-    pub enum Dimension {
-        Client, "client";
-        Destination, "destination";
-        Peer, "peer";
-        Uplink, "uplink";
-        Hour, "hour";
-        Day, "day";
-    }
-}
-
-json_words! {
-    pub enum RowKind {
-        Traffic, "traffic";
-        /// Traffic whose details were not kept, or that is beyond the limit.
-        Other, "other";
-        /// What this host has passed on between two peers. It counts for both, as it crosses the line twice.
-        Relayed, "relayed";
-        SpeedTest, "speed_test";
-        /// Headers, retransmissions, parity and the cluster's own traffic.
-        Overhead, "overhead";
-        /// What an uplink has carried outside Arctic.
-        Bypass, "bypass";
-    }
-}
 
 pub struct UsageQuery {
     pub since: UnixTime,

@@ -1,4 +1,5 @@
 use super::*;
+use arctic_api_types::responses::RowKind;
 use arctic_core::model::{AccountPurpose, PeerId, Rng};
 use std::net::{IpAddr, Ipv4Addr};
 

@@ -518,8 +518,7 @@ pub enum LicenseCommand {
     Create(LicenseCreateArgs),
 }
 
-/// The default validity of a self-signed license in days. It is a hundred years, because older agents stop their
-/// services once such a license has expired.
+/// The default validity of a self-signed license in days. It is a hundred years, so that nobody has to renew it.
 pub const LICENSE_DAYS: u32 = 36500;
 
 #[derive(Args, Clone)]

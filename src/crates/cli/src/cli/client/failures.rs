@@ -1,13 +1,15 @@
 //! Turns a refused or failed request into an error that names its cause.
 
 use super::{
-    Auth, Client,
+    ApiRequest, Auth, Client, ResponseBody,
     exchange::{ExchangeError, HttpResponse},
 };
 use crate::cli::{
     errors::{CliError, Exit},
     values::agent_url,
 };
+use arctic_api_types::responses::Identity;
+use arctic_core::model::{OLDEST_SUPPORTED, is_too_old};
 use arctic_host::system::own_user;
 use serde_json::Value;
 
@@ -36,6 +38,32 @@ impl Client {
             error = error.with_fact("retry after", format!("{seconds} s"));
         }
         error
+    }
+
+    /// Replaces the error of an agent that does not know a request, if the cause is that the agent is too old.
+    pub(super) async fn explain_old_agent(&self, request: &ApiRequest, error: CliError) -> CliError {
+        let is_unknown =
+            ["no endpoint ", "unknown field ", "unknown parameter "].iter().any(|start| error.text.starts_with(start));
+        if !is_unknown && error.code != "METHOD_NOT_ALLOWED" {
+            return error;
+        }
+
+        let Ok(response) = self.send(&ApiRequest { at: request.at, ..ApiRequest::identity() }).await else {
+            return error;
+        };
+        let identity = Identity::read(&serde_json::from_slice(&response.body).unwrap_or_default()).unwrap_or_default();
+        if identity.version.is_empty() || !is_too_old(&identity.version) {
+            return error;
+        }
+
+        let agent = match self.target_of(request) {
+            Some(peer) => format!("of {peer}"),
+            None => format!("at {}", self.agent().map(agent_url).unwrap_or_default()),
+        };
+        let text = format!("the agent {agent} runs {}, which is too old for this program", identity.version);
+        CliError::new(Exit::General, "AGENT_TOO_OLD", text).with_hint(format!(
+            "upgrade that agent to {OLDEST_SUPPORTED} first, with `arctic agent upgrade` of that release on its host"
+        ))
     }
 }
 

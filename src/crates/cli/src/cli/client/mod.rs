@@ -1,14 +1,16 @@
 //! The CLI's HTTP client, which chooses the agent to connect to and authenticates each request (cli.md §5, api.md §2).
 
-pub mod compat;
 pub mod exchange;
 mod failures;
+mod received;
 pub mod subscription;
 pub mod this_host;
 pub mod tokens;
 pub mod trust;
 
 pub use failures::FOREIGN_SERVER;
+pub(crate) use received::list_of;
+pub use received::{Printable, Received, ResponseBody};
 
 use super::{
     Boxed,
@@ -16,10 +18,8 @@ use super::{
     output::log::Log,
     values::agent_url,
 };
-use arctic_agent::api::{
-    may_fail_over,
-    responses::{FromJson, Token},
-};
+use arctic_agent::api::may_fail_over;
+use arctic_api_types::responses::Token;
 use arctic_core::model::{Endpoint, PeerId, PublicKey, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};
 use bytes::Bytes;
@@ -71,7 +71,7 @@ pub struct ApiRequest {
     /// Whether the CLI must not fail over to another agent for this API request, even though it is a read.
     no_failover: bool,
     if_match: Option<u64>,
-    /// The value of the `Prefer` header. Older agents ignore it.
+    /// The value of the `Prefer` header.
     preference: Option<HeaderValue>,
     /// Whether `--wait` applies to this API request, so that the agent delays its response until the change has taken
     /// effect (api.md §2).
@@ -293,7 +293,7 @@ impl Client {
     }
 
     /// Sends a request and parses its successful response. An empty body yields the default value of `T`.
-    pub async fn json<T: FromJson>(&self, request: ApiRequest) -> Result<T, CliError> {
+    pub async fn json<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
         let body = self.body_of(&request).await?;
         read(&format!("{} {}", request.method, request.path), &body)
     }
@@ -308,7 +308,7 @@ impl Client {
             });
         }
         if !response.is_success() {
-            return Err(self.refusal(&response));
+            return Err(self.explain_old_agent(request, self.refusal(&response)).await);
         }
         if response.body.is_empty() {
             return Ok(Value::Null);
@@ -431,8 +431,12 @@ impl Client {
     /// Opens an event stream and returns the response body, which is read as it arrives.
     pub async fn stream(&self, request: ApiRequest, last_event_id: Option<&str>) -> Result<Incoming, CliError> {
         let last_event_id = last_event_id.map(str::to_owned);
-        let mut response = self.send(&ApiRequest { is_stream: true, last_event_id, ..request }).await?;
-        response.stream.take().ok_or_else(|| self.refusal(&response))
+        let request = ApiRequest { is_stream: true, last_event_id, ..request };
+        let mut response = self.send(&request).await?;
+        match response.stream.take() {
+            Some(stream) => Ok(stream),
+            None => Err(self.explain_old_agent(&request, self.refusal(&response)).await),
+        }
     }
 
     /// Returns the indices of the first `candidates` agent addresses, starting with the one that responded last.
@@ -610,7 +614,7 @@ pub fn given_options(mut body: Value) -> Value {
 }
 
 /// Parses a response body. `request` names the request in the error message.
-pub fn read<T: FromJson>(request: &str, body: &Value) -> Result<T, CliError> {
+pub fn read<T: ResponseBody>(request: &str, body: &Value) -> Result<T, CliError> {
     T::read(body).map_err(|e| CliError::internal(format!("the response to {request} is malformed: {e}")))
 }
 
@@ -639,7 +643,7 @@ pub fn percent_encoded(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::PeerList;
+    use arctic_api_types::responses::PeerList;
 
     #[test]
     fn reports_a_malformed_response_with_its_request_and_field() {
@@ -648,7 +652,7 @@ mod tests {
         assert_eq!(error.exit, Exit::General);
         assert_eq!(
             error.text,
-            "the response to GET /v1/peers is malformed: field `peers[0].is_local` is not true or false"
+            "the response to GET /v1/peers is malformed: field `peers[0].is_local` must be true or false"
         );
     }
 

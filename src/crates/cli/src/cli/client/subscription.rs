@@ -1,13 +1,12 @@
 //! Reads an agent's stream of events or log lines (api.md §8): either the past entries that it has stored, or new
 //! entries as they arrive.
 
-use super::{ApiRequest, compat::BACKLOG_SILENCE, read};
+use super::{ApiRequest, Printable, ResponseBody, read};
 use crate::cli::{
     errors::{CliError, Exit},
     output::Noun,
     session::CliSession,
 };
-use arctic_agent::api::responses::Response;
 use arctic_core::model::UnixTime;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
@@ -35,17 +34,15 @@ pub struct Subscription<T: 'static> {
     pub since: Option<UnixTime>,
 }
 
-impl<T: Response> Subscription<T> {
+impl<T: Printable + ResponseBody> Subscription<T> {
     /// Returns all events or log lines that the agent has stored, oldest first.
     pub async fn kept(&self, session: &CliSession) -> Result<Vec<T>, CliError> {
         let mut stream = self.open(session, Some(ALL)).await?;
         let mut all = Vec::new();
         loop {
-            let silence_limit = if stream.end == BacklogEnd::Guessed { BACKLOG_SILENCE } else { SILENCE_MAX };
-            match timeout(silence_limit, stream.next()).await {
+            match timeout(SILENCE_MAX, stream.next()).await {
                 Ok(Next::Object(object)) => all.extend(self.wanted(&object)?),
                 Ok(Next::Live) => return Ok(all),
-                _ if stream.end == BacklogEnd::Guessed => return Ok(all),
                 _ => return Err(self.ended()),
             }
         }
@@ -94,21 +91,8 @@ impl<T: Response> Subscription<T> {
     async fn open(&self, session: &CliSession, last_id: Option<&str>) -> Result<Stream, CliError> {
         let request = ApiRequest::get(self.path).with_query(&self.query);
         let body = session.client.stream(request, last_id).await.map_err(|e| session.explain_guess(e))?;
-        Ok(Stream { body, buffer: Vec::new(), end: BacklogEnd::Unknown, last_id: None, heartbeats: 0 })
+        Ok(Stream { body, buffer: Vec::new(), last_id: None, heartbeats: 0 })
     }
-}
-
-/// How the CLI detects the end of the backlog, which is the past entries that an event stream starts with.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum BacklogEnd {
-    /// No line of the event stream has arrived yet, so the CLI does not know whether this agent sends a marker after
-    /// the past entries.
-    Unknown,
-    /// The state of an event stream in which the agent marks the end of the backlog of past entries.
-    Marked,
-    /// The state of an event stream in which the agent does not mark the end of the backlog. The CLI assumes the end
-    /// after [`BACKLOG_SILENCE`] without data.
-    Guessed,
 }
 
 enum Next {
@@ -123,7 +107,6 @@ enum Next {
 struct Stream {
     body: Incoming,
     buffer: Vec<u8>,
-    end: BacklogEnd,
     last_id: Option<String>,
     /// The number of comment lines received on the event stream. The agent sends them as heartbeats.
     heartbeats: usize,
@@ -148,9 +131,6 @@ impl Stream {
     }
 
     fn take(&mut self, line: &str) -> Option<Next> {
-        if self.end == BacklogEnd::Unknown {
-            self.end = if line == ": backlog" { BacklogEnd::Marked } else { BacklogEnd::Guessed };
-        }
         self.heartbeats += usize::from(line.starts_with(':') && line != ": backlog");
         if let Some(id) = line.strip_prefix("id:") {
             self.last_id = Some(id.trim_start().to_owned());

@@ -16,7 +16,7 @@ use crate::cli::{
     },
     session::{CliSession, given, secret_in},
 };
-use arctic_agent::api::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
+use arctic_api_types::responses::{Credential, CredentialList, LicenseState, NewCredential, Peer};
 use arctic_core::model::{CollectMap, OrderBy, PeerId, Secret};
 use serde_json::{Value, json};
 use std::{collections::BTreeMap, path::PathBuf, slice};

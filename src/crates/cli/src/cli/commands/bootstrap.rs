@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{BootstrapArgs, Globals},
-    client::{ApiRequest, Client, exchange::is_loopback, this_host},
+    client::{ApiRequest, Client, Received, exchange::is_loopback, this_host},
     config::{ClusterEntry, Config, peer_entry, restricted_id},
     errors::{CliError, Exit},
     files,
@@ -10,7 +10,7 @@ use crate::cli::{
     output,
     session::{CliSession, agent_address, given, print, secret_in},
 };
-use arctic_agent::api::responses::{Bootstrapped, ErrorBody, key};
+use arctic_api_types::responses::{Bootstrapped, ErrorBody, key};
 use arctic_core::model::{CollectMap, Endpoint, check_peer_name, shell_word};
 use serde::Serialize;
 use serde_json::{Value, value::RawValue};
@@ -53,7 +53,7 @@ pub async fn send(
     client: &Client,
     request: impl Fn() -> ApiRequest,
     token: Option<&str>,
-) -> Result<Bootstrapped, CliError> {
+) -> Result<Received<Bootstrapped>, CliError> {
     let made = send_with_token(client, request, token).await?;
     if let Some(agent) = client.agent().filter(|_| made.peer_public_key.is_some()) {
         client.trust.note_bootstrap(agent, &made);
@@ -68,7 +68,7 @@ async fn send_with_token(
     client: &Client,
     request: impl Fn() -> ApiRequest,
     token: Option<&str>,
-) -> Result<Bootstrapped, CliError> {
+) -> Result<Received<Bootstrapped>, CliError> {
     let needs_token = |e: &CliError| {
         e.response
             .as_ref()
@@ -146,7 +146,7 @@ const LABELS: [(&str, &str); 8] = [
     ("Max Services", key!(Bootstrapped.max_services)),
 ];
 
-fn show(session: &CliSession, response: &Bootstrapped) -> Result<(), CliError> {
+fn show(session: &CliSession, response: &Received<Bootstrapped>) -> Result<(), CliError> {
     let rows = LABELS.map(|(label, key)| (format!("{label}:"), output::plain(&response.json[key])));
     session.print_result(&output::labelled(rows), response.json.clone())?;
     if !session.view.is_structured() {

@@ -7,7 +7,7 @@ use crate::cli::{
     files, output,
     session::{self, CliSession},
 };
-use arctic_agent::api::responses::{Peer, Service};
+use arctic_api_types::responses::{Peer, Service};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use serde::{Deserialize, Serialize};

@@ -2,11 +2,11 @@
 
 use crate::cli::{
     args::{CaptureCommand, Globals},
-    client::{ApiRequest, compat},
+    client::{ApiRequest, Received},
     errors::CliError,
     session::CliSession,
 };
-use arctic_agent::api::responses::{CaptureMode, key};
+use arctic_api_types::responses::{CaptureMode, key};
 use arctic_core::model::{DeliveryMode, TcpCapture};
 use serde_json::{Map, Value};
 
@@ -26,7 +26,7 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
             (session.write(request).await, fields.map(|(_, value)| value.is_some()))
         }
     };
-    let capture = response.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
+    let capture = response?;
     session.log.warn_all(&capture.warnings);
     let changed = if session.writing.dry_run { "would be" } else { "is now" };
     let [capture_verb, delivery_verb] = changes.map(|is_changed| if is_changed { changed } else { "is" });
@@ -36,7 +36,6 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
         None => "",
     };
     let mut text = format!("The capture mode {capture_verb} {}{meaning}", capture.mode);
-    // An agent of 0.4.0 has no delivery mode.
     if let Some(delivery) = &capture.delivery {
         let meaning = match DeliveryMode::from_text(delivery) {
             Some(DeliveryMode::Forward) => ": its forward and input rules apply to the TCP that it delivers",
@@ -55,12 +54,11 @@ pub async fn run(globals: &Globals, command: &CaptureCommand) -> Result<(), CliE
     }
 }
 
-async fn get(session: &CliSession) -> Result<CaptureMode, CliError> {
+async fn get(session: &CliSession) -> Result<Received<CaptureMode>, CliError> {
     session.send(ApiRequest::get(PATH).no_failover()).await
 }
 
-/// Names the rules that the host's firewall lacks, and counts the connections that bypass its routes. An agent of 0.3.0 or
-/// earlier can tell neither.
+/// Names the rules that the host's firewall lacks, and counts the connections that bypass its routes.
 pub async fn warn_of_missing_rules(session: &CliSession) {
     match get(session).await {
         Ok(capture) => {
@@ -72,7 +70,6 @@ pub async fn warn_of_missing_rules(session: &CliSession) {
             };
             session.log.warn(&format!("{still_plain}; see `arctic doctor`"));
         }
-        Err(e) if e.code == "NOT_FOUND" => {}
         Err(e) => session.log.warn(&format!("cannot check the host's firewall: {}; run `arctic doctor`", e.text)),
     }
 }

@@ -3,7 +3,7 @@
 use super::{access, peers::approval};
 use crate::cli::{
     args::{ClusterCommand, Globals, LockCommand},
-    client::ApiRequest,
+    client::{ApiRequest, Received},
     errors::CliError,
     names::Named,
     output::{
@@ -12,8 +12,8 @@ use crate::cli::{
     },
     session::CliSession,
 };
-use arctic_agent::api::responses::{
-    ClearedLock, ClusterInit, ClusterLock, ClusterStatus, Identity, IdentityView, LockState, Response, Synced, key,
+use arctic_api_types::responses::{
+    ClearedLock, ClusterInit, ClusterLock, ClusterStatus, Identity, LockState, Synced, key,
 };
 use serde_json::json;
 
@@ -31,12 +31,12 @@ const LOCK_ROWS: [(&str, &str); 6] = [
     ("Expires", key!(ClusterLock.expires_at)),
 ];
 
-const IDENTITY: Noun<Identity> = Noun { keys: IdentityView::KEYS, columns: &[] };
+const IDENTITY: Noun<Received<Identity>> = Noun::of_response(&[]);
 
 pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     match command {
-        ClusterCommand::Identity => session.print_one(&IDENTITY, session.identity().await?),
+        ClusterCommand::Identity => session.print_one(&IDENTITY, session.send(ApiRequest::identity()).await?),
         ClusterCommand::Status => status(&session).await,
         ClusterCommand::Sync => sync(&session).await,
         ClusterCommand::Admission(args) => approval::mode(&session, args.mode.as_deref()).await,
@@ -47,10 +47,12 @@ pub async fn run(globals: &Globals, command: &ClusterCommand) -> Result<(), CliE
 }
 
 async fn lock_status(session: &CliSession) -> Result<(), CliError> {
-    let response: LockState = session.send(ApiRequest::get("/v1/cluster/lock")).await?;
+    let response: Received<LockState> = session.send(ApiRequest::get("/v1/cluster/lock")).await?;
     let text = match &response.lock {
         None => "The cluster is not locked".to_owned(),
-        Some(lock) => output::labelled(LOCK_ROWS.map(|(label, key)| (label, output::plain(&lock.json[key])))),
+        Some(_) => output::labelled(
+            LOCK_ROWS.map(|(label, key)| (label, output::plain(&response.json[key!(LockState.lock)][key]))),
+        ),
     };
     session.print_result(&text, response.json)
 }
@@ -64,7 +66,7 @@ async fn lock_clear(globals: &Globals, session: &CliSession, force: bool) -> Res
         }
     }
     let path = if force { "/v1/cluster/lock?force=true" } else { "/v1/cluster/lock" };
-    let response: ClearedLock = session.write(ApiRequest::delete(path)).await?;
+    let response: Received<ClearedLock> = session.write(ApiRequest::delete(path)).await?;
     let text = match &response.cleared {
         None => "The cluster is not locked".to_owned(),
         Some(lock) => format!("Cluster lock cleared: {}", lock_text(lock)),
@@ -80,8 +82,8 @@ fn lock_text(lock: &ClusterLock) -> String {
 async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<(), CliError> {
     let init = ApiRequest::post("/v1/cluster/init", &json!({ "force": force }));
     if !force {
-        let response: ClusterInit = session.write(init).await?;
-        return session.print_result(&response.message, response.json);
+        let response: Received<ClusterInit> = session.write(init).await?;
+        return session.print_result(&response.body.message, response.json);
     }
     let asks = must_ask(globals)?;
     session.refuse_unnamed_agent(globals, "cluster init --force").await?;
@@ -93,12 +95,12 @@ async fn init(globals: &Globals, session: &CliSession, force: bool) -> Result<()
         confirm(&question, &removals)?;
     }
     let credential = access::for_new_cluster(session, &own).await?;
-    let response: ClusterInit = session.write(init).await?;
+    let response: Received<ClusterInit> = session.write(init).await?;
     session.print_name(&own);
     if let Some(credential) = credential {
         access::move_to_new_cluster(session, &response.cluster_id, &credential, &own)?;
     }
-    session.print_result(&response.message, response.json)
+    session.print_result(&response.body.message, response.json)
 }
 
 /// Lists what `cluster init --force` removes from the connected agent.
@@ -114,7 +116,7 @@ async fn what_init_ends(session: &CliSession) -> Result<Vec<String>, CliError> {
 }
 
 async fn sync(session: &CliSession) -> Result<(), CliError> {
-    let Synced { json, peers, reached, .. } = session.write(ApiRequest::sync()).await?;
+    let Received { body: Synced { peers, reached, .. }, json } = session.write(ApiRequest::sync()).await?;
     session.print_result("Cluster sync triggered", json)?;
     if reached < peers {
         session.log.warn(&format!("only {reached} of {peers} peers were reached; see `arctic peers list`"));
@@ -123,7 +125,7 @@ async fn sync(session: &CliSession) -> Result<(), CliError> {
 }
 
 async fn status(session: &CliSession) -> Result<(), CliError> {
-    let status: ClusterStatus = session.send(ApiRequest::get("/v1/cluster/status")).await?;
+    let status: Received<ClusterStatus> = session.send(ApiRequest::get("/v1/cluster/status")).await?;
     session.log.warn_all(&status.warnings);
     session.print_result(&status_text(&status), status.json)
 }
@@ -139,8 +141,7 @@ fn status_text(status: &ClusterStatus) -> String {
         (key!(ClusterStatus.license_state), status.license_state.clone()),
         (key!(ClusterStatus.lock), status.lock.as_ref().map(lock_text).unwrap_or_default()),
     ];
-    let rows =
-        rows.map(|(key, text)| (key, if status.has(key) && !text.is_empty() { text } else { "none".to_owned() }));
+    let rows = rows.map(|(key, text)| (key, if text.is_empty() { "none".to_owned() } else { text }));
     let mut headings = vec!["PEER".to_owned(), "STATUS".to_owned()];
     headings.extend(status.registries.keys().map(|name| name.to_uppercase()));
     let mut own = vec!["(this agent)".to_owned(), "local".to_owned()];
@@ -162,7 +163,7 @@ fn short(digest: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
 
     #[test]
     fn status_aligns_the_registry_digests_of_all_peers() {

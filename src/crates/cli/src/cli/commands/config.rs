@@ -15,7 +15,7 @@ use crate::{
     },
     compose::text_scalar,
 };
-use arctic_agent::api::responses::Identity;
+use arctic_api_types::responses::Identity;
 use arctic_core::model::{Endpoint, PeerId, looks_like_id, shell_word};
 use serde_json::json;
 

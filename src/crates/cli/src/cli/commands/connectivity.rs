@@ -2,12 +2,12 @@
 
 use crate::cli::{
     args::{Globals, PingArgs, TestArgs},
-    client::{ApiRequest, compat::explain_missing_endpoint},
+    client::{ApiRequest, Received, list_of},
     errors::{CliError, Exit},
     output::{self, Column, Noun, View, amounts::ms, cell_plain, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::responses::{ConnectionTest, Ping, Plane, PlaneView, key};
+use arctic_api_types::responses::{ConnectionTest, Ping, Plane, key};
 use serde_json::json;
 use std::time::Duration;
 
@@ -17,28 +17,25 @@ const PING_TIMEOUT: Duration = Duration::from_secs(30);
 /// unresponsive target peer.
 const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
-const PLANE: Noun<Plane> = Noun {
-    keys: PlaneView::KEYS,
-    columns: &[
-        Column::new("PLANE", key!(Plane.plane), cell_plain),
-        Column::new("MIN", key!(Plane.rtt_min_ms), |plane, _, _| ms(plane.rtt_min_ms)),
-        Column::new("AVG", key!(Plane.rtt_avg_ms), |plane, _, _| ms(plane.rtt_avg_ms)),
-        Column::new("P99", key!(Plane.rtt_p99_ms), |plane, _, _| ms(plane.rtt_p99_ms)),
-        Column::new("LOSS", key!(Plane.loss), cell_loss),
-        Column::new("MTU", key!(Plane.mtu), cell_plain),
-        Column::new("ENDPOINT", key!(Plane.endpoint), cell_endpoint),
-        Column::wide("ASKED", key!(Plane.asked), cell_plain),
-        Column::wide("ANSWERED", key!(Plane.answered), cell_plain),
-    ],
-};
+const PLANE: Noun<Received<Plane>> = Noun::of_response(&[
+    Column::new("PLANE", key!(Plane.plane), cell_plain),
+    Column::new("MIN", key!(Plane.rtt_min_ms), |plane, _, _| ms(plane.rtt_min_ms)),
+    Column::new("AVG", key!(Plane.rtt_avg_ms), |plane, _, _| ms(plane.rtt_avg_ms)),
+    Column::new("P99", key!(Plane.rtt_p99_ms), |plane, _, _| ms(plane.rtt_p99_ms)),
+    Column::new("LOSS", key!(Plane.loss), cell_loss),
+    Column::new("MTU", key!(Plane.mtu), cell_plain),
+    Column::new("ENDPOINT", key!(Plane.endpoint), cell_endpoint),
+    Column::wide("ASKED", key!(Plane.asked), cell_plain),
+    Column::wide("ANSWERED", key!(Plane.answered), cell_plain),
+]);
 
-fn cell_loss(plane: &Plane, _: &'static str, _: &View) -> String {
+fn cell_loss(plane: &Received<Plane>, _: &'static str, _: &View) -> String {
     plane.loss.map_or_else(|| "none".to_owned(), |percent| format!("{percent} %"))
 }
 
 /// Returns the ENDPOINT cell of the `arctic ping` table: the peer's address that responded to the probes, or the reason
 /// why no probe was answered.
-fn cell_endpoint(plane: &Plane, _: &'static str, _: &View) -> String {
+fn cell_endpoint(plane: &Received<Plane>, _: &'static str, _: &View) -> String {
     match or_empty(&plane.reason) {
         "" => or_empty(&plane.endpoint).to_owned(),
         reason => format!("{}: {reason}", plane.status),
@@ -51,8 +48,9 @@ pub async fn ping(globals: &Globals, args: &PingArgs) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let peer = session.peer_id("peer", &args.peer).await?;
     let request = ApiRequest::get(format!("/v1/peers/{peer}/ping")).with_query(&[("count", args.count.to_string())]);
-    let Ping { peer_name: name, planes, .. } =
-        session.send(request.min_timeout(PING_TIMEOUT)).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let response: Received<Ping> = session.send(request.min_timeout(PING_TIMEOUT)).await?;
+    let name = response.peer_name.clone();
+    let planes = list_of!(response, Ping.planes);
     let count = |status: &str| planes.iter().filter(|plane| plane.status == status).count();
     let (ok, silent) = (count("ok"), count("silent"));
     session.print_list(&PLANE, planes, "")?;
@@ -75,11 +73,11 @@ pub async fn test(globals: &Globals, args: &TestArgs) -> Result<(), CliError> {
         body["protocol"] = json!("udp");
     }
     let request = ApiRequest::post("/v1/test", &body).min_timeout(TEST_TIMEOUT);
-    let response: ConnectionTest = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let response: Received<ConnectionTest> = session.send(request).await?;
     session.print_result(&hops_text(&response), response.json.clone())?;
     session.log.warn_all(&response.warnings);
 
-    let ConnectionTest { source, dest, message, .. } = &response;
+    let ConnectionTest { source, dest, message, .. } = &response.body;
     let target = or_empty(&response.target_peer_name);
     let error = |exit, text: String| CliError::new(exit, "NOT_OPENED", text);
     if let Some(host) = &response.firewall_host {
@@ -137,7 +135,7 @@ fn hops_text(response: &ConnectionTest) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
 
     #[test]
     fn aligns_the_hops_of_a_test_in_columns() {

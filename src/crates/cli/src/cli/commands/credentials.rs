@@ -3,7 +3,7 @@
 use super::access;
 use crate::cli::{
     args::{CredentialsCommand, Globals},
-    client::{ApiRequest, given_options},
+    client::{ApiRequest, Received, given_options, list_of},
     config::Config,
     errors::CliError,
     names,
@@ -13,7 +13,7 @@ use crate::cli::{
     },
     session::CliSession,
 };
-use arctic_agent::api::responses::{Credential, CredentialList, CredentialView, NewCredential, RotatedCredential, key};
+use arctic_api_types::responses::{Credential, CredentialList, NewCredential, RotatedCredential, key};
 use arctic_core::model::{ClientId, OrderBy};
 use serde_json::{Value, json};
 
@@ -21,18 +21,15 @@ use serde_json::{Value, json};
 /// list`.
 const ISSUER_NAME: &str = "issuer";
 
-const CREDENTIAL: Noun<Credential> = Noun {
-    keys: CredentialView::KEYS,
-    columns: &[
-        Column::new("CLIENT-ID", key!(Credential.client_id), cell_plain),
-        Column::new("SCOPES", key!(Credential.scopes), cell_plain),
-        Column::new("DESCRIPTION", key!(Credential.description), cell_plain),
-        // Shows the issuer's name if the connected agent knows that peer, and otherwise its id.
-        Column::new("ISSUER", key!(Credential.issuer_peer_id), |item, key, _| named(&item.json, ISSUER_NAME, key)),
-        Column::new("CREATED", key!(Credential.created_at), cell_time),
-        Column::new("LAST-USED", key!(Credential.last_used_at), cell_time),
-    ],
-};
+const CREDENTIAL: Noun<Received<Credential>> = Noun::of_response(&[
+    Column::new("CLIENT-ID", key!(Credential.client_id), cell_plain),
+    Column::new("SCOPES", key!(Credential.scopes), cell_plain),
+    Column::new("DESCRIPTION", key!(Credential.description), cell_plain),
+    // Shows the issuer's name if the connected agent knows that peer, and otherwise its id.
+    Column::new("ISSUER", key!(Credential.issuer_peer_id), |item, key, _| named(&item.json, ISSUER_NAME, key)),
+    Column::new("CREATED", key!(Credential.created_at), cell_time),
+    Column::new("LAST-USED", key!(Credential.last_used_at), cell_time),
+]);
 
 pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), CliError> {
     match command {
@@ -46,8 +43,8 @@ pub async fn run(globals: &Globals, command: &CredentialsCommand) -> Result<(), 
     }
 }
 
-async fn all(session: &CliSession) -> Result<Vec<Credential>, CliError> {
-    let CredentialList { credentials: mut list, .. } = session.send(ApiRequest::get("/v1/credentials")).await?;
+async fn all(session: &CliSession) -> Result<Vec<Received<Credential>>, CliError> {
+    let mut list = list_of!(session.send(ApiRequest::get("/v1/credentials")).await?, CredentialList.credentials);
     list.order_by(|a, b| a.client_id.cmp(&b.client_id));
     Ok(list)
 }
@@ -122,7 +119,7 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
         return Err(CliError::config("--update-config requires a config file that lists this cluster"));
     }
     let request = ApiRequest::post_empty("/v1/cluster/credentials/rotate");
-    let response: RotatedCredential = session.write(request).await?;
+    let response: Received<RotatedCredential> = session.write(request).await?;
     let labels = [
         ("Client ID", key!(RotatedCredential.client_id)),
         ("Client Secret", key!(RotatedCredential.client_secret)),
@@ -132,7 +129,7 @@ async fn rotate(globals: &Globals, update_config: bool) -> Result<(), CliError> 
     show_secret(&session, response.json, &labels)?;
     if let (true, false, Some((path, cluster))) = (update_config, session.writing.dry_run, place) {
         session.check_responder()?;
-        let (id, secret) = (response.client_id, response.client_secret.unwrap_or_default());
+        let (id, secret) = (response.body.client_id, response.body.client_secret.unwrap_or_default());
         let mut before = id.clone();
         Config::update_cluster(&path, &cluster, |entry| {
             before = std::mem::replace(&mut entry.client_id, id.clone());

@@ -7,27 +7,24 @@ use super::{
 };
 use crate::cli::{
     args::Globals,
-    client::{ApiRequest, FOREIGN_SERVER, compat, exchange::is_of_this_host},
+    client::{ApiRequest, FOREIGN_SERVER, Received, exchange::is_of_this_host},
     errors::{CliError, Exit},
     output::{self, Column, Noun, cell_plain, fit::fit, or_else, or_empty},
     session::{CliSession, print},
 };
-use arctic_agent::api::responses::{Check, CheckList, CheckView, FromJson, Host, HostView, Identity, Problem, key};
 use arctic_agent::node::is_advisory;
+use arctic_api_types::responses::{Check, CheckList, Host, Identity, Problem, key};
 use arctic_cluster::license::RENEWAL_COMMAND;
 use arctic_core::model::{self, Finding, OrderBy};
-use serde_json::{Value, json};
+use serde_json::json;
 
-const CHECK: Noun<Check> = Noun {
-    keys: CheckView::KEYS,
-    columns: &[
-        Column::new("STATUS", key!(Check.status), |check, _, _| check.status.to_uppercase()),
-        Column::new("ID", key!(Check.id), cell_plain),
-        // Shows the cause for a check that did not pass, and otherwise the check's summary.
-        Column::new("TEXT", key!(Check.cause), |check, _, _| or_else(&check.cause, &check.summary)),
-        Column::wide("FIX", key!(Check.fix), cell_plain),
-    ],
-};
+const CHECK: Noun<Received<Check>> = Noun::of_response(&[
+    Column::new("STATUS", key!(Check.status), |check, _, _| check.status.to_uppercase()),
+    Column::new("ID", key!(Check.id), cell_plain),
+    // Shows the cause for a check that did not pass, and otherwise the check's summary.
+    Column::new("TEXT", key!(Check.cause), |check, _, _| or_else(&check.cause, &check.summary)),
+    Column::wide("FIX", key!(Check.fix), cell_plain),
+]);
 
 /// Runs `arctic doctor`. Exits with 0 if no check fails, 4 if no agent responds, and 6 otherwise.
 pub async fn run(globals: &Globals) -> Result<(), CliError> {
@@ -40,7 +37,7 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
         || !session.view.columns.is_empty()
         || session.view.format == crate::cli::args::Format::Wide
     {
-        session.print_list(&CHECK, checks, "")?;
+        session.print_list(&CHECK, checks.into_iter().map(Received::from).collect(), "")?;
     } else {
         print(&fit(&screen(&checks), session.view.width));
     }
@@ -51,25 +48,20 @@ pub async fn run(globals: &Globals) -> Result<(), CliError> {
     }
 }
 
-const HOST: Noun<Host> = Noun {
-    keys: HostView::KEYS,
-    columns: &[
-        Column::new("NAME", key!(Host.name), |host, _, _| hosts::title(host)),
-        Column::new("UPLINKS", key!(Host.uplinks), |host, _, _| hosts::uplinks_text(host)),
-        Column::new("PROBLEMS", key!(Host.problems), |host, _, _| {
-            host.problems.iter().map(|problem| problem.id.as_str()).collect::<Vec<_>>().join(", ")
-        }),
-    ],
-};
+const HOST: Noun<Received<Host>> = Noun::of_response(&[
+    Column::new("NAME", key!(Host.name), |host, _, _| hosts::title(host)),
+    Column::new("UPLINKS", key!(Host.uplinks), |host, _, _| hosts::uplinks_text(host)),
+    Column::new("PROBLEMS", key!(Host.problems), |host, _, _| {
+        host.problems.iter().map(|problem| problem.id.as_str()).collect::<Vec<_>>().join(", ")
+    }),
+]);
 
 /// Runs the checks of the connected agent, and adds what the other hosts have reported to it.
 pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     session.client.without_warnings();
-    let probed = session.send(ApiRequest::get("/v1/doctor").probing_all()).await;
-    let explain = |e| compat::explain_missing_endpoint(&session, e);
-    let CheckList { checks, .. } = probed.map_err(explain)?;
-    let mut hosts = hosts::list(&session).await.map_err(explain)?;
+    let CheckList { checks, .. } = session.send(ApiRequest::get("/v1/doctor").probing_all()).await?;
+    let mut hosts = hosts::list(&session).await?;
     add_own_checks(&mut hosts, checks);
     let failed = hosts.iter().filter(|host| host.problems.iter().any(|problem| problem.severity == "fail")).count();
     let text = format!("checks failed on {failed} of {} hosts", hosts.len());
@@ -85,7 +77,7 @@ pub async fn run_for_all(globals: &Globals) -> Result<(), CliError> {
 }
 
 /// Replaces the connected agent's report by its fresh checks, except for those that are listed under another host.
-fn add_own_checks(hosts: &mut [Host], mut checks: Vec<Check>) {
+fn add_own_checks(hosts: &mut [Received<Host>], mut checks: Vec<Check>) {
     checks.order_by_key(|check| check.status != "fail" && is_advisory(&check.id));
     let others = || hosts.iter().filter(|host| !host.is_local).flat_map(|host| &host.problems);
     let is_listed = |check: &Check| {
@@ -94,17 +86,17 @@ fn add_own_checks(hosts: &mut [Host], mut checks: Vec<Check>) {
     };
     let problem = |Check { id, status, cause, fix, .. }| {
         let severity = if status == "warn" && is_advisory(&id) { "advice" } else { &status };
-        json!({"id": id, "severity": severity, "cause": cause, "fix": fix})
+        Problem { id, severity: severity.to_owned(), cause: cause.unwrap_or_default(), fix: fix.unwrap_or_default() }
     };
     let wrong = checks.into_iter().filter(|check| matches!(&*check.status, "fail" | "warn") && !is_listed(check));
-    let problems: Value = wrong.map(problem).collect();
+    let problems: Vec<Problem> = wrong.map(problem).collect();
     if let Some(own) = hosts.iter_mut().find(|host| host.is_local) {
-        own.problems = Vec::read(&problems).expect("the fields of a check are those of a problem");
-        own.json[key!(Host.problems)] = problems;
+        own.json[key!(Host.problems)] = json!(problems);
+        own.problems = problems;
     }
 }
 
-fn screen_of_all(hosts: &[Host]) -> String {
+fn screen_of_all(hosts: &[Received<Host>]) -> String {
     let mut out = String::new();
     for host in hosts {
         let state = match host.problems.iter().filter(|problem| problem.severity != "advice").count() {
@@ -125,15 +117,14 @@ fn screen_of_all(hosts: &[Host]) -> String {
         }
     }
     if hosts.iter().any(|host| host.as_of.is_none() && !host.is_local) {
-        out.push_str("\nHosts report only to administrators, and only from version 0.3.0 on.\n");
+        out.push_str("\nHosts report only to administrators.\n");
     }
     out
 }
 
 /// Returns the results of all checks of `arctic doctor`, and whether an agent responded.
 async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<Check>, bool), CliError> {
-    let only = |finding: Finding| vec![Check::from(model::Check::from(finding))];
-    let one = |id, cause: &str, fix: &str| only(Finding::new(id, cause, fix));
+    let one = |id, cause: &str, fix: &str| vec![Check::from(model::Check::from(Finding::new(id, cause, fix)))];
     let identity: Identity = match session.client.json(ApiRequest::identity().no_failover()).await {
         Ok(identity) => identity,
         Err(e) if e.exit == Exit::Unreachable => {
@@ -177,7 +168,6 @@ async fn collect_checks(session: &CliSession, globals: &Globals) -> Result<(Vec<
     match session.client.json(ApiRequest::get("/v1/doctor").probing_all().no_failover()).await {
         Ok(CheckList { checks, .. }) => Ok((checks, true)),
         Err(e) if e.code == "LICENSE_SUSPENDED" => Ok((one("license.state", &e.text, RENEWAL_COMMAND), true)),
-        Err(e) if e.code == "NOT_FOUND" => Ok((only(compat::missing_doctor(session, &identity)), true)),
         Err(e) => Err(e),
     }
 }

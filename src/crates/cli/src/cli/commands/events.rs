@@ -2,44 +2,39 @@
 
 use crate::cli::{
     args::{AuditCommand, EventsArgs, Globals},
-    client::{ApiRequest, subscription::Subscription},
+    client::{ApiRequest, Received, list_of, subscription::Subscription},
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain, cell_time, named, or_else},
     session::CliSession,
 };
-use arctic_agent::api::responses::{AuditEntry, AuditEntryView, AuditList, Event, EventView, key};
+use arctic_api_types::json::names;
+use arctic_api_types::responses::{AuditEntry, AuditList, Event, key};
 
-const AUDIT: Noun<AuditEntry> = Noun {
-    keys: AuditEntryView::KEYS,
-    columns: &[
-        Column::new("TIME", key!(AuditEntry.time), cell_time),
-        Column::new("ACTOR", key!(AuditEntry.actor), |entry, _, _| or_else(&entry.actor_name, &entry.actor)),
-        Column::new("SOURCE", key!(AuditEntry.source), cell_plain),
-        Column::new("VERB", key!(AuditEntry.verb), cell_plain),
-        Column::new("OBJECT", key!(AuditEntry.object), |entry, _, _| or_else(&entry.object_name, &entry.object)),
-        Column::new("RESULT", key!(AuditEntry.result), cell_plain),
-        Column::wide("REQUEST", key!(AuditEntry.request_id), cell_plain),
-    ],
-};
+const AUDIT: Noun<Received<AuditEntry>> = Noun::of_response(&[
+    Column::new("TIME", key!(AuditEntry.time), cell_time),
+    Column::new("ACTOR", key!(AuditEntry.actor), |entry, _, _| or_else(&entry.actor_name, &entry.actor)),
+    Column::new("SOURCE", key!(AuditEntry.source), cell_plain),
+    Column::new("VERB", key!(AuditEntry.verb), cell_plain),
+    Column::new("OBJECT", key!(AuditEntry.object), |entry, _, _| or_else(&entry.object_name, &entry.object)),
+    Column::new("RESULT", key!(AuditEntry.result), cell_plain),
+    Column::wide("REQUEST", key!(AuditEntry.request_id), cell_plain),
+]);
 
-const EVENT: Noun<Event> = Noun {
-    keys: EventView::KEYS,
-    columns: &[
-        Column::new("AT", key!(Event.at), cell_time),
-        Column::new("TYPE", key!(Event.r#type), cell_plain),
-        Column::new("ABOUT", "about", cell_about),
-        Column::wide("ID", key!(Event.id), cell_plain),
-    ],
-};
+const EVENT: Noun<Received<Event>> = Noun::of_response(&[
+    Column::new("AT", key!(Event.at), cell_time),
+    Column::new("TYPE", key!(Event.r#type), cell_plain),
+    Column::new("ABOUT", "about", cell_about),
+    Column::wide("ID", key!(Event.id), cell_plain),
+]);
 
 /// Formats the event's fields that have no column of their own. An id is omitted if the event also has the matching
 /// name.
-fn cell_about(event: &Event, _: &'static str, _: &View) -> String {
+fn cell_about(event: &Received<Event>, _: &'static str, _: &View) -> String {
     let has = |name: &str| !output::plain(&event.json[name]).is_empty();
     let mut words = Vec::new();
     for (key, value) in event.json.as_object().into_iter().flatten() {
         let is_named = match key.as_str() {
-            key if EventView::KEYS.contains(&key) => true,
+            key if names::<Event>().contains(&key) => true,
             "peer_id" | "service_id" => has("name"),
             "client_id" => has("description"),
             key => key.strip_suffix("_id").is_some_and(|of| has(&format!("{of}_name"))),
@@ -61,7 +56,7 @@ pub async fn audit(globals: &Globals, command: &AuditCommand) -> Result<(), CliE
     let AuditCommand::List { limit } = command;
     let session = CliSession::open(globals).await?;
     let request = ApiRequest::get("/v1/audit").with_query(&[("limit", limit.to_string())]);
-    let AuditList { entries, .. } = session.send(request).await?;
+    let entries = list_of!(session.send(request).await?, AuditList.entries);
     session.print_list(&AUDIT, entries, "The audit log is empty.")
 }
 
@@ -86,7 +81,7 @@ pub async fn events(globals: &Globals, args: &EventsArgs) -> Result<(), CliError
 mod tests {
     use super::*;
     use crate::cli::args::Format;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
     use serde_json::{Value, json};
 
     #[test]
@@ -100,7 +95,7 @@ mod tests {
             ages_from_ms: None,
             width: None,
         };
-        let about = |event: Value| cell_about(&Event::read(&event).unwrap(), "about", &view);
+        let about = |event: Value| cell_about(&Received::read(&event).unwrap(), "about", &view);
         let service = json!({"id": "ab-1", "at": "", "type": "service.created", "service_id": "svc_1", "name": "video",
             "source_peer_id": "peer_1", "source_peer_name": "london", "target_peer_id": "peer_2",
             "target_peer_name": null, "version": 3});
@@ -120,7 +115,7 @@ mod tests {
         let lock = json!({"lock": {"purpose": "compose apply", "holder_peer": "peer_1", "holder_name": "london"}});
         assert_eq!(about(lock), "lock=compose apply by london");
         let entry = json!({"actor": "cli_1", "actor_name": null, "object": "/v1/peers/peer_2", "object_name": "tokyo"});
-        let entry = AuditEntry::read(&entry).unwrap();
+        let entry = Received::read(&entry).unwrap();
         let shown = [1, 4].map(|n| (AUDIT.columns[n].cell)(&entry, AUDIT.columns[n].key, &view));
         assert_eq!(shown, ["cli_1", "tokyo"]);
     }

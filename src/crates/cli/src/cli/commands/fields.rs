@@ -9,7 +9,10 @@ use crate::{
     },
     compose::Table,
 };
-use arctic_agent::api::{FlowView, PeerView, RouteView, ServiceView, TrafficView};
+use arctic_api_types::{
+    responses::{Flow, Peer, Route, Service, Traffic},
+    schema::descriptions,
+};
 use arctic_core::model::OrderBy;
 use serde_json::{Value, json};
 
@@ -53,29 +56,31 @@ pub const CONFIG: &[(&str, &str)] = &[
 ];
 
 /// A field's name, the kind of object that it belongs to, and its description.
-type Known = (&'static str, String, &'static str);
+type Known = (&'static str, String, String);
 
 /// Returns every field that `arctic explain` can describe.
 fn all() -> Vec<Known> {
-    // The view has `routes` last, as its JSON does. Here the options that a service shares with its routes come last.
-    let mut service = ServiceView::ABOUT.to_vec();
+    // The options that a service shares with its routes come last.
+    let mut service = descriptions::<Service>();
     service.order_by_key(|(name, _)| matches!(*name, "class" | "fail_open" | "direct"));
+    let owned =
+        |fields: &[(&'static str, &str)]| fields.iter().map(|(name, about)| (*name, (*about).to_owned())).collect();
     let api = [
-        ("peer", PeerView::ABOUT),
-        ("service", service.as_slice()),
-        ("route", RouteView::ABOUT),
-        ("traffic", TrafficView::ABOUT),
-        ("flow", FlowView::ABOUT),
-        ("license", LICENSE),
-        ("config", CONFIG),
+        ("peer", descriptions::<Peer>()),
+        ("service", service),
+        ("route", descriptions::<Route>()),
+        ("traffic", descriptions::<Traffic>()),
+        ("flow", descriptions::<Flow>()),
+        ("license", owned(LICENSE)),
+        ("config", owned(CONFIG)),
     ];
     let mut all: Vec<Known> = Vec::new();
     for (of, fields) in api {
-        all.extend(fields.iter().map(|(name, about)| (*name, of.to_owned(), about.trim_start())));
+        all.extend(fields.into_iter().map(|(name, about)| (name, of.to_owned(), about)));
     }
     for table in Table::ALL {
         let of = format!("compose {}", table.key());
-        all.extend(table.fields().iter().map(|f| (f.name, of.clone(), f.about)));
+        all.extend(table.fields().iter().map(|f| (f.name, of.clone(), f.about.to_owned())));
     }
     all
 }

@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{FlowsArgs, Format, Globals},
-    client::ApiRequest,
+    client::{ApiRequest, Received, list_of},
     errors::CliError,
     output::{
         self, Column, Noun, View,
@@ -13,7 +13,7 @@ use crate::cli::{
     },
     session::{CliSession, print},
 };
-use arctic_agent::api::responses::{Flow, FlowList, FlowView, Service, key};
+use arctic_api_types::responses::{Flow, FlowList, Service, key};
 use arctic_core::model::CollectMap;
 use serde_json::Value;
 use std::{cmp::Reverse, collections::BTreeSet, net::SocketAddr, time::Duration};
@@ -30,36 +30,34 @@ const OTHER_AGENTS_HINT: &str = "An agent only sees the flows of services for wh
 /// The width of the longest IPv4 address with its port.
 pub const IPV4_WIDTH: usize = 21;
 
-const CLIENT: Column<Flow> = Column::new("CLIENT", key!(Flow.client), |flow, _, _| address_of(flow, &flow.client));
-const DESTINATION: Column<Flow> =
+const CLIENT: Column<Received<Flow>> =
+    Column::new("CLIENT", key!(Flow.client), |flow, _, _| address_of(flow, &flow.client));
+const DESTINATION: Column<Received<Flow>> =
     Column::new("DESTINATION", key!(Flow.destination), |flow, _, _| address_of(flow, &flow.destination));
-const SERVICE: Column<Flow> = Column::new("SERVICE", key!(Flow.service_name), |flow, _, _| service_of(flow));
-const BYTES: Column<Flow> = Column::new("BYTES", "bytes", |flow, _, _| bytes_text(flow_bytes(flow)));
-const RATE: Column<Flow> = Column::new("RATE", "rate", |flow, _, _| rate_text(flow_rate(flow)));
-const WAITS_FOR: Column<Flow> =
+const SERVICE: Column<Received<Flow>> = Column::new("SERVICE", key!(Flow.service_name), |flow, _, _| service_of(flow));
+const BYTES: Column<Received<Flow>> = Column::new("BYTES", "bytes", |flow, _, _| bytes_text(flow_bytes(flow)));
+const RATE: Column<Received<Flow>> = Column::new("RATE", "rate", |flow, _, _| rate_text(flow_rate(flow)));
+const WAITS_FOR: Column<Received<Flow>> =
     Column::new("WAITS-FOR", key!(Flow.waits_for), |flow, _, _| verdict_of(flow).unwrap_or_else(|| "none".to_owned()));
-const WAY: Column<Flow> = Column::wide("WAY", key!(Flow.way), cell_plain);
+const WAY: Column<Received<Flow>> = Column::wide("WAY", key!(Flow.way), cell_plain);
 
-const FLOW: Noun<Flow> = Noun {
-    keys: FlowView::KEYS,
-    columns: &[
-        CLIENT,
-        DESTINATION,
-        SERVICE,
-        BYTES,
-        RATE,
-        // For a flow that ended or was refused, shows the reason, which implies the state.
-        Column::new("STATE", key!(Flow.state), |flow, _, _| or_else(&flow.reason, &flow.state)),
-        Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
-        Column::new("TREATMENT", key!(Flow.treatment), cell_plain),
-        WAITS_FOR,
-        WAY,
-        Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
-        Column::wide("TARGET", key!(Flow.target_peer_name), cell_plain),
-        Column::wide("RTT", key!(Flow.rtt_ms), cell_rtt),
-        Column::wide("STARTED", key!(Flow.started_at), cell_time),
-    ],
-};
+const FLOW: Noun<Received<Flow>> = Noun::of_response(&[
+    CLIENT,
+    DESTINATION,
+    SERVICE,
+    BYTES,
+    RATE,
+    // For a flow that ended or was refused, shows the reason, which implies the state.
+    Column::new("STATE", key!(Flow.state), |flow, _, _| or_else(&flow.reason, &flow.state)),
+    Column::new("PROTOCOL", key!(Flow.protocol), cell_plain),
+    Column::new("TREATMENT", key!(Flow.treatment), cell_plain),
+    WAITS_FOR,
+    WAY,
+    Column::wide("CARRIER", key!(Flow.carrier), cell_plain),
+    Column::wide("TARGET", key!(Flow.target_peer_name), cell_plain),
+    Column::wide("RTT", key!(Flow.rtt_ms), cell_rtt),
+    Column::wide("STARTED", key!(Flow.started_at), cell_time),
+]);
 
 /// Formats the client or destination address of a flow. The port is omitted for protocols that have none, such as ICMP,
 /// because the API reports 0 or the ping id in its place.
@@ -102,7 +100,7 @@ pub fn verdict_or_protocol(flow: &Flow) -> String {
 
 /// Renders the flows. In a terminal that is too narrow for all columns, the state, the reason and the protocol move into
 /// other cells, and then the service is left out.
-fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
+fn list(flows: Vec<Received<Flow>>, view: &View) -> Result<String, CliError> {
     let full_view = with_way(&flows, view);
     let Some(width) = view.width.filter(|_| view.columns.is_empty()) else {
         return output::render_list(&FLOW, flows, &full_view);
@@ -118,7 +116,7 @@ fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
             Vec::from_iter(row.into_iter().enumerate().filter(|(at, _)| has_service || *at != 2).map(|(_, cell)| cell))
         };
         let headings = [CLIENT, DESTINATION, SERVICE, BYTES, RATE, WAITS_FOR].map(|column| column.heading.to_owned());
-        let rows = view.headers.then_some(headings).into_iter().chain(flows.iter().map(narrow_row));
+        let rows = view.headers.then_some(headings).into_iter().chain(flows.iter().map(|flow| narrow_row(flow)));
         output::lines(&[], &Vec::from_iter(rows.map(cells)))
     };
     let table = Some(table(true)).filter(|text| fits(text)).unwrap_or_else(|| table(false));
@@ -134,7 +132,7 @@ fn list(flows: Vec<Flow>, view: &View) -> Result<String, CliError> {
 }
 
 /// Adds the column WAY to the default table if there are flows between inline servers.
-fn with_way(flows: &[Flow], view: &View) -> View {
+fn with_way(flows: &[Received<Flow>], view: &View) -> View {
     let is_default = view.format == Format::Table && view.columns.is_empty();
     if !is_default || flows.iter().all(|flow| flow.way.is_none()) {
         return view.clone();
@@ -144,7 +142,7 @@ fn with_way(flows: &[Flow], view: &View) -> View {
 }
 
 /// Applies `--filter` and `--sort-by`, which may name any column.
-fn selected(flows: &[Flow], view: &View) -> Result<Vec<Flow>, CliError> {
+fn selected(flows: &[Received<Flow>], view: &View) -> Result<Vec<Received<Flow>>, CliError> {
     let ids = output::render_list(&FLOW, flows.to_vec(), &View { format: Format::Name, ..view.clone() })?;
     let by_id = flows.iter().map(|flow| (flow.id.as_str(), flow)).collect_map();
     Ok(ids.lines().filter_map(|id| by_id.get(id).copied().cloned()).collect())
@@ -198,7 +196,7 @@ fn details(flow: &Flow) -> String {
         let (label, period) = if at == 0 { ("Waits for", period) } else { ("", "") };
         rows.push((label, format!("{}, {}%{period}", share.text, share.percent)));
     }
-    let no_verdict = "This flow has no verdict. Only TCP that an agent of release 0.5.0 or later proxies has one.";
+    let no_verdict = "This flow has no verdict. Only TCP that an agent proxies has one.";
     let advice = flow.advice.as_deref().or((flow.state != "refused").then_some(no_verdict));
     let paragraph = |text: &str| format!("\n{}\n", output::visible(text));
 
@@ -213,7 +211,7 @@ fn details(flow: &Flow) -> String {
 }
 
 /// Prints the details of the busiest flow of a client, or else of its newest.
-fn explain(session: &CliSession, mut flows: Vec<Flow>, client: &str) -> Result<(), CliError> {
+fn explain(session: &CliSession, mut flows: Vec<Received<Flow>>, client: &str) -> Result<(), CliError> {
     flows.retain(|flow| has_client(flow, client));
     let Some(flow) = flows.iter().min_by_key(|flow| Reverse(flow_rate(flow))) else {
         let error = CliError::not_found(format!("no flow has the client `{client}`"));
@@ -234,7 +232,7 @@ fn service_of(flow: &Flow) -> String {
     or_else(&flow.service_name, &flow.service_id)
 }
 
-fn cell_rtt(flow: &Flow, _: &'static str, _: &View) -> String {
+fn cell_rtt(flow: &Received<Flow>, _: &'static str, _: &View) -> String {
     flow.rtt_ms.map_or_else(|| "unknown".to_owned(), |ms| format!("{ms}ms"))
 }
 
@@ -258,13 +256,15 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
         return follow(&mut session, || asked(state, FOLLOWED_MAX)).await;
     }
     if let Some(client) = &args.explain {
-        let mut found: FlowList = session.send(asked(state.or(Some("open")), SEARCHED_MAX)).await?;
+        let mut found: Received<FlowList> = session.send(asked(state.or(Some("open")), SEARCHED_MAX)).await?;
         if state.is_none() && !found.flows.iter().any(|flow| has_client(flow, client)) {
             found = session.send(asked(None, SEARCHED_MAX)).await?;
         }
-        return explain(&session, found.flows, client);
+        return explain(&session, list_of!(found, FlowList.flows), client);
     }
-    let FlowList { flows, open, .. } = session.send(asked(state, args.limit)).await?;
+    let response: Received<FlowList> = session.send(asked(state, args.limit)).await?;
+    let open = response.open;
+    let flows = list_of!(response, FlowList.flows);
     let shown = flows.iter().filter(|flow| flow.state == "open").count();
     let example = flows.iter().find(|flow| flow.waits_for.is_some()).map(|flow| flow.client.clone());
     if flows.is_empty() && !session.view.is_structured() {
@@ -283,7 +283,7 @@ pub async fn run(globals: &Globals, args: &FlowsArgs) -> Result<(), CliError> {
 /// Prints a hint to query the source peer if the connected agent is neither a source nor a target peer of the service,
 /// because only those peers see the service's flows.
 async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliError> {
-    let service: Service = session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?;
+    let service: Received<Service> = session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?;
     // An explicit null means that the agent is not an end of the service. A missing field allows no conclusion.
     if service.json.get(key!(Service.traffic)).is_some_and(Value::is_null) {
         let (name, source, target) =
@@ -300,13 +300,14 @@ async fn suggest_source_peer(session: &CliSession, id: &str) -> Result<(), CliEr
 async fn follow(session: &mut CliSession, request: impl Fn() -> ApiRequest) -> Result<(), CliError> {
     let mut known: Option<BTreeSet<String>> = None;
     loop {
-        let FlowList { flows, .. } = session.send(request()).await?;
+        let flows = list_of!(session.send(request()).await?, FlowList.flows);
         // Disable failover, because another agent would report different flows.
         session.client.pin_agent();
-        let change = |flow: &Flow| format!("{} {}", flow.id, flow.state);
+        let change = |flow: &Received<Flow>| format!("{} {}", flow.id, flow.state);
         let now: BTreeSet<String> = flows.iter().map(change).collect();
         if let Some(known) = known.replace(now) {
-            let updates: Vec<&Flow> = flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
+            let updates: Vec<&Received<Flow>> =
+                flows.iter().rev().filter(|flow| !known.contains(&change(flow))).collect();
             if updates.len() == FOLLOWED_MAX as usize {
                 session.log.warn(
                     "some flows may be missing, because too many opened, ended or were refused within one second",
@@ -343,7 +344,7 @@ fn update_line(flow: &Flow) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
     use serde_json::json;
 
     #[test]
@@ -375,10 +376,10 @@ mod tests {
             ages_from_ms: None,
             width: None,
         };
-        let [flow, ended, ping] = [flow, ended, ping].map(|json| Flow::read(&json).unwrap());
+        let [flow, ended, ping] = [flow, ended, ping].map(|json| Received::<Flow>::read(&json).unwrap());
         let at =
             |width| list(vec![flow.clone(), ended.clone(), ping.clone()], &View { width, ..view.clone() }).unwrap();
-        let lines = [&flow, &ended, &ping].map(update_line).concat();
+        let lines = [&flow, &ended, &ping].map(|flow| update_line(flow)).concat();
         insta::assert_snapshot!([at(None), at(Some(80)), at(Some(70)), lines, details(&ended)].join("\n"));
         assert!(at(Some(80)).lines().all(|line| line.chars().count() <= 80));
     }

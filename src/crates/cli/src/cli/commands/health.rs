@@ -9,7 +9,7 @@ use crate::cli::{
     session::{self, CliSession},
     values::agent_url,
 };
-use arctic_agent::api::responses::{ErrorBody, Identity, Liveness, Peer, Readiness, ReadinessCheck, key};
+use arctic_api_types::responses::{ErrorBody, Identity, Liveness, Peer, Readiness, ReadinessCheck, key};
 use arctic_core::model::{VERSION, build};
 use serde_json::{Value, json};
 use std::time::Duration;

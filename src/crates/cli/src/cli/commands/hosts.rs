@@ -1,16 +1,16 @@
 //! Describes what the hosts have reported, for `arctic status` and `arctic doctor --all`.
 
 use crate::cli::{
-    client::ApiRequest,
+    client::{ApiRequest, Received, list_of},
     errors::CliError,
     output::{age_text, visible},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Host, HostList, HostUplink, Problem};
+use arctic_api_types::responses::{Host, HostList, HostUplink, Problem};
 use arctic_core::model::OrderBy;
 
-pub async fn list(session: &CliSession) -> Result<Vec<Host>, CliError> {
-    session.client.json(ApiRequest::get("/v1/cluster/hosts")).await.map(|HostList { hosts, .. }| hosts)
+pub async fn list(session: &CliSession) -> Result<Vec<Received<Host>>, CliError> {
+    Ok(list_of!(session.client.json(ApiRequest::get("/v1/cluster/hosts")).await?, HostList.hosts))
 }
 
 /// Returns the host's name, with the age of its report if that may be out of date.
@@ -32,8 +32,8 @@ pub fn uplinks_text(host: &Host) -> String {
 }
 
 /// Returns the failures and the warnings of the other hosts. Every host's worst comes before any host's second.
-pub fn alerts(hosts: &[Host]) -> Vec<(&Host, &Problem)> {
-    let others = hosts.iter().filter(|host| !host.is_local);
+pub fn alerts(hosts: &[Received<Host>]) -> Vec<(&Host, &Problem)> {
+    let others = hosts.iter().map(|host| &host.body).filter(|host| !host.is_local);
     let mut all: Vec<_> = others
         .flat_map(|host| host.problems.iter().enumerate().map(move |(place, problem)| (place, host, problem)))
         .collect();

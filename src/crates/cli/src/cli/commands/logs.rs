@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, LogsArgs},
-    client::{compat::explain_missing_endpoint, subscription::Subscription},
+    client::subscription::Subscription,
     errors::CliError,
     output::{self, Column, Noun, View, cell_plain},
     session::CliSession,
@@ -36,9 +36,9 @@ pub async fn run(globals: &Globals, args: &LogsArgs) -> Result<(), CliError> {
     let lines =
         Subscription { path: "/v1/logs", query: level, what: "log lines", noun: &LINE, at: "ts", since: args.since };
     if args.follow {
-        return lines.follow(&session).await.map_err(|e| explain_missing_endpoint(&session, e));
+        return lines.follow(&session).await;
     }
-    let kept = lines.kept(&session).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let kept = lines.kept(&session).await?;
     session.print_list(&LINE, kept, "No stored log lines match.")?;
     if !session.view.is_structured() {
         session.log.hint(

@@ -2,34 +2,30 @@
 
 use crate::cli::{
     args::{Globals, NotificationsCommand},
-    client::{ApiRequest, compat, percent_encoded},
+    client::{ApiRequest, Received, list_of, percent_encoded},
     errors::{CliError, Exit},
     files,
     output::{Column, Noun, cell_plain, or_else},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Webhook, WebhookList, WebhookView, key};
+use arctic_api_types::responses::{Webhook, WebhookList, key};
 use serde_json::{Value, json};
 use std::path::Path;
 
 const PATH: &str = "/v1/notifications";
 const ADD: &str = "arctic notifications add URL";
 
-const WEBHOOK: Noun<Webhook> = Noun {
-    keys: WebhookView::KEYS,
-    columns: &[
-        Column::new("ID", key!(Webhook.id), cell_plain),
-        Column::new("ORIGIN", key!(Webhook.origin), cell_plain),
-        Column::new("FROM", key!(Webhook.posted_by), cell_plain),
-        Column::new("STATE", key!(Webhook.failure), |webhook, _, _| or_else(&webhook.failure, "ok")),
-    ],
-};
+const WEBHOOK: Noun<Received<Webhook>> = Noun::of_response(&[
+    Column::new("ID", key!(Webhook.id), cell_plain),
+    Column::new("ORIGIN", key!(Webhook.origin), cell_plain),
+    Column::new("FROM", key!(Webhook.posted_by), cell_plain),
+    Column::new("STATE", key!(Webhook.failure), |webhook, _, _| or_else(&webhook.failure, "ok")),
+]);
 
 pub async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     // A restricted member refuses this request, so it never gets to see a new URL.
-    let WebhookList { webhooks, .. } =
-        session.send(ApiRequest::get(PATH)).await.map_err(|e| compat::explain_missing_endpoint(&session, e))?;
+    let webhooks = list_of!(session.send(ApiRequest::get(PATH)).await?, WebhookList.webhooks);
     match command {
         NotificationsCommand::List => {
             session.print_list(&WEBHOOK, webhooks, &format!("The cluster has no webhooks. To add one, run: {ADD}"))
@@ -37,7 +33,7 @@ pub async fn run(globals: &Globals, command: &NotificationsCommand) -> Result<()
         NotificationsCommand::Add { webhook_url } => add(&session, webhook_url).await,
         NotificationsCommand::Test { id: Some(id) } => test(&session, vec![id.clone()]).await,
         NotificationsCommand::Test { id: None } => {
-            test(&session, webhooks.into_iter().map(|webhook| webhook.id).collect()).await
+            test(&session, webhooks.into_iter().map(|webhook| webhook.body.id).collect()).await
         }
         NotificationsCommand::Delete { id } => {
             let response: Value = session.write(ApiRequest::delete(path_of(id)?)).await?;
@@ -60,7 +56,7 @@ async fn add(session: &CliSession, url: &str) -> Result<(), CliError> {
             .map_err(|e| CliError::usage(format!("cannot read the URL from stdin: {e}")))?,
         url => url.to_owned(),
     };
-    let Webhook { id, origin, json, .. } =
+    let Received { body: Webhook { id, origin, .. }, json } =
         session.write(ApiRequest::post(PATH, &json!({"webhook_url": url.trim()}))).await?;
     let text = match session.writing.dry_run {
         true => format!("The cluster would post its problems to {origin}"),
@@ -73,7 +69,7 @@ async fn test(session: &CliSession, ids: Vec<String>) -> Result<(), CliError> {
     if ids.is_empty() {
         return Err(CliError::not_found("the cluster has no webhooks").with_hint(ADD));
     }
-    let mut results: Vec<Webhook> = vec![];
+    let mut results: Vec<Received<Webhook>> = vec![];
     for id in &ids {
         results.push(session.write(ApiRequest::post(format!("{}/test", path_of(id)?), &json!({}))).await?);
     }

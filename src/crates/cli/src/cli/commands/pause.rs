@@ -2,12 +2,12 @@
 
 use crate::cli::{
     args::Globals,
-    client::{ApiRequest, compat, exchange::is_of_this_host, given_options},
+    client::{ApiRequest, Received, exchange::is_of_this_host, given_options},
     errors::CliError,
     session::{CliSession, given},
     values::agent_url,
 };
-use arctic_agent::api::responses::{Pause, Service};
+use arctic_api_types::responses::{Pause, Service};
 use arctic_core::model::shell_word;
 use serde_json::json;
 
@@ -16,7 +16,7 @@ const PATH: &str = "/v1/pause";
 pub async fn down(globals: &Globals) -> Result<(), CliError> {
     let session = open(globals).await?;
     session.refuse_unnamed_agent(globals, "down").await?;
-    let pause = put(&session, request(true, None)).await?;
+    let pause: Received<Pause> = session.write(request(true, None)).await?;
     let name = session.own_peer().await?.name;
     let text = format!("The routes of {name} {} paused", if session.writing.dry_run { "would be" } else { "are" });
     session.print_result(&text, pause.json.clone())?;
@@ -36,7 +36,7 @@ pub async fn down(globals: &Globals) -> Result<(), CliError> {
 /// Runs `arctic up --peer`, which only ends that host's pause.
 pub async fn resume_peer(globals: &Globals) -> Result<(), CliError> {
     let session = open(globals).await?;
-    let pause = put(&session, request(false, None)).await?;
+    let pause: Received<Pause> = session.write(request(false, None)).await?;
     session
         .print_result(&format!("The routes of {} are in use", session.own_peer().await?.name), pause.json.clone())?;
     remind_of_services(&session, &pause);
@@ -45,7 +45,7 @@ pub async fn resume_peer(globals: &Globals) -> Result<(), CliError> {
 
 /// Ends the pause of the connected host, and returns whether there was one.
 pub async fn resume(session: &CliSession) -> Result<bool, CliError> {
-    let Some(pause) = get(session).await? else { return Ok(false) };
+    let pause = get(session).await?;
     if pause.paused {
         let request = request(false, None).with_query(&[("wait", "applied".to_owned())]);
         session.send::<Pause>(request).await?;
@@ -54,9 +54,9 @@ pub async fn resume(session: &CliSession) -> Result<bool, CliError> {
     Ok(pause.paused)
 }
 
-/// Returns what is paused on the connected host, or `None` if its release cannot pause.
-pub async fn get(session: &CliSession) -> Result<Option<Pause>, CliError> {
-    session.find(PATH.to_owned()).await
+/// Returns what is paused on the connected host.
+pub async fn get(session: &CliSession) -> Result<Pause, CliError> {
+    session.send(ApiRequest::get(PATH)).await
 }
 
 pub async fn service(globals: &Globals, service: &str, is_paused: bool) -> Result<(), CliError> {
@@ -68,7 +68,7 @@ pub async fn service(globals: &Globals, service: &str, is_paused: bool) -> Resul
         request =
             request.at(source_peer_id.parse().map_err(|_| CliError::internal("the service names no source peer"))?);
     }
-    let pause = put(&session, request).await?;
+    let pause: Received<Pause> = session.write(request).await?;
     let verb = if session.writing.dry_run { "would be" } else { "is" };
     let text = format!("Service {name} {verb} {}", if is_paused { "paused" } else { "resumed" });
     session.print_result(&text, pause.json.clone())?;
@@ -88,10 +88,6 @@ async fn open(globals: &Globals) -> Result<CliSession, CliError> {
 
 fn request(is_paused: bool, service: Option<&str>) -> ApiRequest {
     ApiRequest::put(PATH, &given_options(json!({ "paused": is_paused, "service_id": service }))).no_failover().applied()
-}
-
-async fn put(session: &CliSession, request: ApiRequest) -> Result<Pause, CliError> {
-    session.write(request).await.map_err(|e| compat::explain_missing_endpoint(session, e))
 }
 
 fn explain_traffic(session: &CliSession, blocked: &[String]) {

@@ -4,7 +4,7 @@ use super::access;
 use crate::{
     cli::{
         args::{Globals, PolicyCommand, RuleArgs},
-        client::{ApiRequest, compat, this_host},
+        client::{ApiRequest, Received, list_of, this_host},
         errors::CliError,
         files,
         output::{
@@ -16,23 +16,20 @@ use crate::{
     },
     compose::{Live, allows_nothing, rule_key},
 };
-use arctic_agent::api::responses::{Policy, PolicyRule, PolicyRuleView, Site, SiteList, key};
+use arctic_api_types::responses::{Policy, PolicyRule, Site, SiteList, key};
 use arctic_core::model::is_source_network;
 use serde_json::{Value, json};
 
 const PATH: &str = "/v1/policy";
 pub const CLUSTER_PATH: &str = "/v1/cluster/policy";
 
-const RULE: Noun<PolicyRule> = Noun {
-    keys: PolicyRuleView::KEYS,
-    columns: &[
-        Column::new("NUMBER", key!(PolicyRule.number), cell_plain),
-        Column::new("RULE", key!(PolicyRule.rule), cell_rule),
-        Column::new("REFUSED", key!(PolicyRule.refused_total), cell_plain),
-    ],
-};
+const RULE: Noun<Received<PolicyRule>> = Noun::of_response(&[
+    Column::new("NUMBER", key!(PolicyRule.number), cell_plain),
+    Column::new("RULE", key!(PolicyRule.rule), cell_rule),
+    Column::new("REFUSED", key!(PolicyRule.refused_total), cell_plain),
+]);
 
-fn cell_rule(rule: &PolicyRule, _: &'static str, _: &View) -> String {
+fn cell_rule(rule: &Received<PolicyRule>, _: &'static str, _: &View) -> String {
     marked(&rule.rule, &rule.warnings)
 }
 
@@ -49,9 +46,13 @@ pub fn marked_rules(site: &Site) -> Option<Vec<String>> {
     Some(rules.map(|(index, rule)| marked(rule, warnings(index))).collect())
 }
 
-/// Adds the cluster's policy to `live`, with its rules as [`marked_rules`] gives them. An earlier release has none.
+async fn of_cluster(session: &CliSession) -> Result<Policy, CliError> {
+    session.send(ApiRequest::get(CLUSTER_PATH)).await
+}
+
+/// Adds the cluster's policy to `live`, with its rules as [`marked_rules`] gives them.
 pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
-    let Some(policy) = session.find::<Policy>(CLUSTER_PATH.to_owned()).await? else { return Ok(()) };
+    let policy = of_cluster(session).await?;
     let text = |rule: &PolicyRule| marked(&rule.rule, &rule.warnings);
     live.policy = policy.enabled.then(|| policy.rules.iter().map(text).collect());
     live.policy_version = policy.version;
@@ -61,12 +62,12 @@ pub async fn add_cluster_policy(session: &CliSession, live: &mut Live) -> Result
 
 /// Returns a warning for each rule of another host that names a peer which is about to be removed.
 pub async fn warnings_for_removal(session: &CliSession, peer_id: &str) -> Vec<String> {
-    let sites = match session.find::<SiteList>("/v1/sites".to_owned()).await {
-        Ok(listed) => listed.unwrap_or_default().sites,
+    let sites = match session.send::<SiteList>(ApiRequest::get("/v1/sites")).await {
+        Ok(listed) => listed.sites,
         Err(e) => return vec![format!("cannot check whether a policy names this peer: {}", e.text)],
     };
     let mut warnings = Vec::new();
-    for rule in session.find::<Policy>(CLUSTER_PATH.to_owned()).await.ok().flatten().unwrap_or_default().rules {
+    for rule in of_cluster(session).await.unwrap_or_default().rules {
         if rule.peer_ids.iter().any(|id| id == peer_id) {
             warnings.push(format!("rule {} in the policy of the cluster names this peer: {}", rule.number, rule.rule));
         }
@@ -89,8 +90,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
     let path = if command.is_cluster_wide() { CLUSTER_PATH } else { PATH };
     let needs_root = path == PATH && !matches!(command, PolicyCommand::List(_));
     let session = if needs_root { open_as_root(globals).await? } else { CliSession::open(globals).await? };
-    let explain = if path == PATH { compat::explain_missing_sites } else { compat::explain_missing_site_limits };
-    let old: Policy = session.send(ApiRequest::get(path).no_failover()).await.map_err(explain)?;
+    let old: Received<Policy> = session.send(ApiRequest::get(path).no_failover()).await?;
     let mut rules: Vec<String> = old.rules.iter().map(|rule| rule.rule_with_ids.clone()).collect();
     let was_closed = old.enabled && allows_nothing(&rules);
     let edit = match command {
@@ -116,7 +116,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
             return write(&session, path, replacement(path, &None, old.version)).await;
         }
     };
-    // Without a terminal, the change goes ahead unconfirmed, because scripts written for earlier releases lack `--yes`.
+    // Without a terminal, the change goes ahead unconfirmed, so that a script needs no `--yes`.
     if !was_closed && allows_nothing(&rules) && must_ask(globals).unwrap_or(false) {
         let question = format!(
             "A policy refuses whatever no rule allows, and this one would allow nothing.\nMake {} refuse all traffic from other peers?",
@@ -125,8 +125,7 @@ pub async fn run(globals: &Globals, command: &PolicyCommand) -> Result<(), CliEr
         confirm(&question, &[])
             .map_err(|e| e.with_hint("first allow the traffic that should pass, with `arctic policy allow`"))?;
     }
-    // An agent before release 0.4.0 gives no version. It can only replace the whole policy, without a condition.
-    let request = match edit.filter(|_| old.version.is_some()) {
+    let request = match edit {
         Some(edit) => ApiRequest::put(path, &edit),
         None => replacement(path, &Some(rules), old.version),
     };
@@ -192,7 +191,7 @@ async fn line_of(session: &CliSession, action: &str, rule: &RuleArgs) -> Result<
 }
 
 async fn write(session: &CliSession, path: &str, request: ApiRequest) -> Result<(), CliError> {
-    let policy: Policy = session.write(request.applied()).await?;
+    let policy: Received<Policy> = session.write(request.applied()).await?;
     if policy.enabled && !policy.rules.iter().any(|rule| rule.rule.starts_with("allow")) {
         let host = enforcer(path);
         session.log.warn(&format!("the policy has no allow rule, so {host} refuses all traffic from other peers"));
@@ -201,9 +200,8 @@ async fn write(session: &CliSession, path: &str, request: ApiRequest) -> Result<
     print(session, path, policy).await
 }
 
-async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), CliError> {
-    let has_other = path == PATH
-        && matches!(session.find::<Policy>(CLUSTER_PATH.to_owned()).await, Ok(Some(other)) if other.enabled);
+async fn print(session: &CliSession, path: &str, policy: Received<Policy>) -> Result<(), CliError> {
+    let has_other = path == PATH && of_cluster(session).await.is_ok_and(|other| other.enabled);
     if has_other {
         session
             .log
@@ -217,7 +215,7 @@ async fn print(session: &CliSession, path: &str, policy: Policy) -> Result<(), C
         };
         return session.print_list(&RULE, vec![], none);
     }
-    session.print_list(&RULE, policy.rules.clone(), "The policy has no rules.")?;
+    session.print_list(&RULE, list_of!(policy.clone(), Policy.rules), "The policy has no rules.")?;
     warn_of_rules(session, &policy);
     let refused = policy.refused_by_default_total;
     session.log.hint(&format!("Traffic that no rule allows is refused. Flows refused in this way: {refused}"));

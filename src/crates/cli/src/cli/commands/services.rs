@@ -5,7 +5,7 @@ use crate::cli::{
         Globals, ServiceFields, ServicesCommand, ServicesCreateArgs, ServicesDeleteArgs, ServicesListArgs,
         ServicesUpdateArgs,
     },
-    client::{ApiRequest, compat::explain_refused_field},
+    client::{ApiRequest, Received, list_of},
     errors::CliError,
     names::{check_name, service_line, sort_by_name},
     output::{
@@ -17,37 +17,32 @@ use crate::cli::{
     session::{CliSession, print},
     values::cleared_or,
 };
-use arctic_agent::api::responses::{Service, ServiceView, key};
+use arctic_api_types::responses::{Service, ServiceList, key};
 use arctic_core::model::{ServiceSettings, check_service_name, parse_host_cidr};
 use serde_json::{Value, json};
 
-pub const SERVICE: Noun<Service> = Noun {
-    keys: ServiceView::KEYS,
-    columns: &[
-        Column::new("ID", key!(Service.id), cell_plain),
-        Column::new("NAME", key!(Service.name), cell_plain),
-        Column::new("SOURCE", key!(Service.source_peer_name), |s, _, _| {
-            or_else(&s.source_peer_name, &s.source_peer_id)
-        }),
-        Column::new("TARGET", key!(Service.target_peer_name), cell_target),
-        Column::new("TRANSPORT", key!(Service.transport_type), cell_plain),
-        Column::new("FLAGS", "flags", cell_flags),
-        Column::new("STATE", key!(Service.state), |s, key, view| {
-            if s.paused == Some(true) { "paused".to_owned() } else { cell_plain(s, key, view) }
-        }),
-        Column::wide("ROUTES", key!(Service.route_count), cell_plain),
-        Column::wide("LIMIT", key!(Service.bandwidth_limit_mbps), cell_limit),
-        Column::wide("INTERFACE", key!(Service.interface_name), cell_plain),
-        Column::wide("SOURCE-ID", key!(Service.source_peer_id), cell_plain),
-        Column::wide("TARGET-ID", key!(Service.target_peer_id), cell_plain),
-    ],
-};
+pub const SERVICE: Noun<Received<Service>> = Noun::of_response(&[
+    Column::new("ID", key!(Service.id), cell_plain),
+    Column::new("NAME", key!(Service.name), cell_plain),
+    Column::new("SOURCE", key!(Service.source_peer_name), |s, _, _| or_else(&s.source_peer_name, &s.source_peer_id)),
+    Column::new("TARGET", key!(Service.target_peer_name), cell_target),
+    Column::new("TRANSPORT", key!(Service.transport_type), cell_plain),
+    Column::new("FLAGS", "flags", cell_flags),
+    Column::new("STATE", key!(Service.state), |s, key, view| {
+        if s.paused == Some(true) { "paused".to_owned() } else { cell_plain(s, key, view) }
+    }),
+    Column::wide("ROUTES", key!(Service.route_count), cell_plain),
+    Column::wide("LIMIT", key!(Service.bandwidth_limit_mbps), cell_limit),
+    Column::wide("INTERFACE", key!(Service.interface_name), cell_plain),
+    Column::wide("SOURCE-ID", key!(Service.source_peer_id), cell_plain),
+    Column::wide("TARGET-ID", key!(Service.target_peer_id), cell_plain),
+]);
 
 const LEGEND: &str = "Flags: I = own interface, T = fully transparent, Q = bandwidth limit, C = fail-closed, A = automatic, \
      R = realtime, B = background, O = fail-open, P = TCP as packets";
 
 /// Lists all target peers of a service. If there are several, an asterisk marks the one in use.
-fn cell_target(service: &Service, _: &'static str, _: &View) -> String {
+fn cell_target(service: &Received<Service>, _: &'static str, _: &View) -> String {
     let star = |id: &String| if service.current_target_peer_id.as_ref() == Some(id) { "*" } else { "" };
     let mut text = or_else(&service.target_peer_name, &service.target_peer_id);
     if !service.fallback_peer_ids.is_empty() {
@@ -75,12 +70,12 @@ fn flags(service: &Service) -> String {
     all.into_iter().filter(|(set, _)| *set).map(|(_, letter)| letter).collect()
 }
 
-fn cell_flags(service: &Service, _: &'static str, _: &View) -> String {
+fn cell_flags(service: &Received<Service>, _: &'static str, _: &View) -> String {
     let flags = flags(service);
     if flags.is_empty() { "none".to_owned() } else { flags }
 }
 
-fn cell_limit(service: &Service, _: &'static str, _: &View) -> String {
+fn cell_limit(service: &Received<Service>, _: &'static str, _: &View) -> String {
     match service.bandwidth_limit_mbps {
         0 => "unlimited".to_owned(),
         mbps => format!("{mbps}Mbit"),
@@ -100,7 +95,7 @@ pub async fn run(globals: &Globals, command: &ServicesCommand) -> Result<(), Cli
 }
 
 async fn list(session: &CliSession, args: &ServicesListArgs) -> Result<(), CliError> {
-    let mut services = session.services().await?;
+    let mut services = list_of!(session.send(ApiRequest::get("/v1/services")).await?, ServiceList.services);
     // Filter here instead of relying on a query parameter, because scripts delete the services that this list prints.
     if let Some(peer) = &args.source_peer {
         let id = session.peer_id("peer", peer).await?;
@@ -135,10 +130,10 @@ async fn get(session: &CliSession, service: &str) -> Result<(), CliError> {
     print_service(session, session.send(ApiRequest::get(format!("/v1/services/{id}"))).await?)
 }
 
-fn print_service(session: &CliSession, mut service: Service) -> Result<(), CliError> {
+fn print_service(session: &CliSession, mut service: Received<Service>) -> Result<(), CliError> {
     if let Some(shown) = service.json.get_mut(key!(Service.traffic)).filter(|_| !session.view.is_structured()) {
         let unknown = || "known only to the source and target peers".to_owned();
-        *shown = json!(service.traffic.as_ref().map_or_else(unknown, traffic_text));
+        *shown = json!(service.body.traffic.as_ref().map_or_else(unknown, traffic_text));
     }
     session.print_one(&SERVICE, service)
 }
@@ -156,9 +151,8 @@ async fn create(globals: &Globals, args: &ServicesCreateArgs) -> Result<(), CliE
         let source = session.peer_id_for_write("source peer", source).await?;
         body["source_peer_id"] = json!(source);
     }
-    let service: Service =
-        session.write(ApiRequest::post("/v1/services", &body).applied()).await.map_err(explain_refused_field)?;
-    let Service { id, name, .. } = &service;
+    let service: Received<Service> = session.write(ApiRequest::post("/v1/services", &body).applied()).await?;
+    let Service { id, name, .. } = &service.body;
     if session.view.is_structured() {
         session.print_one(&SERVICE, service.clone())?;
         return session.writing.check(&service.json);
@@ -184,7 +178,7 @@ async fn update(globals: &Globals, args: &ServicesUpdateArgs) -> Result<(), CliE
     let mut body = json!(settings);
     add_fallbacks(&session, &args.fields, &mut body).await?;
     let request = ApiRequest::put(format!("/v1/services/{id}"), &body).applied();
-    let service: Service = session.write(request).await.map_err(explain_refused_field)?;
+    let service: Received<Service> = session.write(request).await?;
     print_service(&session, service.clone())?;
     session.writing.check(&service.json)
 }
@@ -299,8 +293,8 @@ fn partial_failure(wanted: usize, mut failures: Vec<CliError>) -> Result<(), Cli
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::client::ResponseBody;
     use crate::cli::errors::Exit;
-    use arctic_agent::api::responses::FromJson;
 
     #[test]
     fn flags_have_a_letter_for_each_setting() {

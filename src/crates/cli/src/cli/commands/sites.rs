@@ -2,12 +2,12 @@
 
 use crate::cli::{
     args::{Globals, SitesCommand},
-    client::{ApiRequest, compat, given_options},
+    client::{ApiRequest, Received, given_options, list_of},
     errors::CliError,
     output::{self, Column, Noun, cell_plain},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Offer, OfferView, Site, SiteList, key};
+use arctic_api_types::responses::{Offer, Site, SiteList, key};
 use arctic_core::{
     model::{PeerId, SiteSettings, shell_word},
     routing::is_default_route,
@@ -15,16 +15,13 @@ use arctic_core::{
 use ipnet::IpNet;
 use serde_json::{Value, json};
 
-const OFFER: Noun<Offer> = Noun {
-    keys: OfferView::KEYS,
-    columns: &[
-        Column::new("NETWORK", key!(Offer.network), cell_plain),
-        Column::new("PEER", key!(Offer.peer_name), cell_plain),
-        Column::new("STATUS", key!(Offer.status), cell_plain),
-        Column::new("REASON", key!(Offer.reason), cell_plain),
-        Column::wide("PEER-ID", key!(Offer.peer_id), cell_plain),
-    ],
-};
+const OFFER: Noun<Received<Offer>> = Noun::of_response(&[
+    Column::new("NETWORK", key!(Offer.network), cell_plain),
+    Column::new("PEER", key!(Offer.peer_name), cell_plain),
+    Column::new("STATUS", key!(Offer.status), cell_plain),
+    Column::new("REASON", key!(Offer.reason), cell_plain),
+    Column::wide("PEER-ID", key!(Offer.peer_id), cell_plain),
+]);
 
 pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliError> {
     let mut options = json!({});
@@ -47,14 +44,14 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
     let settings = match command {
         SitesCommand::List => {
             let empty = "No peer offers a network. Offer one with: arctic sites advertise NETWORK";
-            return session.print_list(&OFFER, list(&session).await?.offers, empty);
+            return session.print_list(&OFFER, list_of!(list(&session).await?, SiteList.offers), empty);
         }
         SitesCommand::Get { member } => {
             let id = match member {
                 Some(member) => session.peer_id("peer", member).await?,
                 None => session.own_peer().await?.id,
             };
-            let site = list(&session).await?.sites.into_iter().find(|site| site.peer_id == id);
+            let site = list_of!(list(&session).await?, SiteList.sites).into_iter().find(|site| site.peer_id == id);
             let site = site.ok_or_else(|| {
                 CliError::not_found(format!("peer {id} is not a member")).with_hint("arctic peers list")
             })?;
@@ -62,7 +59,7 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
         }
         SitesCommand::Forget(held) => {
             let request = ApiRequest::put("/v1/site", &json!({ "forget": held.networks }));
-            return print(&session, session.write(request).await.map_err(compat::explain_missing_site_limits)?);
+            return print(&session, session.write(request).await?);
         }
         SitesCommand::Advertise(more) => advertising([offered(&session).await?, more.networks.clone()].concat()),
         SitesCommand::Withdraw(gone) => {
@@ -80,7 +77,7 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
             let path = format!("/v1/peers/{}/grant", session.peer_id_for_write("peer", member).await?);
             let request =
                 if *clear { ApiRequest::delete(path) } else { ApiRequest::put(path, &json!({ "networks": networks })) };
-            return print(&session, session.write(request).await.map_err(compat::explain_missing_site_limits)?);
+            return print(&session, session.write(request).await?);
         }
     };
     let site = update(&session, &settings, &options).await?;
@@ -90,7 +87,7 @@ pub async fn run(globals: &Globals, command: &SitesCommand) -> Result<(), CliErr
     print(&session, site)
 }
 
-fn print(session: &CliSession, site: Site) -> Result<(), CliError> {
+fn print(session: &CliSession, site: Received<Site>) -> Result<(), CliError> {
     warn_of_grant(session, &site);
     session.print_result(&describe(&site), site.json)
 }
@@ -112,22 +109,25 @@ fn advertising(networks: Vec<IpNet>) -> SiteSettings {
     SiteSettings { advertise: Some(networks), accept_routes: None }
 }
 
-pub(super) async fn list(session: &CliSession) -> Result<SiteList, CliError> {
-    session.send(ApiRequest::get("/v1/sites").no_failover()).await.map_err(compat::explain_missing_sites)
+pub(super) async fn list(session: &CliSession) -> Result<Received<SiteList>, CliError> {
+    session.send(ApiRequest::get("/v1/sites").no_failover()).await
 }
 
 pub(super) async fn offered(session: &CliSession) -> Result<Vec<IpNet>, CliError> {
-    let (sites, own) = (list(session).await?.sites, session.own_peer().await?.id);
+    let (sites, own) = (list(session).await?.body.sites, session.own_peer().await?.id);
     let own = sites.into_iter().filter(|site| site.peer_id == own);
     Ok(own.flat_map(|site| site.advertise).filter_map(|network| network.parse().ok()).collect())
 }
 
-pub(super) async fn update(session: &CliSession, settings: &SiteSettings, options: &Value) -> Result<Site, CliError> {
+pub(super) async fn update(
+    session: &CliSession,
+    settings: &SiteSettings,
+    options: &Value,
+) -> Result<Received<Site>, CliError> {
     let mut body = json!(settings);
     options.as_object().into_iter().flatten().for_each(|(key, value)| body[key] = value.clone());
     let has_options = *options != json!({});
-    let explain = if has_options { compat::explain_missing_site_limits } else { compat::explain_missing_sites };
-    let site: Site = session.write(ApiRequest::put("/v1/site", &body)).await.map_err(explain)?;
+    let site: Received<Site> = session.write(ApiRequest::put("/v1/site", &body)).await?;
     // Without offers, `keep_addresses` still applies to the host itself.
     let needs_offers =
         |key: &String| key != key!(Site.inline) && (key != key!(Site.keep_addresses) || !site.advertise.is_empty());
@@ -152,13 +152,13 @@ pub(super) async fn review_offers(
     networks: &[IpNet],
     inviter: Option<PeerId>,
 ) -> Result<(), CliError> {
-    let mut sites = if networks.is_empty() { vec![] } else { list(session).await?.sites };
+    let mut sites = if networks.is_empty() { vec![] } else { list(session).await?.body.sites };
     // A new member learns each peer's offers only after their handshake. A restricted one may not ask the inviter, whose
     // grant limits its offers.
     if let Some(inviter) = inviter.filter(|_| !own.restricted) {
         match session.send::<SiteList>(ApiRequest::get("/v1/sites").at(inviter)).await {
             Ok(known) => sites.extend(known.sites),
-            // This is normal with a recovery token, and with an inviter that is internal or of version 0.1.0.
+            // This is normal with a recovery token, and with an inviter that is internal.
             Err(e) => {
                 session.log.debug(&format!("the inviter did not list its sites: {}", e.text));
                 session.log.hint("To check that no other site offers the same networks, run: arctic sites list");

@@ -14,7 +14,7 @@ use crate::cli::{
     output::{amounts::bytes_text, lines},
     session::{CliSession, output_of, print_result},
 };
-use arctic_agent::api::responses::{ErrorBody, key};
+use arctic_api_types::responses::{ErrorBody, key};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use flate2::{Compression, write::GzEncoder};

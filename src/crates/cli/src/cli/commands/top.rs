@@ -3,7 +3,7 @@
 use super::flows::{IPV4_WIDTH, address_of, shortened, verdict_or_protocol};
 use crate::cli::{
     args::Globals,
-    client::{ApiRequest, compat},
+    client::ApiRequest,
     errors::CliError,
     output::{
         amounts::{bytes_text, counted, flow_bytes, flow_rate, rate_text},
@@ -13,7 +13,7 @@ use crate::cli::{
     },
     session::CliSession,
 };
-use arctic_agent::api::responses::{Flow, FlowList, ServiceTraffic, TrafficList};
+use arctic_api_types::responses::{Flow, FlowList, ServiceTraffic, TrafficList};
 use arctic_core::model::OrderBy;
 use std::{cmp::Reverse, io, time::Duration};
 use tokio::time::{Instant, sleep_until};
@@ -139,10 +139,7 @@ async fn watch(session: &CliSession, screen: &mut Screen, seen: &mut Snapshot) -
 
 /// Fetches the traffic of the services and at most `flows` of the busiest flows.
 async fn fetch(session: &CliSession, seen: &mut Snapshot, flows: usize) -> Result<(), CliError> {
-    let services = match session.find::<TrafficList>("/v1/traffic".to_owned()).await? {
-        Some(list) => list.services,
-        None => compat::traffic_from_services(session).await?,
-    };
+    let TrafficList { services } = session.send(ApiRequest::get("/v1/traffic")).await?;
     let query = [("busiest", "true".to_owned()), ("limit", flows.to_string())];
     let response: FlowList = session.send(ApiRequest::get("/v1/flows").with_query(&query)).await?;
     (seen.services, seen.flows, seen.open) = (services, response.flows, response.open);
@@ -263,7 +260,7 @@ fn clipped(text: &str, width: usize) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
     use serde_json::json;
 
     fn seen(services: usize, flows: usize) -> Snapshot {

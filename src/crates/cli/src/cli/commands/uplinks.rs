@@ -2,7 +2,7 @@
 
 use crate::cli::{
     args::{Globals, UplinkArgs, UplinksCommand},
-    client::{ApiRequest, given_options, percent_encoded},
+    client::{ApiRequest, Received, given_options, list_of, percent_encoded},
     errors::CliError,
     output::{
         Column, Noun,
@@ -11,46 +11,41 @@ use crate::cli::{
     },
     session::CliSession,
 };
-use arctic_agent::api::responses::{Uplink, UplinkList, UplinkView, key};
+use arctic_api_types::responses::{Uplink, UplinkList, key};
 use arctic_core::model::allowance_text;
 use serde_json::{Value, json};
 
 pub(super) const PATH: &str = "/v1/uplinks";
 
-const UPLINK: Noun<Uplink> = Noun {
-    keys: UplinkView::KEYS,
-    columns: &[
-        Column::new("NAME", key!(Uplink.name), cell_plain),
-        Column::new("ROLE", key!(Uplink.role), cell_plain),
-        Column::new("STATE", key!(Uplink.state), |uplink, _, _| {
-            let cause = uplink.degradation.clone().flatten().map(|cause| format!(" ({cause})")).unwrap_or_default();
-            format!("{}{cause}{}", uplink.state, if uplink.preferred { " *" } else { "" })
-        }),
-        Column::new("SENT", key!(Uplink.bps_sent), |uplink, _, _| rate_text(uplink.bps_sent)),
-        Column::new("RECEIVED", key!(Uplink.bps_received), |uplink, _, _| rate_text(uplink.bps_received)),
-        Column::new("RTT", key!(Uplink.rtt_ms), |uplink, _, _| {
-            uplink.rtt_ms.map_or("-".into(), |ms| format!("{ms:.1}ms"))
-        }),
-        Column::new("LOSS", key!(Uplink.loss_percent), |uplink, _, _| {
-            uplink.loss_percent.map_or("-".into(), |percent| format!("{percent:.1}%"))
-        }),
-        Column::new("USED", key!(Uplink.used_bytes), |uplink, _, _| bytes_text(uplink.used_bytes)),
-        Column::new("ALLOWANCE", key!(Uplink.allowance_bytes), |uplink, _, _| {
-            uplink.allowance_bytes.map_or("-".into(), bytes_text)
-        }),
-        Column::wide("DEVICE", key!(Uplink.device), cell_plain),
-        Column::wide("METERED", key!(Uplink.metered), cell_plain),
-        Column::wide("RENEWS", key!(Uplink.renews_at), cell_plain),
-        Column::wide("ADDRESSES", key!(Uplink.addresses), cell_plain),
-    ],
-};
+const UPLINK: Noun<Received<Uplink>> = Noun::of_response(&[
+    Column::new("NAME", key!(Uplink.name), cell_plain),
+    Column::new("ROLE", key!(Uplink.role), cell_plain),
+    Column::new("STATE", key!(Uplink.state), |uplink, _, _| {
+        let cause = uplink.degradation.as_ref().map(|cause| format!(" ({cause})")).unwrap_or_default();
+        format!("{}{cause}{}", uplink.state, if uplink.preferred { " *" } else { "" })
+    }),
+    Column::new("SENT", key!(Uplink.bps_sent), |uplink, _, _| rate_text(uplink.bps_sent)),
+    Column::new("RECEIVED", key!(Uplink.bps_received), |uplink, _, _| rate_text(uplink.bps_received)),
+    Column::new("RTT", key!(Uplink.rtt_ms), |uplink, _, _| uplink.rtt_ms.map_or("-".into(), |ms| format!("{ms:.1}ms"))),
+    Column::new("LOSS", key!(Uplink.loss_percent), |uplink, _, _| {
+        uplink.loss_percent.map_or("-".into(), |percent| format!("{percent:.1}%"))
+    }),
+    Column::new("USED", key!(Uplink.used_bytes), |uplink, _, _| bytes_text(uplink.used_bytes)),
+    Column::new("ALLOWANCE", key!(Uplink.allowance_bytes), |uplink, _, _| {
+        uplink.allowance_bytes.map_or("-".into(), bytes_text)
+    }),
+    Column::wide("DEVICE", key!(Uplink.device), cell_plain),
+    Column::wide("METERED", key!(Uplink.metered), cell_plain),
+    Column::wide("RENEWS", key!(Uplink.renews_at), cell_plain),
+    Column::wide("ADDRESSES", key!(Uplink.addresses), cell_plain),
+]);
 
 pub async fn run(globals: &Globals, command: &UplinksCommand) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
     let uplinks = list(&session).await?;
     let has = |name: &str| uplinks.iter().any(|uplink| uplink.name == name);
     if session.client.target.is_some() && !session.writing.dry_run && !matches!(command, UplinksCommand::List) {
-        session.log.hint("If this cuts the host off, it undoes the change after a minute (since Arctic 0.4.0).");
+        session.log.hint("If this cuts the host off, it undoes the change after a minute.");
     }
     match command {
         UplinksCommand::List => {
@@ -87,9 +82,8 @@ pub(super) async fn add_all(session: &CliSession, interfaces: &[String]) -> Resu
     Ok(())
 }
 
-async fn list(session: &CliSession) -> Result<Vec<Uplink>, CliError> {
-    let list = session.send::<UplinkList>(ApiRequest::get(PATH).no_failover()).await;
-    list.map(|list| list.uplinks).map_err(crate::cli::client::compat::explain_missing_uplinks)
+async fn list(session: &CliSession) -> Result<Vec<Received<Uplink>>, CliError> {
+    Ok(list_of!(session.send(ApiRequest::get(PATH).no_failover()).await?, UplinkList.uplinks))
 }
 
 pub(super) fn path_of(interface: &str) -> String {
@@ -103,7 +97,8 @@ async fn put(session: &CliSession, args: &UplinkArgs, exists: bool) -> Result<()
         "allowance": args.allowance.map(allowance_text),
         key!(Uplink.renewal_day): args.renewal_day,
     }));
-    let uplink: Uplink = session.write(ApiRequest::put(path_of(&args.interface), &body).no_failover()).await?;
+    let uplink: Received<Uplink> =
+        session.write(ApiRequest::put(path_of(&args.interface), &body).no_failover()).await?;
     session.log.warn_all(uplink.warnings.iter().flatten());
     let (verb, done) =
         (if session.writing.dry_run { "would be" } else { "was" }, if exists { "updated" } else { "added" });

@@ -2,40 +2,43 @@
 
 use crate::cli::{
     args::{Format, Globals, UsageArgs, parse_day},
-    client::ApiRequest,
+    client::{ApiRequest, Received, list_of},
     errors::CliError,
     output::{Column, Noun, amounts::bytes_text, cell_plain, or_else, or_empty},
     session::CliSession,
     values::parse_time_in,
     zone::{DAY_S, Zone},
 };
-use arctic_agent::api::responses::{UsageReport, UsageRow, UsageRowView, key};
+use arctic_api_types::responses::{UsageReport, UsageRow, key};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
 use std::collections::BTreeSet;
 
-const ROW: Noun<UsageRow> = Noun {
-    keys: UsageRowView::KEYS,
-    columns: &[
-        Column::new("TIME", key!(UsageRow.time), cell_plain),
-        Column::new("CLIENT", key!(UsageRow.client), |row, _, _| or_else(&row.client, "-")),
-        Column::new("DESTINATION", key!(UsageRow.destination), |row, _, _| or_else(&row.destination, "-")),
-        Column::new("PEER", key!(UsageRow.peer_name), |row, _, _| or_else(&row.peer_name, &or_else(&row.peer_id, "-"))),
-        Column::new("UPLINK", key!(UsageRow.uplink), |row, _, _| or_else(&row.uplink, "-")),
-        Column::new("KIND", key!(UsageRow.kind), cell_plain),
-        Column::new("BYTES", key!(UsageRow.bytes), |row, _, _| bytes_text(row.bytes)),
-        Column::new("SENT", key!(UsageRow.bytes_sent), |row, _, _| row.bytes_sent.map_or("-".into(), bytes_text)),
-        Column::new("RECEIVED", key!(UsageRow.bytes_received), |row, _, _| {
-            row.bytes_received.map_or("-".into(), bytes_text)
-        }),
-    ],
-};
+const ROW: Noun<Received<UsageRow>> = Noun::of_response(&[
+    Column::new("TIME", key!(UsageRow.time), cell_plain),
+    Column::new("CLIENT", key!(UsageRow.client), |row, _, _| or_else(&row.client, "-")),
+    Column::new("DESTINATION", key!(UsageRow.destination), |row, _, _| or_else(&row.destination, "-")),
+    Column::new("PEER", key!(UsageRow.peer_name), |row, _, _| or_else(&row.peer_name, &or_else(&row.peer_id, "-"))),
+    Column::new("UPLINK", key!(UsageRow.uplink), |row, _, _| or_else(&row.uplink, "-")),
+    Column::new("KIND", key!(UsageRow.kind), cell_plain),
+    Column::new("BYTES", key!(UsageRow.bytes), |row, _, _| bytes_text(row.bytes)),
+    Column::new("SENT", key!(UsageRow.bytes_sent), |row, _, _| row.bytes_sent.map_or("-".into(), bytes_text)),
+    Column::new("RECEIVED", key!(UsageRow.bytes_received), |row, _, _| {
+        row.bytes_received.map_or("-".into(), bytes_text)
+    }),
+]);
 
 /// The period and the grouping of one request.
 struct Question<'a> {
     period: [Option<UnixTime>; 2],
     by: Vec<&'a str>,
     limit: u32,
+}
+
+struct Answer {
+    report: UsageReport,
+    /// The rows of the report, as they are printed.
+    rows: Vec<Received<UsageRow>>,
 }
 
 pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
@@ -50,11 +53,12 @@ pub async fn run(globals: &Globals, args: &UsageArgs) -> Result<(), CliError> {
     let question = Question { period: period(args, zone, is_local)?, by: by.clone(), limit: args.limit };
     let ask = async |question: Question<'_>| fetch(&session, args, via.clone(), question).await;
     let is_by_day = by.contains(&"day") && !by.contains(&"hour");
-    let report = if is_local && is_by_day { by_local_day(question, zone, ask).await? } else { ask(question).await? };
-    let UsageReport { since, until, has_clients, total_bytes, mut rows, is_lower_bound, counts_bypass, .. } = report;
+    let Answer { report, mut rows } =
+        if is_local && is_by_day { by_local_day(question, zone, ask).await? } else { ask(question).await? };
+    let UsageReport { since, until, has_clients, total_bytes, is_lower_bound, counts_bypass, .. } = report;
     let shown = |time: &str| time.parse().ok().filter(|_| is_local).map_or(time.to_owned(), |at| zone.text(at));
     for row in &mut rows {
-        if let Some(time) = row.time.as_deref().filter(|_| is_local && !is_by_day) {
+        if let Some(time) = row.body.time.as_deref().filter(|_| is_local && !is_by_day) {
             row.json[key!(UsageRow.time)] = shown(time).into();
         }
         // A removed peer has no name any more, and CSV has no column for its id.
@@ -103,7 +107,7 @@ async fn fetch(
     args: &UsageArgs,
     via: Option<String>,
     Question { period, by, limit }: Question<'_>,
-) -> Result<UsageReport, CliError> {
+) -> Result<Answer, CliError> {
     let [from, to] = period.map(|time| time.map(|time| time.to_string()));
     let [client, destination] = [args.client, args.destination].map(|ip| ip.map(|ip| ip.to_canonical().to_string()));
     let query = [
@@ -117,19 +121,19 @@ async fn fetch(
         ("uplink", args.uplink.clone()),
     ];
     let query = Vec::from_iter(query.into_iter().filter_map(|(key, value)| Some((key, value?))));
-    let too_old = |e: CliError| {
-        if e.code == "NOT_FOUND" { e.with_hint("agents record their usage since Arctic 0.4.0") } else { e }
-    };
-    session.send(ApiRequest::get("/v1/usage").with_query(&query).no_failover()).await.map_err(too_old)
+    let response: Received<UsageReport> =
+        session.send(ApiRequest::get("/v1/usage").with_query(&query).no_failover()).await?;
+    Ok(Answer { report: response.body.clone(), rows: list_of!(response, UsageReport.rows) })
 }
 
 /// Groups by the days of `zone`. An agent knows only days of UTC, so each local day that has traffic is asked for separately.
 async fn by_local_day(
     question: Question<'_>,
     zone: Zone,
-    ask: impl AsyncFn(Question<'_>) -> Result<UsageReport, CliError>,
-) -> Result<UsageReport, CliError> {
-    let mut report = ask(Question { period: question.period, by: vec!["hour"], limit: 1 }).await?;
+    ask: impl AsyncFn(Question<'_>) -> Result<Answer, CliError>,
+) -> Result<Answer, CliError> {
+    let mut report = ask(Question { period: question.period, by: vec!["hour"], limit: 1 }).await?.report;
+    let mut rows = vec![];
     let hours = std::mem::take(&mut report.rows).into_iter().filter_map(|row| row.time?.parse().ok());
     let [since, until] = [&report.since, &report.until].map(|time| time.parse::<UnixTime>().ok());
     // A local day spans two days of UTC, which `day` would tell apart. Grouping by a field twice changes nothing.
@@ -140,19 +144,19 @@ async fn by_local_day(
         let [start, end] = [0, 24].map(|hour| zone.start_of(day, hour));
         let period = [since.max(Some(start)), Some(until.map_or(end, |until| until.min(end)))];
         let of_day = ask(Question { period, by: by.clone(), limit: question.limit }).await?;
-        report.is_lower_bound = report.is_lower_bound.max(of_day.is_lower_bound);
+        report.is_lower_bound = report.is_lower_bound.max(of_day.report.is_lower_bound);
         let date = format!("{} {}", &UnixTime::from_secs(day * DAY_S).to_string()[..10], zone.name(start));
         for mut row in if other.is_some() { of_day.rows } else { summed_by_kind(of_day.rows) } {
             row.json[key!(UsageRow.time)] = date.clone().into();
-            report.rows.push(row);
+            rows.push(row);
         }
     }
-    Ok(report)
+    Ok(Answer { report, rows })
 }
 
 /// Adds up the rows of each kind, which differ only in their hour.
-fn summed_by_kind(rows: Vec<UsageRow>) -> Vec<UsageRow> {
-    let mut sums = Vec::<UsageRow>::new();
+fn summed_by_kind(rows: Vec<Received<UsageRow>>) -> Vec<Received<UsageRow>> {
+    let mut sums = Vec::<Received<UsageRow>>::new();
     for row in rows {
         let Some(sum) = sums.iter_mut().find(|sum| sum.kind == row.kind) else {
             sums.push(row);

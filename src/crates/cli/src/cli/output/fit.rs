@@ -34,9 +34,14 @@ fn fit_line(line: &str, width: usize) -> String {
 fn wrap(line: &str, width: usize) -> String {
     let cells = line.match_indices("  ").map(|(at, _)| line.len() - line[at..].trim_start_matches(' ').len());
     let start = cells.take_while(|at| columns(&line[..*at]) + CELL_MIN <= width).last().unwrap_or(0);
-    let (mut out, indent) = (line[..start].to_owned(), columns(&line[..start]));
-    let mut column = indent;
-    for word in line[start..].split_inclusive(' ') {
+    wrap_after(&line[..start], &line[start..], columns(&line[..start]), width)
+}
+
+/// Appends `text` to `head`, and breaks it between words. The continuation lines begin after `indent` spaces.
+pub fn wrap_after(head: &str, text: &str, indent: usize, width: usize) -> String {
+    let mut out = head.to_owned();
+    let mut column = columns(head);
+    for word in text.split_inclusive(' ') {
         if column > indent && word != " " && column + columns(word.trim_end()) > width {
             out = format!("{}\n{:indent$}", out.trim_end(), "");
             column = indent;

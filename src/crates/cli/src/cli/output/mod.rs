@@ -8,8 +8,7 @@ pub mod log;
 pub mod prompt;
 pub mod screen;
 
-use super::{args::Format, errors::CliError};
-use arctic_agent::api::responses::Response;
+use super::{args::Format, client::Printable, errors::CliError};
 use arctic_core::model::{OrderBy, same_name};
 use comfy_table::{Table, presets};
 use fit::fits;
@@ -53,9 +52,21 @@ impl<T> Column<T> {
 /// The JSON keys and table columns with which the CLI displays one kind of object, such as a peer. `T` is an API
 /// response type, or plain JSON for objects that the CLI builds itself.
 pub struct Noun<T: 'static = Value> {
-    /// The object's JSON keys (api.md) in display order. A key that the response lacks is shown as null.
+    /// The JSON keys of an object that the CLI builds itself, in display order. A response has those of its type.
     pub keys: &'static [&'static str],
     pub columns: &'static [Column<T>],
+}
+
+impl<T: Printable> Noun<T> {
+    /// Describes a response of the API, whose keys come from its type.
+    pub const fn of_response(columns: &'static [Column<T>]) -> Self {
+        Self { keys: &[], columns }
+    }
+
+    /// Returns the object's JSON keys in display order. A key that an object lacks is shown as null.
+    fn all_keys(&self) -> Vec<&'static str> {
+        [self.keys, &T::keys()].concat()
+    }
 }
 
 /// A display layout for any JSON object, which shows whatever keys the object has.
@@ -83,8 +94,9 @@ impl View {
 }
 
 /// Renders a list in the chosen format, including the trailing newline.
-pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
-    items.iter_mut().for_each(|item| fill_absent(item.json_mut(), noun.keys));
+pub fn render_list<T: Printable>(noun: &Noun<T>, mut items: Vec<T>, view: &View) -> Result<String, CliError> {
+    let keys = noun.all_keys();
+    items.iter_mut().for_each(|item| fill_absent(item.json_mut(), &keys));
     let columns = choose_columns(noun, view)?;
     for (key, wanted) in &view.filter {
         let column = find_column(noun, key)?;
@@ -109,15 +121,16 @@ pub fn render_list<T: Response>(noun: &Noun<T>, mut items: Vec<T>, view: &View) 
 }
 
 /// Renders one object in the chosen format. The table format has one line per key.
-pub fn render_one<T: Response>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
-    fill_absent(item.json_mut(), noun.keys);
+pub fn render_one<T: Printable>(noun: &Noun<T>, mut item: T, view: &View) -> Result<String, CliError> {
+    let keys = noun.all_keys();
+    fill_absent(item.json_mut(), &keys);
     match view.format {
         Format::Table | Format::Wide | Format::Dot | Format::Mermaid => {
-            Ok(fit::fit(&record(noun.keys, item.json(), view.width), view.width))
+            Ok(fit::fit(&record(&keys, item.json(), view.width), view.width))
         }
         Format::Json => Ok(pretty(item.json())),
         Format::Yaml => yaml(item.json()),
-        Format::Csv if noun.columns.is_empty() => Ok(csv_of_record(noun.keys, item.json(), view)),
+        Format::Csv if noun.columns.is_empty() => Ok(csv_of_record(&keys, item.json(), view)),
         Format::Jsonl | Format::Name | Format::Csv => render_list(noun, vec![item], view),
     }
 }
@@ -182,7 +195,7 @@ fn is_id(text: &str) -> bool {
     text.split_once('_').is_some_and(|(_, rest)| ulid(rest))
 }
 
-fn csv<T: Response>(columns: &[Column<T>], items: &[T], view: &View) -> String {
+fn csv<T: Printable>(columns: &[Column<T>], items: &[T], view: &View) -> String {
     let mut out = String::new();
     if view.headers {
         out.push_str(&csv_line(columns.iter().map(|c| c.key.to_owned())));
@@ -285,7 +298,7 @@ fn fill_absent(item: &mut Value, keys: &[&str]) {
     }
 }
 
-fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column<T>>, CliError> {
+fn choose_columns<T: Printable>(noun: &Noun<T>, view: &View) -> Result<Vec<Column<T>>, CliError> {
     if view.columns.is_empty() {
         let wide = view.format == Format::Wide;
         return Ok(noun.columns.iter().filter(|c| wide || !c.wide).copied().collect());
@@ -295,12 +308,12 @@ fn choose_columns<T: Response>(noun: &Noun<T>, view: &View) -> Result<Vec<Column
 
 /// Finds a table column by its heading or JSON key. If `wanted` is a JSON key of the listed objects that has no
 /// predefined column, returns a new column that shows the plain value.
-fn find_column<T: Response>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
+fn find_column<T: Printable>(noun: &Noun<T>, wanted: &str) -> Result<Column<T>, CliError> {
     let wanted = wanted.trim();
     let heading = noun.columns.iter().find(|c| c.heading.eq_ignore_ascii_case(wanted) || c.key == wanted);
-    let key = || noun.keys.iter().find(|k| **k == wanted).map(|key| Column::new(key, key, cell_plain));
+    let key = || noun.all_keys().into_iter().find(|k| *k == wanted).map(|key| Column::new(key, key, cell_plain));
     heading.copied().or_else(key).ok_or_else(|| {
-        let known = noun.columns.iter().map(|c| c.heading).chain(noun.keys.iter().copied());
+        let known = noun.columns.iter().map(|c| c.heading).chain(noun.all_keys());
         let error = CliError::usage(format!("unknown column `{wanted}`")).with_near(wanted, known);
         if error.hint.is_some() {
             return error;
@@ -378,12 +391,12 @@ pub fn visible(text: &str) -> String {
         .collect()
 }
 
-pub fn cell_plain<T: Response>(item: &T, key: &'static str, _: &View) -> String {
+pub fn cell_plain<T: Printable>(item: &T, key: &'static str, _: &View) -> String {
     words(&item.json()[key])
 }
 
 /// Formats a timestamp as an age on a terminal, and otherwise as the date that the API returned.
-pub fn cell_time<T: Response>(item: &T, key: &'static str, view: &View) -> String {
+pub fn cell_time<T: Printable>(item: &T, key: &'static str, view: &View) -> String {
     let Some(text) = item.json()[key].as_str() else { return "never".to_owned() };
     let age = view
         .ages_from_ms
@@ -416,8 +429,8 @@ pub fn deleted_if(id: impl Serialize, deleted: bool) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::cli::client::ResponseBody;
     use crate::cli::errors::Exit;
-    use arctic_agent::api::responses::FromJson;
 
     const NOUN: Noun = Noun {
         keys: &["id", "name", "n", "seen"],
@@ -457,8 +470,9 @@ mod tests {
             { "id": "svc_1", "name": "video", "source_peer_name": "london", "target_peer_name": "tokyo", "state": "active",
               "transport_type": "tcp", "route_count": 2, "bandwidth_limit_mbps": 100 },
         ]);
-        fn tables<T: Response>(noun: &Noun<T>, items: &Value) -> String {
-            let shown = |format| render_list(noun, Vec::<T>::read(items).unwrap(), &view(format)).unwrap();
+        fn tables<T: Printable + ResponseBody>(noun: &Noun<T>, items: &Value) -> String {
+            let read = || items.as_array().unwrap().iter().map(|item| T::read(item).unwrap()).collect();
+            let shown = |format| render_list(noun, read(), &view(format)).unwrap();
             format!("{}\n{}", shown(Format::Table), shown(Format::Wide))
         }
         let tables = [tables(&PEER, &peers), tables(&SERVICE, &services)];

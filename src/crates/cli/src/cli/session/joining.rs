@@ -5,7 +5,7 @@
 
 use super::{CliSession, POLL_INTERVAL};
 use crate::cli::{client::ApiRequest, errors::CliError, names};
-use arctic_agent::api::responses::{ClusterStatus, Peer, PeerList};
+use arctic_api_types::responses::{ClusterStatus, Peer, PeerList};
 use arctic_core::model::{PeerId, UnixTime};
 use arctic_host::env::{Clock, SystemClock};
 use std::time::Duration;

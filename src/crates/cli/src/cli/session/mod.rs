@@ -7,8 +7,8 @@ use super::{
     Boxed,
     args::{Format, Globals},
     client::{
-        ApiRequest, Auth, Client, FOREIGN_SERVER, compat, exchange::is_of_this_host, read, tokens::TokenCache,
-        trust::Trust,
+        ApiRequest, Auth, Client, FOREIGN_SERVER, Printable, Received, ResponseBody, exchange::is_of_this_host,
+        list_of, read, tokens::TokenCache, trust::Trust,
     },
     config::{self, ClusterEntry, Config, Preferences},
     errors::{CliError, Exit},
@@ -17,9 +17,7 @@ use super::{
     output::{self, Noun, View, fit::fit, log::Log},
     values::{agent_url, parse_typed_agent_url},
 };
-use arctic_agent::api::responses::{
-    Applied, FromJson, Identity, Notices, Peer, PeerList, Response, Service, ServiceList, key,
-};
+use arctic_api_types::responses::{Applied, Identity, Notices, Peer, PeerList, Service, ServiceList, key};
 use arctic_core::{
     model::{Endpoint, PeerId, Secret, ServiceId, same_name},
     wire::applied::WAIT_MAX_S,
@@ -81,7 +79,7 @@ impl Writing {
     pub fn check(self, response: &Value) -> Result<(), CliError> {
         let Some(wait) = self.wait else { return Ok(()) };
         let outcome: Applied = read("the write", response)?;
-        if outcome.applied || !outcome.has(key!(Applied.applied)) {
+        if outcome.applied || response[key!(Applied.applied)].is_null() {
             return Ok(());
         }
         if outcome.waiting_for.iter().any(|open| open.reason == "POLICY_CONFLICT") {
@@ -218,7 +216,7 @@ impl CliSession {
         Ok(CliSession { config, config_path, cluster: None, client, view, log, writing, guessed: false })
     }
 
-    /// Completes a cluster's entry that an earlier release wrote; see [`Trust::settle_issuer`].
+    /// Completes a cluster's entry that does not say who issued its credential; see [`Trust::settle_issuer`].
     pub async fn settle_issuer(&mut self, cluster: &str) {
         self.client.trust.settle_issuer(cluster, self.client.timeout, self.log).await;
         self.config = self.client.trust.config.clone();
@@ -251,13 +249,13 @@ impl CliSession {
 
     /// Sends an API request. If the CLI defaulted to a local agent and none is installed, the error says that no
     /// cluster is configured.
-    pub async fn send<T: FromJson>(&self, request: ApiRequest) -> Result<T, CliError> {
+    pub async fn send<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
         self.client.json(request).await.map_err(|e| self.explain_guess(e))
     }
 
     /// Sends a request, and retries for a while if it is unauthorized, because a peer that has just joined may not know
     /// the credential yet.
-    pub async fn send_as_newcomer<T: FromJson>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
+    pub async fn send_as_newcomer<T: ResponseBody>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
         let clock = SystemClock::new();
         let started = clock.mono();
         loop {
@@ -272,13 +270,13 @@ impl CliSession {
     }
 
     /// Sends a write request with the `--dry-run` and `--wait` options applied.
-    pub async fn write<T: Response>(&self, request: ApiRequest) -> Result<T, CliError> {
-        let response: T = self.send(self.writing.apply_to(request)).await?;
+    pub async fn write<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
+        let response: Value = self.send(self.writing.apply_to(request)).await?;
         if self.writing.dry_run {
             self.log.hint("Dry run: nothing was changed.");
         }
-        self.show_notices(response.json())?;
-        Ok(response)
+        self.show_notices(&response)?;
+        read("the write", &response)
     }
 
     /// Prints the notices in an API response about the side effects of a change on a host, such as enabling IP
@@ -308,9 +306,8 @@ impl CliSession {
         Ok(self.send::<ServiceList>(ApiRequest::get("/v1/services")).await?.services)
     }
 
-    pub async fn services_with_routes(&self) -> Result<Vec<Service>, CliError> {
-        let listed: ServiceList = self.send(ApiRequest::get("/v1/services").whole()).await?;
-        compat::fetch_missing_routes(self, listed.services).await
+    pub async fn services_with_routes(&self) -> Result<Vec<Received<Service>>, CliError> {
+        Ok(list_of!(self.send(ApiRequest::get("/v1/services").whole()).await?, ServiceList.services))
     }
 
     /// Returns the id of the peer that `argument` names. `kind` starts the error message, as in `target peer not
@@ -333,7 +330,7 @@ impl CliSession {
     }
 
     /// Fetches an object from the API, or returns `None` if it does not exist.
-    pub async fn find<T: FromJson>(&self, path: String) -> Result<Option<T>, CliError> {
+    pub async fn find<T: ResponseBody>(&self, path: String) -> Result<Option<T>, CliError> {
         match self.send(ApiRequest::get(path)).await {
             Err(e) if e.code == "NOT_FOUND" => Ok(None),
             other => other.map(Some),
@@ -395,13 +392,13 @@ impl CliSession {
         id.parse::<PeerId>().map_err(|e| CliError::usage(e.to_string()))
     }
 
-    pub fn print_list<T: Response>(&self, noun: &Noun<T>, items: Vec<T>, hint_if_empty: &str) -> Result<(), CliError> {
+    pub fn print_list<T: Printable>(&self, noun: &Noun<T>, items: Vec<T>, hint_if_empty: &str) -> Result<(), CliError> {
         print_list(&self.view, self.log, noun, items, hint_if_empty)
     }
 
     /// Prints the next event, log line or flow of a `--follow` stream on its own line, even if `-o json` asks for a
     /// single document.
-    pub fn print_next<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
+    pub fn print_next<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&match self.view.format {
             Format::Json | Format::Jsonl => format!("{}\n", item.json()),
             _ => output::render_list(noun, vec![item], &View { headers: false, ..self.view.clone() })?,
@@ -409,7 +406,7 @@ impl CliSession {
         Ok(())
     }
 
-    pub fn print_one<T: Response>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
+    pub fn print_one<T: Printable>(&self, noun: &Noun<T>, item: T) -> Result<(), CliError> {
         print(&output::render_one(noun, item, &self.view)?);
         Ok(())
     }
@@ -436,7 +433,7 @@ impl CliSession {
 }
 
 /// Prints a list. For an empty table, prints the headings on stdout and a hint on stderr.
-pub fn print_list<T: Response>(
+pub fn print_list<T: Printable>(
     view: &View,
     log: Log,
     noun: &Noun<T>,

@@ -296,7 +296,6 @@ fn time_text(time: Duration) -> String {
 /// Explains why a verdict rests on the observations of one agent.
 pub(super) fn caveat(missing: Missing, peer: &str) -> String {
     let reason = match missing {
-        Missing::EarlierRelease => "runs an earlier release and must be upgraded to observe flows",
         Missing::NoResponse => "has not responded in time",
         Missing::Forgotten => "no longer remembers this flow",
     };

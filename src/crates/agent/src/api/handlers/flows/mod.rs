@@ -15,14 +15,17 @@ pub(in crate::api) mod reports;
 use super::decisions::{Crossing, Policies};
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
+        answer::{ApiAnswer, ApiResult, text},
         request::Request,
-        requests::probes::PROTOCOLS,
-        responses::{FlowListView, FlowView, ServiceTrafficView, TrafficListView, TrafficView, WaitShareView},
     },
     store::StoreError,
 };
 use advice::Wording;
+use arctic_api_types::{
+    queries,
+    requests::PROTOCOLS,
+    responses::{self, FlowList, Traffic, TrafficList, WaitShare},
+};
 use arctic_core::{
     model::{
         CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId, is_inline_service,
@@ -41,19 +44,17 @@ use std::{
 
 const SHOWN_DEFAULT: usize = 1000;
 
-impl TrafficView {
-    pub(super) fn of(traffic: &ServiceTraffic) -> Self {
-        let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = traffic.carried;
-        Self {
-            bytes_to_target,
-            bytes_to_source,
-            bps_to_target,
-            bps_to_source,
-            connections: traffic.active,
-            connections_total: traffic.opened,
-            refused_total: traffic.refused.values().sum(),
-            repaired_total: traffic.tunnel_repaired,
-        }
+pub(super) fn counters(traffic: &ServiceTraffic) -> Traffic {
+    let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = traffic.carried;
+    Traffic {
+        bytes_to_target,
+        bytes_to_source,
+        bps_to_target,
+        bps_to_source,
+        connections: traffic.active,
+        connections_total: traffic.opened,
+        refused_total: traffic.refused.values().sum(),
+        repaired_total: traffic.tunnel_repaired,
     }
 }
 
@@ -64,14 +65,14 @@ pub(in crate::api) async fn traffic(r: Request) -> ApiResult {
     let shown: Vec<_> = services
         .iter()
         .filter(|service| service.body.has_end(own_id))
-        .map(|service| ServiceTrafficView {
-            id: service.id,
+        .map(|service| responses::ServiceTraffic {
+            id: service.id.to_string(),
             name: service.body.name.clone(),
             bandwidth_limit_mbps: service.body.bandwidth_limit_mbps,
-            traffic: traffic.get(&service.id).map(TrafficView::of).unwrap_or_default(),
+            traffic: traffic.get(&service.id).map(counters).unwrap_or_default(),
         })
         .collect();
-    ApiAnswer::ok(&TrafficListView { services: shown })
+    ApiAnswer::ok(&TrafficList { services: shown })
 }
 
 /// The verdict on a TCP flow.
@@ -111,16 +112,12 @@ fn milliseconds(time: Duration) -> f64 {
 }
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let service = r.query.get("service_id").map(str::parse::<ServiceId>).transpose();
-    let state = r.query.get("state").map(|text| {
-        let unknown = || invalid("parameter `state` must be open, ended or refused");
-        FlowState::from_text(text).ok_or_else(unknown)
-    });
+    let queries::Flows { service_id, state, busiest, limit } = r.query.read()?;
     let filter = FlowFilter {
-        service: service.map_err(|e| invalid(e.to_string()))?,
-        state: state.transpose()?,
-        busiest: r.query.flag("busiest")?.unwrap_or(false),
-        limit: r.query.limit(SHOWN_DEFAULT)?,
+        service: service_id,
+        state,
+        busiest: busiest == Some(true),
+        limit: limit.unwrap_or(SHOWN_DEFAULT),
     };
     let names =
         r.node().store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
@@ -158,7 +155,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
                 service: services.get(&flow.ends.service),
                 carrier: flow.ends.carrier,
                 relay: judged.path.relay.map(name_of),
-                hub: hub.as_ref().map(|hub| name_of(hub.peer_id)),
+                hub: hub.as_ref().map(|(peer, _)| name_of(*peer)),
                 path: judged.path,
             };
             (shares(&judged.verdict, &wording), wording.advice(&judged.verdict))
@@ -177,41 +174,41 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         let (target, client, to) = (flow.ends.target, flow.ends.client.ip(), Destination::tcp(flow.ends.destination));
         let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
-        FlowView {
+        responses::Flow {
             id: format!("{}-{}", r.node().start_id(), flow.number),
-            service_id: flow.ends.service,
+            service_id: flow.ends.service.to_string(),
             service_name: services.get(&flow.ends.service).map(|service| service.name.clone()),
             client: flow.ends.client.to_string(),
             destination: flow.ends.destination.to_string(),
             protocol: protocol(flow.ends.protocol),
-            carrier: flow.ends.carrier,
-            target_peer_id: flow.ends.target,
+            carrier: flow.ends.carrier.to_string(),
+            target_peer_id: flow.ends.target.to_string(),
             target_peer_name: names.get(&flow.ends.target).cloned(),
-            state: flow.state,
+            state: flow.state.to_string(),
             bytes_to_target,
             bytes_to_source,
             bps_to_target,
             bps_to_source,
             rtt_ms: flow.round_trip.map(milliseconds),
-            started_at: flow.started_at,
-            ended_at: flow.ended_at,
+            started_at: flow.started_at.to_string(),
+            ended_at: text(flow.ended_at),
             treatment: treatment.map(|treatment| treatment.text().into()),
             reason: rule.flatten().or(flow.reason.map(Into::into)),
-            waits_for: waits.first().map(|main| main.cause),
+            waits_for: waits.first().map(|main| main.cause.clone()),
             waits,
             server_response_ms: judged.and_then(|judged| judged.verdict.server_response).map(milliseconds),
             observation: observation.map(|seen| advice::describe(seen, flow.state == FlowState::Open)),
             in_flight_bytes,
-            last_sender: silence.map(|silence| silence.last_sender.text()),
+            last_sender: text(silence.map(|silence| silence.last_sender.text())),
             silent_ms: silence.map(|silence| silence.length.as_millis() as u64),
             advice,
             caveat: judged.and_then(|judged| judged.missing).map(|(peer, why)| advice::caveat(why, name_of(peer))),
             way,
-            hub,
+            hub: hub.map(|(_, hub)| hub),
         }
     };
-    let flows: Vec<FlowView> = found.flows.into_iter().map(show).collect();
-    ApiAnswer::ok(&FlowListView { flows, open: found.open })
+    let flows: Vec<responses::Flow> = found.flows.into_iter().map(show).collect();
+    ApiAnswer::ok(&FlowList { flows, open: found.open })
 }
 
 /// Says which way a flow between inline servers has taken. For packets, the data plane lists the cause as the reason.
@@ -223,9 +220,9 @@ fn take_way(flow: &mut Flow) -> Option<String> {
     }
 }
 
-fn shares(verdict: &Verdict, wording: &Wording) -> Vec<WaitShareView> {
-    let all = verdict.shares.iter().map(|&(cause, share)| WaitShareView {
-        cause: cause.text(),
+fn shares(verdict: &Verdict, wording: &Wording) -> Vec<WaitShare> {
+    let all = verdict.shares.iter().map(|&(cause, share)| WaitShare {
+        cause: cause.text().to_owned(),
         text: wording.name(cause, verdict.observation),
         percent: (share * 100.0).round() as u32,
     });

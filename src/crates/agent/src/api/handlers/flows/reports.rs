@@ -44,7 +44,7 @@ struct Asked(SocketAddr, SocketAddr, u64, bool);
 #[derive(Serialize, Deserialize)]
 struct Message<T> {
     flows: Vec<T>,
-    /// Only a response has these, and only from release 0.7.0 on.
+    /// Only a response has these.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     paths: Option<Measurements>,
 }
@@ -75,7 +75,6 @@ struct Report {
 /// Why the other peer has not contributed to a verdict.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Missing {
-    EarlierRelease,
     NoResponse,
     Forgotten,
 }
@@ -166,9 +165,6 @@ async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Respon
     let body = serde_json::to_vec(&Message { flows: flows.iter().map(asked).collect(), paths: None }).ok()?;
     let request = PeerRequest { answer_timeout: USABLE_FOR, ..PeerRequest::post(PATH, body) };
     let response = timeout(USABLE_FOR, node.call_peer(peer, &request, None)).await.ok()?.ok()?;
-    if matches!(response.status, 404 | 405) {
-        return Some(Response { reports: vec![Err(Missing::EarlierRelease); flows.len()], paths: Arc::default() });
-    }
     let message: Message<Option<Report>> = serde_json::from_slice(&response.body).ok()?;
     Some(Response {
         reports: message.flows.into_iter().map(|report| report.ok_or(Missing::Forgotten)).collect(),

@@ -9,13 +9,13 @@ use crate::{
     node::PeerRequest,
     store::PeerRow,
 };
+use arctic_api_types::responses::ScrapeTarget;
 use arctic_core::model::{Code, PeerId, PeerStatus, Refused};
 use flate2::{
     Compression,
     read::{GzDecoder, GzEncoder},
 };
 use hyper::header::{CONTENT_ENCODING, HOST, HeaderValue};
-use serde_json::{Value, json};
 use std::{io::Read, time::Duration};
 use tokio::time::timeout;
 
@@ -39,9 +39,11 @@ pub(in crate::api) async fn targets(r: Request) -> ApiResult {
         let is_ambiguous = peers.iter().zip(&names).any(|(other, its)| its == name && precedes(other))
             || name.parse::<PeerId>().is_ok();
         let instance = if is_ambiguous { id.to_string() } else { name.clone() };
-        json!({"targets": [address], "labels": {"__metrics_path__": format!("/metrics/peers/{id}"), "instance": instance}})
+        let labels =
+            [("__metrics_path__".to_owned(), format!("/metrics/peers/{id}")), ("instance".to_owned(), instance)];
+        ScrapeTarget { targets: vec![address.to_owned()], labels: labels.into() }
     };
-    ApiAnswer::ok(&peers.iter().zip(&names).map(target).collect::<Value>())
+    ApiAnswer::ok(&peers.iter().zip(&names).map(target).collect::<Vec<_>>())
 }
 
 pub(in crate::api) async fn scrape_peer(r: Request) -> ApiResult {
@@ -70,7 +72,7 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
         .await
         .map_err(|_| failed("it does not respond"))??;
     if answer.status != 200 {
-        let body: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
+        let body: serde_json::Value = serde_json::from_slice(&answer.body).unwrap_or_default();
         return Err(failed(&format!(
             "HTTP status {}: {}",
             answer.status,
@@ -78,7 +80,7 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
         )));
     }
     let mut page = String::new();
-    // Earlier releases do not compress.
+    // A peer compresses the page only for a request that arrives on a channel.
     let read = match answer.headers.contains_key(CONTENT_ENCODING) {
         true => GzDecoder::new(&answer.body[..]).take(PAGE_MAX_BYTES).read_to_string(&mut page),
         false => (&answer.body[..]).read_to_string(&mut page),

@@ -1,7 +1,8 @@
 //! The metrics of this host's disk, certificate and problems.
 
 use super::Page;
-use crate::node::{Node, Severity, certificate_validity};
+use crate::node::{Node, certificate_validity};
+use arctic_api_types::responses::Severity;
 use arctic_core::model::Refused;
 use arctic_host::system::{disk_bytes, free_bytes};
 

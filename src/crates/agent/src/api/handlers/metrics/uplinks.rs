@@ -1,7 +1,8 @@
 //! The metrics of this host's uplinks.
 
 use super::{Page, Sample};
-use crate::node::{UplinkState, UplinkStatus};
+use crate::node::UplinkStatus;
+use arctic_api_types::responses::UplinkState;
 
 pub(super) fn add(page: &mut Page, uplinks: &[UplinkStatus]) {
     let mut gauge = |name, help, value: fn(&UplinkStatus) -> Option<f64>| {

@@ -2,13 +2,15 @@
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, clip, not_found},
+        answer::{ApiAnswer, ApiResult, clip, not_found, text, texts},
         request::Request,
-        requests::{Settable, cluster::AdmissionRequest},
-        responses::{AdmissionView, WaitingHostListView, WaitingHostView, sorted},
         transaction,
     },
     store::StoreError,
+};
+use arctic_api_types::{
+    requests::{self, SetAdmission},
+    responses::{self, Admission, WaitingHostList},
 };
 use arctic_cluster::{
     handshake::WaitingHost,
@@ -18,14 +20,13 @@ use arctic_core::{
     model::{PeerId, Refused},
     wire::record::{AdmissionBody, AdmissionMode},
 };
-use serde_json::Value;
 
 pub(in crate::api) async fn get_mode(r: Request) -> ApiResult {
     ApiAnswer::ok(&shown(&r, r.node().store().read(|v| State::read(v))?)?)
 }
 
 pub(in crate::api) async fn set_mode(r: Request) -> ApiResult {
-    let AdmissionRequest { mode } = AdmissionRequest::parse(&r.body)?;
+    let SetAdmission { mode } = requests::parse(&r.body)?;
     let (author, now) = (r.identity()?, r.now());
     let state = transaction::write(&r, move |tx| {
         if mode == AdmissionMode::License && membership::has_restricted_members(&**tx)? {
@@ -87,17 +88,17 @@ impl State {
     }
 }
 
-fn shown(r: &Request, state: State) -> Result<Value, Refused> {
+fn shown(r: &Request, state: State) -> Result<Admission, Refused> {
     let waiting = count_waiting(r)?;
-    Ok(sorted(&AdmissionView {
-        mode: state.mode(),
+    Ok(Admission {
+        mode: state.mode().to_string(),
         reason: state.reason(),
-        changed_by: state.change.as_ref().map(|change| change.by),
-        changed_at: state.change.as_ref().map(|change| change.body.changed_at),
+        changed_by: text(state.change.as_ref().map(|change| change.by)),
+        changed_at: text(state.change.as_ref().map(|change| change.body.changed_at)),
         waiting,
         not_enforced_by: vec![],
         warnings: state.warnings(waiting),
-    }))
+    })
 }
 
 fn count_waiting(r: &Request) -> Result<usize, Refused> {
@@ -111,13 +112,13 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         (false, false) => host_view(&r, host, "waiting"),
     };
     let hosts = r.node().waiting_hosts()?.into_iter().map(shown).collect();
-    ApiAnswer::ok(&sorted(&WaitingHostListView { hosts }))
+    ApiAnswer::ok(&WaitingHostList { hosts })
 }
 
 pub(in crate::api) async fn approve(r: Request) -> ApiResult {
     let host = find(&r)?;
     if r.dry_run {
-        return ApiAnswer::ok(&sorted(&host_view(&r, host, "approved")));
+        return ApiAnswer::ok(&host_view(&r, host, "approved"));
     }
     let view = match r.node().approve_host(&host).await? {
         Ok(()) => host_view(&r, host, "joined"),
@@ -127,10 +128,10 @@ pub(in crate::api) async fn approve(r: Request) -> ApiResult {
                  within 24 hours.",
                 refused.text
             );
-            WaitingHostView { warnings: Some(vec![warning]), ..host_view(&r, host, "approved") }
+            responses::WaitingHost { warnings: Some(vec![warning]), ..host_view(&r, host, "approved") }
         }
     };
-    ApiAnswer::ok(&sorted(&view))
+    ApiAnswer::ok(&view)
 }
 
 pub(in crate::api) async fn reject(r: Request) -> ApiResult {
@@ -138,7 +139,7 @@ pub(in crate::api) async fn reject(r: Request) -> ApiResult {
     if !r.dry_run {
         r.node().reject_host(&host).await?;
     }
-    ApiAnswer::ok(&sorted(&host_view(&r, host, "rejected")))
+    ApiAnswer::ok(&host_view(&r, host, "rejected"))
 }
 
 fn find(r: &Request) -> Result<WaitingHost, Refused> {
@@ -152,16 +153,16 @@ fn find(r: &Request) -> Result<WaitingHost, Refused> {
     })
 }
 
-fn host_view(r: &Request, host: WaitingHost, status: &'static str) -> WaitingHostView {
+fn host_view(r: &Request, host: WaitingHost, status: &'static str) -> responses::WaitingHost {
     let age = r.node().env().clock.mono().saturating_since(host.last_call);
-    WaitingHostView {
-        id: host.peer_id,
+    responses::WaitingHost {
+        id: host.peer_id.to_string(),
         name: host.name,
-        status,
-        source: host.source.to_canonical(),
-        endpoints: host.endpoints,
-        public_key: host.public_key,
-        last_call: r.now().minus(age),
+        status: status.to_string(),
+        source: host.source.to_canonical().to_string(),
+        endpoints: texts(host.endpoints),
+        public_key: host.public_key.to_string(),
+        last_call: r.now().minus(age).to_string(),
         warnings: None,
     }
 }

@@ -4,26 +4,25 @@ pub(in crate::api) mod approval;
 
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, clip, invalid, not_found},
+        answer::{ApiAnswer, ApiResult, clip, invalid, not_found, text, texts},
         applied::wait_until_applied_locally,
-        fields::Fields,
         request::Request,
-        requests::{AddPeerRequest, OwnPeerRequest, Settable},
-        responses::{PeerHistoryView, PeerIntervalView, PeerListView, PeerView, sorted},
         transaction,
     },
     node::{AddPeer, Added, Examined, PeerHealth, PeerInterval, bits_per_s},
     store::PeerRow,
 };
-use arctic_cluster::membership::{self, Detour};
-use arctic_core::model::{
-    Code, Endpoint, Path, PeerId, PeerSettings, PeerStatus, PublicKey, Refused, Scope, UnixTime, same_name,
+use arctic_api_types::{
+    json, queries,
+    requests::{self, Body, UpdatePeer, UpdateSelf},
+    responses::{self, Departure, Peer, PeerHistory, PeerList},
+    schema::required_keys,
 };
-use serde_json::json;
+use arctic_cluster::membership::{self, Detour};
+use arctic_core::model::{Code, Endpoint, Path, PeerId, PeerStatus, PublicKey, Refused, Scope, UnixTime, same_name};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let is_local = r.query.flag("is_local")?;
-    let status = r.query.get("status").map(parse_status).transpose()?;
+    let queries::Peers { is_local, status } = r.query.read()?;
     let own_id = r.identity()?.peer_id;
     let rows = r.node().store().read(|v| v.peers())?;
     let wanted = |p: &&PeerRow| {
@@ -33,21 +32,21 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
 
     let mut peers = Vec::new();
     for row in rows.iter().filter(wanted) {
-        peers.push(with_session(&r, view(&r, row)?));
+        peers.push(with_session(&r, row.peer_id, view(&r, row)?));
     }
-    ApiAnswer::ok(&sorted(&PeerListView { peers }))
+    ApiAnswer::ok(&PeerList { peers })
 }
 
 pub(in crate::api) async fn get(r: Request) -> ApiResult {
     let row = find(&r)?;
     let responds =
         if r.prefers("probe") { r.node().diagnostics().liveness.probe_peer(row.peer_id).await } else { None };
-    ApiAnswer::ok(&with_session(&r, PeerView { responds, ..view(&r, &row)? }))
+    ApiAnswer::ok(&with_session(&r, row.peer_id, Peer { responds, ..view(&r, &row)? }))
 }
 
 /// Fills in the fields that describe the session with the peer.
-fn with_session(r: &Request, view: PeerView) -> PeerView {
-    let session = r.node().session(view.id).unwrap_or_default();
+fn with_session(r: &Request, peer: PeerId, view: Peer) -> Peer {
+    let session = r.node().session(peer).unwrap_or_default();
     let queue_delay_ms = session.queue_delay().map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
     let session_path = best.map(|best| match best.path {
@@ -62,14 +61,14 @@ fn with_session(r: &Request, view: PeerView) -> PeerView {
     let uplink =
         r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
 
-    PeerView {
+    Peer {
         queue_delay_ms,
-        session_path,
+        session_path: text(session_path),
         session_relay,
         uplink: uplink.map(|uplink| uplink.named.name),
-        congestion_mode: congestion.map(|c| c.mode.text()),
-        congestion_reason: congestion.map(|c| c.mode.reason()),
-        giving_way: session.giving_way.map(|direction| direction.text()),
+        congestion_mode: text(congestion.map(|c| c.mode.text())),
+        congestion_reason: text(congestion.map(|c| c.mode.reason())),
+        giving_way: text(session.giving_way.map(|direction| direction.text())),
         window_bytes: congestion.map(|c| c.window_bytes),
         pacing_bps: congestion.map(|c| c.pacing_bps),
         ..view
@@ -85,8 +84,8 @@ pub(in crate::api) async fn total_history(r: Request) -> ApiResult {
 }
 
 fn intervals(history: Vec<PeerInterval>) -> ApiResult {
-    let show = |PeerInterval { ended_at, duration, figures }| PeerIntervalView {
-        ended_at,
+    let show = |PeerInterval { ended_at, duration, figures }| responses::PeerInterval {
+        ended_at: ended_at.to_string(),
         duration_ms: duration.as_millis() as u64,
         rtt_ms: figures.rtt_ms,
         loss_percent: figures.loss_percent,
@@ -96,7 +95,7 @@ fn intervals(history: Vec<PeerInterval>) -> ApiResult {
         bytes_received: figures.bytes_received,
     };
     let intervals = history.into_iter().map(show).collect();
-    ApiAnswer::ok(&PeerHistoryView { intervals })
+    ApiAnswer::ok(&PeerHistory { intervals })
 }
 
 pub(in crate::api) async fn add(r: Request) -> ApiResult {
@@ -111,76 +110,47 @@ pub(in crate::api) async fn add(r: Request) -> ApiResult {
     let Added { peer, warnings } = r.node().add_peer(wanted).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was being added")))?;
-    Ok(ApiAnswer::created(&PeerView { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
+    Ok(ApiAnswer::created(&Peer { warnings: Some(warnings), ..view(&r, &row)? })?.about(peer))
 }
 
 /// Builds the response to a dry run of `peers add`, which describes the peer that would be added. No handshake has
 /// taken place, so only the other agent's public identity is known.
-fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> PeerView {
+fn would_be(found: Examined, wanted: AddPeer, now: UnixTime) -> Peer {
     let name = wanted.name.unwrap_or_else(|| found.peer_id.to_string());
-    PeerView {
-        address: Some(found.endpoint),
-        endpoints: wanted.endpoints,
+    Peer {
+        address: Some(found.endpoint.to_string()),
+        endpoints: texts(wanted.endpoints),
         version: Some(found.version),
-        license_id: found.license_id,
+        license_id: text(found.license_id),
         warnings: Some(found.warnings),
         ..discovered(found.peer_id, name, found.public_key, now)
     }
 }
 
 /// Describes a peer of which only the identity is known.
-fn discovered(id: PeerId, name: String, public_key: PublicKey, created_at: UnixTime) -> PeerView {
-    PeerView {
-        id,
+fn discovered(id: PeerId, name: String, public_key: PublicKey, created_at: UnixTime) -> Peer {
+    Peer {
+        id: id.to_string(),
         name,
-        public_key,
-        created_at,
-        is_local: false,
-        status: PeerStatus::Discovered,
+        public_key: public_key.to_string(),
+        created_at: created_at.to_string(),
+        status: PeerStatus::Discovered.to_string(),
         qos_enabled: true,
-        endpoints: vec![],
-        services_at: vec![],
-        self_name: None,
-        address: None,
-        reached_by: None,
-        api_access: None,
-        restricted: None,
-        reason: None,
-        last_seen: None,
-        rtt_ms: None,
-        loss_percent: None,
-        bps_sent: None,
-        bps_received: None,
-        bytes_sent: None,
-        bytes_received: None,
-        version: None,
-        license_id: None,
-        license_state: None,
-        responds: None,
-        warnings: None,
-        queue_delay_ms: None,
-        session_path: None,
-        session_relay: None,
-        uplink: None,
-        congestion_mode: None,
-        congestion_reason: None,
-        giving_way: None,
-        window_bytes: None,
-        pacing_bps: None,
+        ..Peer::default()
     }
 }
 
 /// Changes the name that this agent shows for a peer, and whether bandwidth limits apply to traffic with that peer.
 /// These settings stay on this agent and are not gossiped.
 pub(in crate::api) async fn update(r: Request) -> ApiResult {
-    let fields = Fields::parse(&r.body)?;
-    let is_fixed = |field: &&&str| !PeerSettings::KEYS.contains(*field) && fields.has(field);
-    if let Some(field) = PeerView::KEYS.iter().find(is_fixed) {
+    let body = Body::parse(&r.body)?;
+    let is_fixed = |field: &&str| body.has(field) && !json::names::<UpdatePeer>().contains(field);
+    if let Some(field) = required_keys::<Peer>().into_iter().find(is_fixed) {
         return Err(invalid(format!("field `{field}` of a peer cannot be changed")).with_hint(
             "only name and qos_enabled can be changed here; the other fields come from the peer's own settings",
         ));
     }
-    let PeerSettings { name, qos_enabled } = PeerSettings::read(&fields.only(PeerSettings::KEYS)?)?;
+    let UpdatePeer { name, qos_enabled } = body.read_change()?;
     let id = find(&r)?.peer_id;
     let row = transaction::write(&r, move |tx| {
         tx.set_peer_view(id, name.as_deref(), qos_enabled)?;
@@ -192,8 +162,7 @@ pub(in crate::api) async fn update(r: Request) -> ApiResult {
 
 /// Changes the name and the endpoints that this agent announces to its peers.
 pub(in crate::api) async fn update_self(r: Request) -> ApiResult {
-    let OwnPeerRequest { name, endpoints } =
-        OwnPeerRequest::read(&Fields::parse(&r.body)?.only(OwnPeerRequest::KEYS)?)?;
+    let UpdateSelf { name, endpoints } = requests::parse_change(&r.body)?;
     if endpoints.is_some() && !r.node().config().advertise_endpoints.is_empty() {
         return Err(Refused::new(Code::Conflict, "the setting ADVERTISE_ENDPOINTS fixes this agent's endpoints")
             .with_hint("change that setting, and reload the agent"));
@@ -230,16 +199,14 @@ pub(in crate::api) async fn delete(r: Request) -> ApiResult {
 /// Removes this agent from its cluster.
 pub(in crate::api) async fn remove_self(r: Request) -> ApiResult {
     if r.dry_run {
-        let (identity, cluster) = (r.identity()?, r.cluster()?);
-        return ApiAnswer::ok(&json!({
-            "action": "deactivated",
-            "peer_id": identity.peer_id,
-            "public_key": identity.key.public(),
-            "cluster_id": cluster.cluster_id,
-            "version": null,
-            "deactivated_at": null,
-            "signature": null,
-        }));
+        let identity = r.identity()?;
+        return ApiAnswer::ok(&Departure {
+            action: "deactivated".to_owned(),
+            peer_id: identity.peer_id.to_string(),
+            public_key: identity.key.public().to_string(),
+            cluster_id: r.cluster()?.cluster_id.to_string(),
+            ..Departure::default()
+        });
     }
     ApiAnswer::ok(&r.node().leave_cluster().await?)
 }
@@ -259,46 +226,38 @@ pub(super) fn find_other(r: &Request) -> Result<PeerRow, Refused> {
 
 /// Parses a request to add a peer. The deprecated `address` field is used only if `endpoints` is absent.
 pub(in crate::api) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
-    let fields = Fields::parse(body)?.only(AddPeerRequest::KEYS)?.without_nulls();
-    let AddPeerRequest { endpoints, address, name, public_key } = AddPeerRequest::read(&fields)?;
+    let requests::AddPeer { endpoints, address, name, public_key } = requests::parse(body)?;
     let endpoints = match (endpoints, address) {
-        (Some(list), _) if list.is_empty() => return Err(fields.wrong("endpoints", "a list of at least 1 entry")),
+        (Some(list), _) if list.is_empty() => {
+            return Err(invalid("field `endpoints` must be a list of at least 1 entry"));
+        }
         (Some(list), _) => list,
         (None, Some(address)) => vec![Endpoint::of_peer(&address).map_err(|e| invalid(e.to_string()))?],
-        (None, None) => return Err(fields.missing("endpoints")),
+        (None, None) => return Err(requests::missing("endpoints")),
     };
     Ok(AddPeer { endpoints, name, public_key })
 }
 
-fn parse_status(text: &str) -> Result<PeerStatus, Refused> {
-    PeerStatus::from_text(text).ok_or_else(|| {
-        invalid(format!(
-            "unknown status `{}`: expected discovered, handshaking, healthy, unhealthy or unreachable",
-            clip(text)
-        ))
-    })
-}
-
-fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
+fn view(r: &Request, peer: &PeerRow) -> Result<Peer, Refused> {
     let own_id = r.identity()?.peer_id;
     let health = r.node().peer_health(peer.peer_id);
     let body = peer.body.as_ref();
     let endpoints = peer.all_endpoints();
     let arrivals = r.node().arrivals_of(peer.peer_id);
     let figures = r.node().diagnostics().figures.of(peer.peer_id);
-    Ok(PeerView {
+    Ok(Peer {
         self_name: body.map(|b| b.name.clone()),
         is_local: peer.peer_id == own_id,
-        address: endpoints.first().cloned(),
-        endpoints,
+        address: text(endpoints.first()),
+        endpoints: texts(endpoints),
         reached_by: reached_by(r, peer.peer_id, &health)?,
         services_at: arrivals.into_iter().map(|(transport, at)| format!("{transport} {at}")).collect(),
         qos_enabled: peer.qos_enabled,
-        api_access: body.map(|b| b.api_access),
+        api_access: text(body.map(|b| b.api_access)),
         restricted: peer.peer_id.is_restricted().then_some(true),
-        status: health.status,
+        status: health.status.to_string(),
         reason: health.reason,
-        last_seen: health.last_seen,
+        last_seen: text(health.last_seen),
         rtt_ms: health.rtt_ms,
         loss_percent: figures.and_then(|figures| figures.loss_percent),
         bps_sent: figures.map(|figures| figures.bps_sent),
@@ -306,7 +265,7 @@ fn view(r: &Request, peer: &PeerRow) -> Result<PeerView, Refused> {
         bytes_sent: figures.map(|figures| figures.bytes_sent),
         bytes_received: figures.map(|figures| figures.bytes_received),
         version: health.version.or(body.map(|b| b.version.clone())),
-        license_id: body.map(|b| b.license_id).or(peer.license_id),
+        license_id: text(body.map(|b| b.license_id).or(peer.license_id)),
         license_state: health.license_state,
         ..discovered(peer.peer_id, peer.display_name(), peer.public_key, peer.created_at)
     })
@@ -341,7 +300,7 @@ mod tests {
         assert_eq!(endpoints(r#"{"address":"a"}"#).unwrap(), ["a:8080"]);
         assert_eq!(endpoints(r#"{"address":"not an address","endpoints":["b"]}"#).unwrap(), ["b:8080"]);
         assert_eq!(endpoints("{}").unwrap_err().0, Code::MissingField);
-        let too_many = json!({ "endpoints": vec!["a"; 17] }).to_string();
+        let too_many = serde_json::json!({ "endpoints": vec!["a"; 17] }).to_string();
         for bad in
             [r#"{"endpoints":[]}"#, r#"{"endpoints":"a"}"#, r#"{"endpoints":[1]}"#, r#"{"address":""}"#, &too_many]
         {

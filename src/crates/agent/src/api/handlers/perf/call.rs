@@ -6,10 +6,12 @@ use crate::{
         answer::{ApiAnswer, ApiResult},
         handlers::peers,
         request::Request,
-        requests::{Settable, probes::CallRequest},
-        responses::{CallMeasurementView, CallPerfView, sorted},
     },
     node::{Load, MeasuredCall},
+};
+use arctic_api_types::{
+    requests::{self, MeasureCall},
+    responses::{CallMeasurement, CallPerf},
 };
 use arctic_core::model::CallQuality;
 
@@ -18,25 +20,25 @@ const SAME_SCORE: f64 = 0.15;
 
 pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
-    let CallRequest { seconds, max_mbps } = CallRequest::parse(&r.body)?;
+    let MeasureCall { seconds, max_mbps } = requests::parse(&r.body)?;
     let options = limited_to(seconds, max_mbps);
     let calls = r.node().diagnostics().perf.perf_call(peer.peer_id, options).await?;
-    ApiAnswer::ok(&sorted(&CallPerfView {
-        peer_id: peer.peer_id,
+    ApiAnswer::ok(&CallPerf {
+        peer_id: peer.peer_id.to_string(),
         peer_name: peer.display_name(),
         seconds: options.seconds,
         max_mbps: options.max_mbps,
         message: Some(conclusion(&calls, options.max_mbps)),
         calls: calls.into_iter().map(shown).collect(),
-    }))
+    })
 }
 
-fn shown(MeasuredCall { is_direct, load, load_mbps, quality, .. }: MeasuredCall) -> CallMeasurementView {
+fn shown(MeasuredCall { is_direct, load, load_mbps, quality, .. }: MeasuredCall) -> CallMeasurement {
     let figure = |of: fn(&CallQuality) -> f64| quality.as_ref().ok().map(|found| (of(found) * 100.0).round() / 100.0);
-    CallMeasurementView {
-        way: if is_direct { "direct" } else { "arctic" },
-        load: load.text(),
-        status: if quality.is_ok() { "ok" } else { "failed" },
+    CallMeasurement {
+        way: if is_direct { "direct" } else { "arctic" }.to_owned(),
+        load: load.text().to_owned(),
+        status: if quality.is_ok() { "ok" } else { "failed" }.to_owned(),
         load_mbps,
         delay_ms: figure(|found| found.median_ms),
         delay_p99_ms: figure(|found| found.p99_ms),

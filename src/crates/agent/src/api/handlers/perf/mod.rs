@@ -9,12 +9,14 @@ use super::{
 };
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult},
+        answer::{ApiAnswer, ApiResult, text, texts},
         request::Request,
-        requests::{Settable, probes::PerfRequest},
-        responses::{MeasurementView, PerfView, sorted},
     },
     node::{Measured, PerfOptions},
+};
+use arctic_api_types::{
+    requests::{self, MeasurePeer},
+    responses::{self, Measurement},
 };
 use arctic_core::wire::{handshake::decode, perf::Perf};
 
@@ -25,26 +27,26 @@ const LIMITED: f64 = 0.93;
 
 pub(in crate::api) async fn measure(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
-    let PerfRequest { compare, reverse, seconds, max_mbps } = PerfRequest::parse(&r.body)?;
+    let MeasurePeer { compare, reverse, seconds, max_mbps } = requests::parse(&r.body)?;
     let options =
         PerfOptions { compare: compare == Some(true), reverse: reverse == Some(true), ..limited_to(seconds, max_mbps) };
     let path = r.node().perf(peer.peer_id, options).await?;
     let transports_in_use = r.node().diagnostics().perf.transports_in_use(peer.peer_id);
     let (verdict, message) =
         options.compare.then(|| verdict::judge(&path.ways, &transports_in_use, options.max_mbps)).unzip();
-    let view = PerfView {
-        peer_id: peer.peer_id,
+    let view = responses::Perf {
+        peer_id: peer.peer_id.to_string(),
         peer_name: peer.display_name(),
         from_here: options.reverse,
         seconds: options.seconds,
         max_mbps: options.max_mbps,
         rtt_idle_ms: path.rtt_idle_ms,
         ways: path.ways.into_iter().map(shown).collect(),
-        verdict: verdict.flatten(),
+        verdict: text(verdict.flatten()),
         message,
-        transports_in_use,
+        transports_in_use: texts(transports_in_use),
     };
-    ApiAnswer::ok(&sorted(&view))
+    ApiAnswer::ok(&view)
 }
 
 /// Returns the options of a plain measurement, with the defaults for the limits that a request omits.
@@ -57,10 +59,20 @@ fn limited_to(seconds: Option<u32>, max_mbps: Option<u32>) -> PerfOptions {
     }
 }
 
-fn shown(measured: Measured) -> MeasurementView {
+fn shown(measured: Measured) -> Measurement {
     let Measured { way, status, congestion, large_buffers, mbps, segments, retransmits, rtt_loaded_ms, reason } =
         measured;
-    MeasurementView { way, status, congestion, large_buffers, mbps, segments, retransmits, rtt_loaded_ms, reason }
+    Measurement {
+        way: way.to_string(),
+        status: status.to_string(),
+        congestion,
+        large_buffers,
+        mbps,
+        segments,
+        retransmits,
+        rtt_loaded_ms,
+        reason,
+    }
 }
 
 /// Handles `POST /v1/gossip/perf`, which runs this agent's side of another peer's throughput test.

@@ -3,12 +3,14 @@
 use crate::{
     api::{
         answer::{clip, invalid, not_found},
-        fields::Fields,
         handlers::services::if_match,
         request::Request,
-        requests::{Settable, cluster::PolicyRequest},
     },
     store::View,
+};
+use arctic_api_types::{
+    json,
+    requests::{Body, SetPolicy, missing},
 };
 use arctic_cluster::policy::Intent;
 use arctic_core::model::{
@@ -34,18 +36,16 @@ enum Operation {
 
 impl Edit {
     pub fn read(r: &Request) -> Result<Self, Refused> {
-        let fields = Fields::parse(&r.body)?.only(PolicyRequest::KEYS)?;
-        if PolicyRequest::KEYS.iter().filter(|key| fields.has(key)).count() > 1 {
+        let body = Body::parse(&r.body)?;
+        if json::names::<SetPolicy>().iter().filter(|key| body.has(key)).count() > 1 {
             return Err(invalid("a request can have only one of the fields `rules`, `add` and `delete`"));
         }
 
-        let has_rules = fields.has("rules");
-        let fields = fields.without_nulls();
-        let operation = match PolicyRequest::read(&fields)? {
-            PolicyRequest { add: Some(rule), .. } => Operation::Add(rule),
-            PolicyRequest { delete: Some(rule), .. } => Operation::Delete(rule),
-            PolicyRequest { rules, .. } if has_rules => Operation::Replace(rules),
-            _ => return Err(fields.missing("rules")),
+        let operation = match body.read()? {
+            SetPolicy { add: Some(rule), .. } => Operation::Add(rule),
+            SetPolicy { delete: Some(rule), .. } => Operation::Delete(rule),
+            SetPolicy { rules, .. } if body.has("rules") => Operation::Replace(rules),
+            _ => return Err(missing("rules")),
         };
         Ok(Self { operation, if_version: if_match(r)? })
     }

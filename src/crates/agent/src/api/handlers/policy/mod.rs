@@ -5,16 +5,16 @@ mod edit;
 use super::services::with_notices;
 use crate::{
     api::{
-        answer::{ApiAnswer, ApiResult, invalid},
+        answer::{ApiAnswer, ApiResult, invalid, texts},
         applied::{wait_for_cluster_policy, wait_for_own_policy},
         audit::name_of_caller,
         request::Request,
-        responses::{PolicyRuleView, PolicyView, RuleNotesView, SiteView, sorted},
         transaction,
     },
     node::{NewEvent, PolicyChange, RemovedRules, RuleContext, publish_policy},
     store::{Editor, StoreError, names_of},
 };
+use arctic_api_types::responses::{self, PolicyRule, RuleNotes, Site};
 use arctic_cluster::{membership::published_policy, policy::removed_rules};
 use arctic_core::model::{Denial, PeerId, PeerStatus, Policy, Refused, relations::version_of};
 use arctic_core::wire::record::{RECORD_MAX_BYTES, RecordError, kind};
@@ -126,7 +126,7 @@ fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult
     let members = r.node().store().read(RuleContext::read)?;
 
     let noted = policy.rules.iter().zip(notes_on(&policy, host, &members));
-    let rules = noted.enumerate().map(|(index, (rule, notes))| PolicyRuleView {
+    let rules = noted.enumerate().map(|(index, (rule, notes))| PolicyRule {
         number: index + 1,
         rule: policy.text_of(rule),
         rule_with_ids: policy.text_with_ids(rule),
@@ -134,26 +134,26 @@ fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult
         peer_ids: notes.peer_ids,
         warnings: notes.warnings,
     });
-    let body = sorted(&PolicyView {
+    let body = responses::Policy {
         enabled,
         rules: rules.collect(),
         refused_by_default_total: refused(Denial::NotAllowed),
         version: Some(version),
-    });
+    };
     Ok(ApiAnswer::ok(&body)?.with(ETAG, HeaderValue::try_from(format!("\"{version}\"")).map_err(Refused::internal)?))
 }
 
-fn notes_on(policy: &Policy, host: Option<PeerId>, members: &RuleContext) -> Vec<RuleNotesView> {
+fn notes_on(policy: &Policy, host: Option<PeerId>, members: &RuleContext) -> Vec<RuleNotes> {
     let rules = policy.rules.iter().zip(members.warnings(policy, host));
-    rules.map(|(rule, warnings)| RuleNotesView { peer_ids: policy.source_peers(rule).collect(), warnings }).collect()
+    rules.map(|(rule, warnings)| RuleNotes { peer_ids: texts(policy.source_peers(rule)), warnings }).collect()
 }
 
 /// Adds to each site in a response the notes on that site's policy. Computing them can take long, so it happens outside the
 /// transaction that read the sites. The rules are read again and replaced too, so that they match the notes.
-pub(super) fn annotate_sites(r: &Request, sites: &mut [SiteView]) -> Result<(), Refused> {
+pub(super) fn annotate_sites(r: &Request, sites: &mut [Site]) -> Result<(), Refused> {
     let members = r.node().store().read(RuleContext::read)?;
     for site in sites {
-        let host = site.peer_id;
+        let host = site.peer_id.parse().map_err(Refused::internal)?;
         if let Some(policy) = r.node().store().read(|v| published_policy(v, host))? {
             site.policy = Some(policy.rules.iter().map(|rule| policy.text_of(rule)).collect());
             site.policy_notes = Some(notes_on(&policy, Some(host), &members));

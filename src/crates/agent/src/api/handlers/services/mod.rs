@@ -11,10 +11,13 @@ use crate::{
         applied::{WrittenService, wait_until_applied},
         forward,
         request::Request,
-        responses::{ServiceList, key, sorted},
         transaction,
     },
     store::{PeerRow, Tx, View, default_service_name, mint_service_id},
+};
+use arctic_api_types::{
+    queries,
+    responses::{self, ServiceList},
 };
 use arctic_cluster::membership;
 use arctic_core::{
@@ -32,19 +35,11 @@ use hyper::{
 pub(super) use options::{check_options, check_tcp_as_packets, class_notice, with_notices};
 pub(in crate::api) use request::ServiceRequest;
 use request::{changed, newly_requested, read_change};
-use serde_json::Value;
-use std::collections::BTreeMap;
-pub(super) use view::{ViewContext, in_order};
+pub(super) use view::{ViewContext, in_order, show_route};
 
 pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let peer = |name: &str| -> Result<Option<PeerId>, Refused> {
-        r.query
-            .get(name)
-            .map(|t| t.parse().map_err(|e: arctic_core::model::IdError| invalid(e.to_string())))
-            .transpose()
-    };
-    let (source, target) = (peer("source_peer_id")?, peer("target_peer_id")?);
-    let interface = r.query.flag("requires_interface")?;
+    let queries::Services { source_peer_id: source, target_peer_id: target, requires_interface: interface } =
+        r.query.read()?;
     let services = r.node().store().read(|v| v.service_records())?;
     let wanted = |s: &&ServiceRecord| {
         source.is_none_or(|p| p == s.body.source_peer_id)
@@ -55,7 +50,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
     ViewContext::with(&r, |context| {
         let show = |s| if whole { context.show_whole(s) } else { context.show_in_list(s) };
         let shown = Vec::from_iter(services.iter().map(|s| &**s).filter(wanted).map(show));
-        ApiAnswer::ok(&BTreeMap::from([(key!(ServiceList.services), shown)]))
+        ApiAnswer::ok(&ServiceList { services: shown })
     })
 }
 
@@ -70,9 +65,9 @@ fn tagged(answer: ApiAnswer, service: &Service) -> ApiResult {
     Ok(answer.with(ETAG, tag))
 }
 
-/// Returns the JSON view of a service, including its routes.
-pub(super) fn whole(r: &Request, service: &ServiceRecord) -> Result<Value, Refused> {
-    ViewContext::with(r, |context| Ok(sorted(&context.show_whole(service))))
+/// Returns the response for a service, including its routes.
+pub(super) fn whole(r: &Request, service: &ServiceRecord) -> Result<responses::Service, Refused> {
+    ViewContext::with(r, |context| Ok(context.show_whole(service)))
 }
 
 pub(in crate::api) async fn create(r: Request) -> ApiResult {

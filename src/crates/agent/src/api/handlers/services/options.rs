@@ -3,8 +3,8 @@
 use crate::api::{
     answer::{ApiAnswer, invalid},
     request::Request,
-    responses::{NoticesView, sorted},
 };
+use arctic_api_types::responses::Notices;
 use arctic_cluster::license::{IP_TUNNEL, KCP, LicenseDocument};
 use arctic_core::{
     model::{Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word},
@@ -55,5 +55,5 @@ pub(in crate::api) fn class_notice(r: &Request, record: &ServiceRecord) -> Resul
 
 pub(in crate::api) fn with_notices(answer: ApiAnswer, notices: impl IntoIterator<Item = String>) -> ApiAnswer {
     let notices = Vec::from_iter(notices);
-    if notices.is_empty() { answer } else { answer.with_fields(sorted(&NoticesView { notices })) }
+    if notices.is_empty() { answer } else { answer.with_fields(serde_json::json!(Notices { notices })) }
 }

@@ -1,10 +1,7 @@
 //! Parses requests to create or update a service, and runs every check that does not need the store.
 
-use crate::api::{
-    answer::invalid,
-    fields::Fields,
-    requests::{ServiceEnds, Settable},
-};
+use crate::api::answer::invalid;
+use arctic_api_types::requests::{self, Body, CreateService, UpdateService};
 use arctic_core::model::{PeerId, Refused, ServiceBody, ServiceRecord, ServiceSettings, Transport, check_ends};
 
 /// A request to create a service.
@@ -17,7 +14,9 @@ pub(in crate::api) struct ServiceRequest {
 
 impl ServiceRequest {
     pub(in crate::api) fn read(body: &[u8]) -> Result<Self, Refused> {
-        Self::of(&Fields::parse(body)?.only(&[ServiceEnds::KEYS, ServiceSettings::KEYS].concat())?.without_nulls())
+        let request: CreateService = requests::parse(body)?;
+        let settings = request.settings();
+        Self::new(request.source_peer_id, request.target_peer_id, settings)
     }
 
     /// Returns the target peers, except for one whose id is malformed.
@@ -25,24 +24,26 @@ impl ServiceRequest {
         self.target.parse().ok().into_iter().chain(self.settings.fallback_peer_ids.iter().flatten().copied())
     }
 
-    pub(in crate::api) fn of(fields: &Fields) -> Result<Self, Refused> {
-        let ServiceEnds { target_peer_id: target, source_peer_id } = ServiceEnds::read(fields)?;
-        let settings = ServiceSettings::read(fields)?;
+    pub(in crate::api) fn new(
+        source: Option<String>,
+        target: String,
+        settings: ServiceSettings,
+    ) -> Result<Self, Refused> {
         check_together(&settings)?;
         let fallbacks = settings.fallback_peer_ids.iter().flatten().map(ToString::to_string);
         let targets: Vec<String> = std::iter::once(target.clone()).chain(fallbacks).collect();
-        check_ends(source_peer_id.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
-        Ok(Self { target, source: source_peer_id, settings })
+        check_ends(source.as_ref(), &targets).map_err(|e| invalid(e.to_string()))?;
+        Ok(Self { target, source, settings })
     }
 }
 
 pub(super) fn read_change(body: &[u8]) -> Result<ServiceSettings, Refused> {
-    let fields = Fields::parse(body)?;
-    if let Some(end) = ServiceEnds::KEYS.iter().find(|end| fields.has(end)) {
+    let body = Body::parse(body)?;
+    if let Some(end) = ["target_peer_id", "source_peer_id"].into_iter().find(|end| body.has(end)) {
         return Err(invalid(format!("the {end} of a service cannot be changed"))
             .with_hint("delete the service and create a new one between the peers that you want"));
     }
-    ServiceSettings::read(&fields.only(ServiceSettings::KEYS)?)
+    Ok(body.read_change::<UpdateService>()?.settings())
 }
 
 /// Returns the service with `settings` applied, and fails if the resulting fields contradict each other.

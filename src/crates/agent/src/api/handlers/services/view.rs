@@ -1,14 +1,13 @@
 //! Builds the API view of a service.
 
+use crate::api::answer::{text, texts};
 use crate::{
-    api::{
-        request::Request,
-        responses::{ConditionView, RouteView, ServiceView, TrafficView},
-    },
+    api::{handlers::flows::counters, request::Request},
     node::Node,
     reconcile::{Condition, Status, TARGET_UNREACHABLE},
     store::Pause,
 };
+use arctic_api_types::responses;
 use arctic_cluster::license::{Entitlement, KCP};
 use arctic_core::{
     model::{
@@ -21,12 +20,12 @@ use arctic_host::env::{Choice, Traffic};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 /// Returns the routes of a service, most preferred first (dataplane.md §6).
-pub(in crate::api) fn in_order(service: &ServiceRecord) -> Vec<RouteView> {
+pub(in crate::api) fn in_order(service: &ServiceRecord) -> Vec<responses::Route> {
     let mut compiled: Vec<_> = service.body.routes.iter().map(|r| CompiledRoute::new(service, r)).collect();
     sort_routes(&mut compiled);
     let by_id = service.body.routes.iter().map(|r| (r.id, r)).collect_map();
     let routes = compiled.iter().filter_map(|c| by_id.get(&c.route?));
-    routes.map(|route| RouteView::of(route, service)).collect()
+    routes.map(|route| show_route(route, service)).collect()
 }
 
 /// The state, besides the service itself, that is needed to build a service's API representation.
@@ -59,13 +58,13 @@ impl ViewContext<'_> {
     }
 
     /// Builds the summary of a service for a list response, which has the number of routes instead of the routes.
-    pub(super) fn show_in_list(&self, service: &ServiceRecord) -> ServiceView {
-        ServiceView { route_count: Some(service.body.routes.len()), ..self.show(service) }
+    pub(super) fn show_in_list(&self, service: &ServiceRecord) -> responses::Service {
+        responses::Service { route_count: Some(service.body.routes.len()), ..self.show(service) }
     }
 
     /// Builds the full API view of a service, which includes its routes.
-    pub(super) fn show_whole(&self, service: &ServiceRecord) -> ServiceView {
-        ServiceView { routes: Some(in_order(service)), ..self.show(service) }
+    pub(super) fn show_whole(&self, service: &ServiceRecord) -> responses::Service {
+        responses::Service { routes: Some(in_order(service)), ..self.show(service) }
     }
 
     /// Returns the transport that new connections of a service use. Only the source peer knows what `auto` has chosen,
@@ -101,7 +100,7 @@ impl ViewContext<'_> {
         self.node.choice_for_class(target, class.unwrap_or_default())
     }
 
-    fn show(&self, service: &ServiceRecord) -> ServiceView {
+    fn show(&self, service: &ServiceRecord) -> responses::Service {
         let choice = self.choice(service, service.options.class);
         let Self { names, entitlement, status, own_id, traffic, .. } = self;
         let body = &service.body;
@@ -113,22 +112,22 @@ impl ViewContext<'_> {
         let is_paused = body.source_peer_id == *own_id && self.pause.covers(service.id);
         let active = ends_trusted && licensed && carries && !is_paused;
         let interface = status.interfaces.get(&service.id);
-        let traffic = body.has_end(*own_id).then(|| traffic.get(&service.id).map(TrafficView::of).unwrap_or_default());
+        let traffic = body.has_end(*own_id).then(|| traffic.get(&service.id).map(counters).unwrap_or_default());
         let has_several = !body.fallback_peer_ids.is_empty();
-        ServiceView {
-            id: service.id,
+        responses::Service {
+            id: service.id.to_string(),
             name: body.name.clone(),
-            source_peer_id: body.source_peer_id,
+            source_peer_id: body.source_peer_id.to_string(),
             source_peer_name: names.get(&body.source_peer_id).cloned(),
-            target_peer_id: body.target_peer_id,
+            target_peer_id: body.target_peer_id.to_string(),
             target_peer_name: names.get(&body.target_peer_id).cloned(),
-            fallback_peer_ids: body.fallback_peer_ids.clone(),
-            state: if active { ServiceState::Active } else { ServiceState::Inactive },
-            transport_type: body.transport_type,
-            effective_transport: choice.as_ref().map_or(body.transport_type, |choice| choice.transport),
+            fallback_peer_ids: texts(&body.fallback_peer_ids),
+            state: if active { ServiceState::Active } else { ServiceState::Inactive }.to_string(),
+            transport_type: body.transport_type.to_string(),
+            effective_transport: choice.as_ref().map_or(body.transport_type, |choice| choice.transport).to_string(),
             requires_interface: body.requires_interface,
-            desired_ipv4_cidr: body.desired_ipv4_cidr,
-            desired_ipv6_cidr: body.desired_ipv6_cidr,
+            desired_ipv4_cidr: text(body.desired_ipv4_cidr),
+            desired_ipv6_cidr: text(body.desired_ipv6_cidr),
             bandwidth_limit_mbps: body.bandwidth_limit_mbps,
             fully_transparent: body.fully_transparent,
             fail_closed: body.fail_closed,
@@ -137,20 +136,20 @@ impl ViewContext<'_> {
             avoid_metered: body.avoid_metered,
             interface_name: body.requires_interface.then(|| interface_name(service.id)),
             interface_mac: interface.map(|i| i.mac.to_string()),
-            interface_ipv4_cidr: interface.and_then(|i| i.ipv4),
-            interface_ipv6_cidr: interface.and_then(|i| i.ipv6),
+            interface_ipv4_cidr: text(interface.and_then(|i| i.ipv4)),
+            interface_ipv6_cidr: text(interface.and_then(|i| i.ipv6)),
             fwmark: status.fwmarks.get(&service.id).copied(),
-            conditions: conditions.iter().map(ConditionView::of).collect(),
+            conditions: conditions.iter().map(show_condition).collect(),
             traffic,
             version: service.version,
-            created_at: body.created_at,
-            updated_at: body.updated_at,
+            created_at: body.created_at.to_string(),
+            updated_at: body.updated_at.to_string(),
             fallback_peer_names: has_several
                 .then(|| body.fallback_peer_ids.iter().map(|id| names.get(id).cloned()).collect()),
-            current_target_peer_id: status.targets.get(&service.id).copied().filter(|_| has_several),
+            current_target_peer_id: text(status.targets.get(&service.id).filter(|_| has_several)),
             transport_reason: choice.map(|choice| choice.reason),
             route_count: None,
-            class: service.options.class.map(TrafficClass::text),
+            class: text(service.options.class),
             fail_open: service.options.fail_open.then_some(true),
             tcp_as_packets: service.options.tcp_as_packets.then_some(true),
             direct: None,
@@ -159,34 +158,52 @@ impl ViewContext<'_> {
     }
 }
 
-impl RouteView {
-    pub(in crate::api) fn of(route: &Route, service: &ServiceRecord) -> Self {
-        let options = &service.options;
-        let Route { id, source_cidr, dest_cidr, priority, version, created_at, .. } = *route;
-        let ports = (!route.ports.is_any()).then(|| route.ports.to_string());
-        let class = options.of_route(id).map(TrafficClass::text);
-        let direct = options.is(id, RouteKind::Direct).then_some(true);
-        let yields = (direct.is_none() && dest_cidr.is_some_and(is_default_route))
-            .then(|| options.is(id, RouteKind::Default) && !service.body.fail_closed);
-        Self {
-            ports,
-            id,
-            priority,
-            source_cidr,
-            dest_cidr,
-            version,
-            created_at,
-            class,
-            direct,
-            yields,
-            fail_open: None,
-        }
+pub(in crate::api) fn show_route(route: &Route, service: &ServiceRecord) -> responses::Route {
+    let options = &service.options;
+    let Route { id, source_cidr, dest_cidr, priority, version, created_at, .. } = *route;
+    let ports = (!route.ports.is_any()).then(|| route.ports.to_string());
+    let class = options.of_route(id).map(TrafficClass::text);
+    let direct = options.is(id, RouteKind::Direct).then_some(true);
+    let yields = (direct.is_none() && dest_cidr.is_some_and(is_default_route))
+        .then(|| options.is(id, RouteKind::Default) && !service.body.fail_closed);
+    responses::Route {
+        ports,
+        id,
+        priority,
+        source_cidr: text(source_cidr),
+        dest_cidr: text(dest_cidr),
+        version,
+        created_at: created_at.to_string(),
+        class: text(class),
+        direct,
+        yields,
+        fail_open: None,
     }
 }
 
-impl ConditionView {
-    fn of(condition: &Condition) -> Self {
-        let Condition { reconciler, status, reason, message, observed_version, at } = condition.clone();
-        Self { reconciler, status, reason, message, observed_version, at }
+fn show_condition(condition: &Condition) -> responses::Condition {
+    let Condition { reconciler, status, reason, message, observed_version, at } = condition.clone();
+    responses::Condition {
+        reconciler: reconciler.to_string(),
+        status: status.to_string(),
+        reason,
+        message,
+        observed_version,
+        at: at.to_string(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::reconcile::{ConditionStatus, Reconciler};
+    use serde_json::json;
+
+    #[test]
+    fn the_schema_of_a_condition_lists_every_reconciler_and_status() {
+        let schema =
+            arctic_api_types::schema::for_responses().into_root_schema_for::<responses::Condition>().to_value();
+        assert_eq!(schema["properties"]["reconciler"]["enum"], json!(Reconciler::ALL));
+        assert_eq!(schema["properties"]["status"]["enum"], json!(ConditionStatus::ALL));
     }
 }

@@ -18,6 +18,7 @@ use crate::{
     },
     store::{Store, StoreError},
 };
+use arctic_api_types::requests::CONFIRM_MAX;
 use arctic_cluster::membership::PendingConfirm;
 use arctic_core::model::Mono;
 use arctic_host::{env::Clock, kernel::Kernel};
@@ -27,10 +28,6 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The shortest time that an API client may request for confirming a configuration change before the agent reverts the change.
-pub const CONFIRM_MIN: Duration = Duration::from_secs(5);
-/// The longest time that an API client may request for confirming a configuration change before the agent reverts the change.
-pub const CONFIRM_MAX: Duration = Duration::from_secs(3600);
 const IDLE_WAIT: Duration = Duration::from_secs(3600);
 
 /// Reverts a configuration change if the operator does not confirm it before its deadline.

@@ -1,10 +1,10 @@
 //! Opens connections to agents: chooses between TLS and plain HTTP, and checks the agent's key against the pins in the
 //! config file (cli.md §5).
 
-mod compat;
 mod handshake;
 mod policy;
 mod restricted;
+mod unrecorded_issuer;
 
 pub use policy::Purpose;
 pub use restricted::AGENT_RESTRICTED;
@@ -16,13 +16,14 @@ use super::{
 };
 use crate::cli::{
     args::Globals,
+    client::ResponseBody,
     config::{ClusterEntry, Config, PeerEntry, restricted_id},
     errors::{CliError, Exit},
     output::log::Log,
     session::{credential_of, given},
     values::{agent_url, is_https, parse_agent_url, parsed},
 };
-use arctic_agent::api::responses::{Bootstrapped, FromJson, Identity, Peer, PeerList};
+use arctic_api_types::responses::{Bootstrapped, Identity, Peer, PeerList};
 use arctic_core::{
     model::{Endpoint, PeerId, PublicKey},
     wire::handshake::IDENTITY_PATH,
@@ -298,8 +299,7 @@ impl Trust {
         client
     }
 
-    /// Asks in plain HTTP whether the agent serves TLS to operators. Trying a handshake would not do, because an agent of
-    /// release 0.1.0 that is not bootstrapped never answers a ClientHello.
+    /// Asks in plain HTTP whether the agent serves TLS to operators. A proxy in front of it may never answer a ClientHello.
     async fn offers_tls(&self, agent: &Endpoint, limit: Duration) -> Result<bool, ExchangeError> {
         Ok(self.identity_on(Connection::Plain(connect(agent, limit).await?), agent, limit).await?.tls)
     }
@@ -364,6 +364,6 @@ fn no_tls(agent: &Endpoint, is_demanded: bool) -> CliError {
         false => "upgrade that agent, reach it through another one with --peer NAME, or pass --allow-http",
     };
     CliError::new(Exit::Unreachable, "TLS_UNAVAILABLE", text)
-        .with_fact("cause", "it runs release 0.1.0, or a proxy or another machine answers in its place")
+        .with_fact("cause", "a proxy or another machine answers in its place, or the agent is too old")
         .with_hint(hint)
 }

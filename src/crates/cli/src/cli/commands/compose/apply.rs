@@ -21,7 +21,7 @@ use crate::{
     },
     compose::{self, Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},
 };
-use arctic_agent::api::responses::{LicenseState, PendingList, Response, Usage, key};
+use arctic_api_types::responses::{LicenseState, PendingList};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -299,7 +299,7 @@ async fn prepare(survey: &mut Survey, job: &mut Job) -> Result<Option<u64>, CliE
 /// Fails if an earlier `compose apply --confirm-within` is still unconfirmed, because reverting it at its deadline
 /// would revert the new changes too.
 async fn refuse_unconfirmed(session: &CliSession) -> Result<(), CliError> {
-    // Ignore errors: an agent that lacks this endpoint, or denies it to this caller, must not block the apply.
+    // Ignore errors: an agent that denies this endpoint to the caller must not block the apply.
     let response: PendingList = session.send(ApiRequest::get(PENDING_CONFIRM)).await.unwrap_or_default();
     let Some(pending) = response.pending.first() else { return Ok(()) };
     let text = "cannot make changes while an earlier change is waiting for confirmation";
@@ -320,7 +320,7 @@ fn removals_of(plan: &Plan) -> Vec<String> {
 /// Returns how many more services the license allows.
 async fn spare_services(session: &CliSession) -> Result<Option<u64>, CliError> {
     let LicenseState { services, .. } = session.send(ApiRequest::get("/v1/license")).await?;
-    Ok(services.has(key!(Usage.max)).then(|| u64::from(services.max).saturating_sub(services.used as u64)))
+    Ok(Some(u64::from(services.max).saturating_sub(services.used as u64)))
 }
 
 fn report(session: &CliSession, job: &Job, outcome: &RunSummary) -> Result<(), CliError> {

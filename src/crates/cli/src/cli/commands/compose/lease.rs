@@ -7,7 +7,7 @@ use crate::cli::{
     files::{self, FileLock},
     session::CliSession,
 };
-use arctic_agent::api::responses::LockState;
+use arctic_api_types::responses::LockState;
 use arctic_core::model::{Mono, Secret};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};

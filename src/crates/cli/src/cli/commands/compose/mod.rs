@@ -27,11 +27,11 @@ mod uplinks;
 
 use crate::cli::{
     args::{ComposeCommand, Globals},
-    client::ApiRequest,
+    client::{ApiRequest, Received},
     errors::CliError,
     session::{CliSession, given},
 };
-use arctic_agent::api::responses::Confirmed;
+use arctic_api_types::responses::Confirmed;
 
 const PENDING_CONFIRM: &str = "/v1/cluster/pending-confirm";
 
@@ -62,7 +62,7 @@ fn refuse_peer_flag(globals: &Globals) -> Result<(), CliError> {
 
 async fn confirm(globals: &Globals) -> Result<(), CliError> {
     let session = CliSession::open(globals).await?;
-    let response: Confirmed = session.write(ApiRequest::delete(PENDING_CONFIRM)).await?;
+    let response: Received<Confirmed> = session.write(ApiRequest::delete(PENDING_CONFIRM)).await?;
     for peer in &response.unreached {
         session.log.warn(&format!(
             "peer {peer} could not be reached, so it will revert its changes if it has unconfirmed ones"

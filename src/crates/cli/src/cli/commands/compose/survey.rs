@@ -5,7 +5,7 @@ use crate::{
     cli::{
         args::{Globals, ReachArgs},
         client::{
-            ApiRequest, Auth, Client,
+            ApiRequest, Auth, Client, Received, list_of,
             tokens::TokenCache,
             trust::{AGENT_RESTRICTED, is_member},
         },
@@ -23,7 +23,7 @@ use crate::{
         ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View, changed_options, options_in,
     },
 };
-use arctic_agent::api::responses::{Identity, Peer as PeerRow, PeerList, Response, Route, Service, SiteList, key};
+use arctic_api_types::responses::{Identity, Peer as PeerRow, PeerList, Route, Service, SiteList};
 use arctic_core::model::{ApiAccess, Endpoint, OrderBy, PeerId, TrafficClass, same_name};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, path::Path};
@@ -432,8 +432,7 @@ fn add_view(live: &mut Live, viewer: PeerId, rows: &[PeerRow]) -> Result<(), Cli
 }
 
 pub fn view_of(row: &PeerRow) -> View {
-    // Bandwidth limits apply if the response lacks the field `qos_enabled`.
-    View { name: row.name.clone(), qos_enabled: row.qos_enabled || !row.has(key!(PeerRow.qos_enabled)) }
+    View { name: row.name.clone(), qos_enabled: row.qos_enabled }
 }
 
 /// Reads the cluster state from the connected agent: its view of the peers, and the services with their routes.
@@ -459,10 +458,9 @@ pub async fn of_session(session: &CliSession) -> Result<Live, CliError> {
     Ok(live)
 }
 
-/// Adds what the peers offer, accept and allow. An agent of an earlier release reports nothing.
+/// Adds what the peers offer, accept and allow.
 async fn add_sites(session: &CliSession, live: &mut Live) -> Result<(), CliError> {
-    let listed: Option<SiteList> = session.find("/v1/sites".to_owned()).await?;
-    for site in listed.into_iter().flat_map(|listed| listed.sites) {
+    for site in list_of!(session.send(ApiRequest::get("/v1/sites")).await?, SiteList.sites) {
         let Some(peer) = live.peers.iter_mut().find(|peer| peer.id.to_string() == site.peer_id) else { continue };
         let advertise: Vec<_> = site.advertise.iter().filter_map(|network| network.parse().ok()).collect();
         peer.options = changed_options(&site.json);
@@ -509,7 +507,7 @@ fn endpoints_in_config(session: &CliSession, row: &PeerRow, id: PeerId) -> Vec<E
     }
 }
 
-fn service_of(row: Service) -> Result<LiveService, CliError> {
+fn service_of(Received { body: row, json }: Received<Service>) -> Result<LiveService, CliError> {
     Ok(LiveService {
         id: id_of(&row.id)?,
         version: row.version,
@@ -525,8 +523,8 @@ fn service_of(row: Service) -> Result<LiveService, CliError> {
         ipv4: parsed(&row.desired_ipv4_cidr),
         ipv6: parsed(&row.desired_ipv6_cidr),
         bandwidth_limit_mbps: row.bandwidth_limit_mbps,
-        routes: row.routes.iter().flatten().map(|route| route_of(route, row.json["fail_closed"] == true)).collect(),
-        options: options_in(&row.json),
+        routes: row.routes.iter().flatten().map(|route| route_of(route, row.fail_closed)).collect(),
+        options: options_in(&json),
     })
 }
 

@@ -2,21 +2,21 @@
 
 use crate::{
     cli::{
-        client::{ApiRequest, compat::explain_missing_uplinks},
+        client::ApiRequest,
         commands::uplinks::{PATH, path_of},
         errors::CliError,
         session::CliSession,
     },
     compose::{Live, Uplink},
 };
-use arctic_agent::api::responses::UplinkList;
+use arctic_api_types::responses::UplinkList;
 use arctic_core::model::{PeerId, UplinkRole};
 use serde_json::Value;
 
 /// Adds the uplinks of a member to the cluster state.
 pub async fn read(session: &CliSession, live: &mut Live, id: PeerId) -> Result<(), CliError> {
     let Some(peer) = live.peers.iter_mut().find(|peer| peer.id == id) else { return Ok(()) };
-    let list: UplinkList = session.send(ApiRequest::get(PATH).at(id)).await.map_err(explain_missing_uplinks)?;
+    let list: UplinkList = session.send(ApiRequest::get(PATH).at(id)).await?;
     let uplinks = list.uplinks.into_iter().map(|uplink| Uplink {
         role: UplinkRole::from_text(&uplink.role).unwrap_or_default(),
         metered: uplink.metered,

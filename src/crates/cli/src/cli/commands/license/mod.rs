@@ -5,13 +5,13 @@ pub(super) mod self_signed;
 use super::bootstrap::read_license;
 use crate::cli::{
     args::{Globals, LicenseCommand, LicenseUpdateArgs},
-    client::{ApiRequest, trust::AGENT_RESTRICTED},
+    client::{ApiRequest, Received, trust::AGENT_RESTRICTED},
     errors::CliError,
     names::sort_by_name,
     output::{self, Column, Noun, cell_plain},
     session::{CliSession, given},
 };
-use arctic_agent::api::responses::{Identity, LicenseState, Peer, Usage};
+use arctic_api_types::responses::{Identity, LicenseState, Peer, Usage};
 use serde_json::{Value, json, value::RawValue};
 
 /// The errors which mean that the agent has rejected the credential, or that the CLI has withheld it.
@@ -56,8 +56,8 @@ pub async fn run(globals: &Globals, command: &LicenseCommand) -> Result<(), CliE
     if matches!(command, LicenseCommand::Status) {
         session.client.without_license_warning();
     }
-    match (command, session.send::<LicenseState>(ApiRequest::get("/v1/license")).await) {
-        (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.license),
+    match (command, session.send::<Received<LicenseState>>(ApiRequest::get("/v1/license")).await) {
+        (LicenseCommand::Show, response) => session.print_one(&DOCUMENT, response?.body.license),
         (_, Ok(response)) => {
             session.log.warn_all(&response.warnings);
             session.print_result(&status_text(&response), response.json)
@@ -86,18 +86,22 @@ async fn update(globals: &Globals, args: &LicenseUpdateArgs) -> Result<(), CliEr
         return update_others(&mut session, &license, response).await;
     }
     session.log.warn_all(&response.warnings);
-    let (id, LicenseState { state, expires_at, .. }) = (output::plain(&response.license["license_id"]), &response);
+    let (id, LicenseState { state, expires_at, .. }) = (output::plain(&response.license["license_id"]), &response.body);
     let verb = if session.writing.dry_run { "would be installed" } else { "installed" };
     session.print_result(&format!("License {id} {verb}: {state}, expires {expires_at}"), response.json)
 }
 
 /// Uploads the license byte for byte, because serializing it again could invalidate its signature.
-pub(super) async fn put(session: &CliSession, license: &RawValue) -> Result<LicenseState, CliError> {
+pub(super) async fn put(session: &CliSession, license: &RawValue) -> Result<Received<LicenseState>, CliError> {
     session.write(ApiRequest::put("/v1/license", &license.get())).await
 }
 
 /// Installs a new license on all other peers via the connected agent, which has already accepted it.
-async fn update_others(session: &mut CliSession, license: &RawValue, local: LicenseState) -> Result<(), CliError> {
+async fn update_others(
+    session: &mut CliSession,
+    license: &RawValue,
+    local: Received<LicenseState>,
+) -> Result<(), CliError> {
     let mut peers =
         session.peers().await.map_err(|e| e.with_fact("license", "updated only on the agent you are connected to"))?;
     // Skip peers that are not trusted yet. They have no record, and therefore no `self_name`.
@@ -123,13 +127,13 @@ async fn update_others(session: &mut CliSession, license: &RawValue, local: Lice
     }
 }
 
-async fn put_on(session: &mut CliSession, peer: &Peer, license: &RawValue) -> Result<LicenseState, CliError> {
+async fn put_on(session: &mut CliSession, peer: &Peer, license: &RawValue) -> Result<Received<LicenseState>, CliError> {
     session.client.target =
         Some(peer.id.parse().map_err(|e: arctic_core::model::IdError| CliError::usage(e.to_string()))?);
     put(session, license).await
 }
 
-fn row_of(peer: &Peer, result: &Result<LicenseState, CliError>) -> Value {
+fn row_of(peer: &Peer, result: &Result<Received<LicenseState>, CliError>) -> Value {
     let mut row = json!({ "id": peer.id, "name": peer.name, "updated": result.is_ok() });
     match result {
         Ok(response) => {

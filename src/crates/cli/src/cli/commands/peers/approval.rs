@@ -1,31 +1,28 @@
 //! `arctic cluster admission` and `arctic peers pending|approve|reject` (api.md §4).
 
 use crate::cli::{
-    client::{ApiRequest, compat},
+    client::{ApiRequest, Received, list_of},
     errors::CliError,
     names::Named,
     output::{self, Column, Noun, cell_plain, cell_time},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Admission, WaitingHost, WaitingHostList, WaitingHostView, key};
+use arctic_api_types::responses::{Admission, WaitingHost, WaitingHostList, key};
 use arctic_core::model::same_name;
 use serde_json::json;
 
 const MODE_PATH: &str = "/v1/admission";
 const HOSTS_PATH: &str = "/v1/admission/hosts";
 
-const WAITING_HOST: Noun<WaitingHost> = Noun {
-    keys: WaitingHostView::KEYS,
-    columns: &[
-        Column::new("ID", key!(WaitingHost.id), cell_plain),
-        Column::new("NAME", key!(WaitingHost.name), cell_plain),
-        Column::new("STATUS", key!(WaitingHost.status), cell_plain),
-        Column::new("SOURCE", key!(WaitingHost.source), cell_plain),
-        Column::new("PUBLIC-KEY", key!(WaitingHost.public_key), cell_plain),
-        Column::new("LAST-CALL", key!(WaitingHost.last_call), cell_time),
-        Column::wide("ENDPOINTS", key!(WaitingHost.endpoints), cell_plain),
-    ],
-};
+const WAITING_HOST: Noun<Received<WaitingHost>> = Noun::of_response(&[
+    Column::new("ID", key!(WaitingHost.id), cell_plain),
+    Column::new("NAME", key!(WaitingHost.name), cell_plain),
+    Column::new("STATUS", key!(WaitingHost.status), cell_plain),
+    Column::new("SOURCE", key!(WaitingHost.source), cell_plain),
+    Column::new("PUBLIC-KEY", key!(WaitingHost.public_key), cell_plain),
+    Column::new("LAST-CALL", key!(WaitingHost.last_call), cell_time),
+    Column::wide("ENDPOINTS", key!(WaitingHost.endpoints), cell_plain),
+]);
 
 /// Runs `cluster admission`, which shows or sets the admission mode.
 pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliError> {
@@ -33,14 +30,14 @@ pub async fn mode(session: &CliSession, mode: Option<&str>) -> Result<(), CliErr
         Some(mode) => session.write(ApiRequest::put(MODE_PATH, &json!({ "mode": mode }))).await,
         None => read_mode(session).await,
     };
-    let response = response.map_err(compat::explain_missing_admission)?;
+    let response = response?;
     session.log.warn_all(&response.warnings);
     let meaning = match response.mode.as_str() {
         "approval" => "a host that has the license but no invitation cannot join until an operator approves it",
         _ => "every host that has the license can join",
     };
     let mode = format!("{} ({meaning})", response.mode);
-    session.print_result(&output::labelled([("Mode", mode), ("Reason", response.reason)]), response.json)
+    session.print_result(&output::labelled([("Mode", mode), ("Reason", response.body.reason)]), response.json)
 }
 
 pub(super) async fn pending(session: &CliSession) -> Result<(), CliError> {
@@ -58,7 +55,7 @@ pub(super) async fn reject(session: &CliSession, host: &str) -> Result<(), CliEr
     print_decision(session, session.write(request).await?)
 }
 
-fn print_decision(session: &CliSession, host: WaitingHost) -> Result<(), CliError> {
+fn print_decision(session: &CliSession, host: Received<WaitingHost>) -> Result<(), CliError> {
     session.log.warn_all(host.warnings.iter().flatten());
     let outcome = match (host.status.as_str(), session.writing.dry_run) {
         ("joined", _) => "was approved and has joined the cluster".to_owned(),
@@ -68,41 +65,37 @@ fn print_decision(session: &CliSession, host: WaitingHost) -> Result<(), CliErro
     session.print_result(&format!("Host {} {outcome}", host.title()), host.json)
 }
 
-pub(super) async fn read_mode(session: &CliSession) -> Result<Admission, CliError> {
+pub(super) async fn read_mode(session: &CliSession) -> Result<Received<Admission>, CliError> {
     session.send(ApiRequest::get(MODE_PATH)).await
 }
 
-/// Tells the operator that deleting a peer has switched the admission mode to `approval`, and warns about agents that
-/// are too old to enforce that mode. `before` is the result of reading the mode before the deletion.
-pub(super) fn report_mode_after_delete(session: &CliSession, deleted: &str, before: Result<Admission, CliError>) {
+/// Tells the operator that deleting a peer has switched the admission mode to `approval`.
+/// `before` is the result of reading the mode before the deletion.
+pub(super) fn report_mode_after_delete(session: &CliSession, before: Result<Received<Admission>, CliError>) {
     match before {
-        Ok(response) if response.mode == "approval" => {
-            compat::warn_of_members_without_admission(session, &response, deleted)
-        }
-        Ok(response) => {
+        Ok(response) if response.mode == "approval" => {}
+        Ok(_) => {
             let verb = if session.writing.dry_run { "would be" } else { "is now" };
             session.log.hint(&format!(
                 "The admission mode {verb} `approval`, because the deleted host still has the license and could \
                  rejoin under a new identity.\nInvitations and `arctic peers add` on an existing peer work as \
                  before. To undo this, run: arctic cluster admission license"
             ));
-            compat::warn_of_members_without_admission(session, &response, deleted);
         }
-        Err(e) if e.code == "NOT_FOUND" => compat::warn_of_missing_admission(session),
         Err(e) => session.log.warn(&format!("cannot read the admission mode: {}", e.text)),
     }
 }
 
-async fn hosts(session: &CliSession) -> Result<Vec<WaitingHost>, CliError> {
-    let list = session.send::<WaitingHostList>(ApiRequest::get(HOSTS_PATH)).await;
-    Ok(list.map_err(compat::explain_missing_admission)?.hosts)
+async fn hosts(session: &CliSession) -> Result<Vec<Received<WaitingHost>>, CliError> {
+    Ok(list_of!(session.send(ApiRequest::get(HOSTS_PATH)).await?, WaitingHostList.hosts))
 }
 
 /// Returns the id of the host waiting for approval whose id or name is `wanted`. Hosts choose their own names, so a
 /// name can be ambiguous.
 async fn find(session: &CliSession, wanted: &str) -> Result<String, CliError> {
-    let is_meant = |host: &WaitingHost| host.id == wanted || host.name.as_ref().is_some_and(|n| same_name(n, wanted));
-    let ids: Vec<String> = hosts(session).await?.into_iter().filter(is_meant).map(|host| host.id).collect();
+    let is_meant =
+        |host: &Received<WaitingHost>| host.id == wanted || host.name.as_ref().is_some_and(|n| same_name(n, wanted));
+    let ids: Vec<String> = hosts(session).await?.into_iter().filter(is_meant).map(|host| host.body.id).collect();
     match ids.as_slice() {
         [id] => Ok(id.clone()),
         [] => Err(CliError::not_found(format!("no host `{wanted}` is waiting for approval at this agent")).with_hint(

@@ -1,12 +1,12 @@
 //! `arctic peers endpoints`: shows whether every peer has learned of this host's addresses, before the host moves.
 
 use crate::cli::{
-    client::{ApiRequest, compat},
+    client::ApiRequest,
     errors::{CliError, Exit},
     output::{Column, Noun, cell_plain},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Host, HostList, Peer};
+use arctic_api_types::responses::{Host, HostList, Peer};
 use futures_util::future::join_all;
 use serde_json::json;
 
@@ -20,13 +20,9 @@ const ENDPOINT: Noun = Noun {
 };
 
 pub(super) async fn run(session: &CliSession) -> Result<(), CliError> {
-    let listed = session.send(ApiRequest::get("/v1/cluster/hosts").no_failover()).await;
-    let HostList { hosts, .. } = listed.map_err(|e| compat::explain_missing_endpoint(session, e))?;
+    let HostList { hosts } = session.send(ApiRequest::get("/v1/cluster/hosts").no_failover()).await?;
     let (own, mut others): (Vec<Host>, Vec<Host>) = hosts.into_iter().partition(|host| host.is_local);
-    let Some(own) = own.first().filter(|own| own.missing_endpoints.is_some()) else {
-        return Err(CliError::conflict("the agent is too old to tell which peers know its endpoints")
-            .with_hint("run `arctic agent upgrade --from ./arctic` on its host"));
-    };
+    let own = own.first().ok_or_else(|| CliError::internal("the agent does not list its own host"))?;
     join_all(others.iter_mut().map(|host| ask(session, host, &own.id))).await;
     let peers = session.peers().await?;
     let lacks = |host: &Host, endpoint: &String| host.missing_endpoints.iter().flatten().any(|at| at == endpoint);

@@ -2,16 +2,14 @@
 
 use crate::cli::{
     args::{Globals, InvitationsCommand, InviteArgs},
-    client::{ApiRequest, compat, given_options},
+    client::{ApiRequest, Received, given_options, list_of},
     errors::CliError,
     output::{Column, Noun, cell_plain, or_empty},
     session::CliSession,
     values::parsed,
 };
-use arctic_agent::{
-    api::responses::{InvitationList, Issued, IssuedView, NewInvitation, key},
-    node::is_public_address,
-};
+use arctic_agent::node::is_public_address;
+use arctic_api_types::responses::{InvitationList, Issued, NewInvitation, key};
 use arctic_core::model::{Endpoint, Invitation};
 use serde_json::{Value, json};
 use std::{ffi::OsString, time::Duration};
@@ -21,18 +19,15 @@ const RESTRICTED_TIMEOUT: Duration = Duration::from_secs(65);
 
 pub const NEXT_HOST: &str = "To add a host, start its agent and run this command on it:";
 
-const ISSUED: Noun<Issued> = Noun {
-    keys: IssuedView::KEYS,
-    columns: &[
-        Column::new("ID", key!(Issued.id), cell_plain),
-        Column::new("STATUS", key!(Issued.status), cell_plain),
-        Column::new("RESTRICTED", key!(Issued.restricted), cell_plain),
-        Column::new("USED", key!(Issued.used), cell_plain),
-        Column::new("USES", key!(Issued.uses), cell_plain),
-        Column::new("EXPIRES", key!(Issued.expires_at), cell_plain),
-        Column::wide("NETWORKS", key!(Issued.networks), cell_plain),
-    ],
-};
+const ISSUED: Noun<Received<Issued>> = Noun::of_response(&[
+    Column::new("ID", key!(Issued.id), cell_plain),
+    Column::new("STATUS", key!(Issued.status), cell_plain),
+    Column::new("RESTRICTED", key!(Issued.restricted), cell_plain),
+    Column::new("USED", key!(Issued.used), cell_plain),
+    Column::new("USES", key!(Issued.uses), cell_plain),
+    Column::new("EXPIRES", key!(Issued.expires_at), cell_plain),
+    Column::wide("NETWORKS", key!(Issued.networks), cell_plain),
+]);
 
 /// Creates an invitation and prints the join command.
 pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError> {
@@ -42,17 +37,17 @@ pub async fn invite(globals: &Globals, args: &InviteArgs) -> Result<(), CliError
     let made = if terms != json!({}) {
         terms["restricted"] = json!(args.restricted);
         let request = ApiRequest::post("/v1/invitations/custom", &terms).min_timeout(RESTRICTED_TIMEOUT);
-        session.write(request).await.map_err(compat::explain_missing_site_limits)?
+        session.write(request).await?
     } else if args.restricted {
         let request = ApiRequest::post_empty("/v1/invitations/restricted").min_timeout(RESTRICTED_TIMEOUT);
-        session.write(request).await.map_err(compat::explain_missing_sites)?
+        session.write(request).await?
     } else {
         make(&session).await?
     };
     session.log.hint(NEXT_HOST);
     session.print_result(&line_of(&made), made.json.clone())?;
     explain(&session, &made, args.uses.unwrap_or(1));
-    if let Some(id) = made.json[key!(Issued.id)].as_str().filter(|_| args.uses.or(args.valid_for).is_some()) {
+    if let Some(id) = made.id.as_ref().filter(|_| args.uses.or(args.valid_for).is_some()) {
         session.log.hint(&format!("To end it earlier, run: arctic peers invitations revoke {id}"));
         if !args.restricted {
             session.log.warn("whoever has this invitation can become an administrator; for branches, add --restricted");
@@ -72,7 +67,8 @@ pub async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), 
         );
     };
     // The argument is not repeated or sent, because it may be the invitation itself.
-    let Some(Issued { id, .. }) = invitations.into_iter().find(|issued| issued.id.eq_ignore_ascii_case(id.trim()))
+    let Some(Issued { id, .. }) =
+        invitations.into_iter().map(|issued| issued.body).find(|issued| issued.id.eq_ignore_ascii_case(id.trim()))
     else {
         return Err(CliError::not_found("this agent has no invitation with that id")
             .with_hint("see `arctic peers invitations list`, with --peer for those that another host has created"));
@@ -81,22 +77,21 @@ pub async fn run(globals: &Globals, command: &InvitationsCommand) -> Result<(), 
     session.print_deleted("Invitation", id, &response)
 }
 
-async fn list(session: &CliSession) -> Result<Vec<Issued>, CliError> {
-    let listed = session.send::<InvitationList>(ApiRequest::get("/v1/invitations").no_failover()).await;
-    Ok(listed.map_err(compat::explain_missing_site_limits)?.invitations)
+async fn list(session: &CliSession) -> Result<Vec<Received<Issued>>, CliError> {
+    Ok(list_of!(session.send(ApiRequest::get("/v1/invitations").no_failover()).await?, InvitationList.invitations))
 }
 
 /// Returns a warning if a peer that is about to be removed has an invitation with which it could return.
 pub async fn warning_for_removal(session: &CliSession, peer_id: &str) -> Option<String> {
-    let has_it = |issued: &Issued| issued.status == "valid" && issued.peer_ids.iter().any(|id| id == peer_id);
-    let id = list(session).await.ok()?.into_iter().find(has_it)?.id;
+    let has_it = |issued: &Received<Issued>| issued.status == "valid" && issued.peer_ids.iter().any(|id| id == peer_id);
+    let id = list(session).await.ok()?.into_iter().find(has_it)?.body.id;
     Some(format!(
         "this peer has an invitation that is still valid; to keep it out, run: arctic peers invitations revoke {id}"
     ))
 }
 
-pub async fn make(session: &CliSession) -> Result<NewInvitation, CliError> {
-    session.write(ApiRequest::post_empty("/v1/invitations")).await.map_err(compat::explain_failed_invite)
+pub async fn make(session: &CliSession) -> Result<Received<NewInvitation>, CliError> {
+    session.write(ApiRequest::post_empty("/v1/invitations")).await
 }
 
 /// Returns the `arctic up --join` command for an invitation. The operator can paste it unchanged on any host, because
@@ -140,7 +135,7 @@ fn good_for(made: &NewInvitation, uses: u64) -> String {
 }
 
 /// Reassembles an invitation that whitespace has split into several arguments, so that no usage error prints a part of
-/// the secret. A valid invitation is also converted to its canonical form, which agents of every release accept.
+/// the secret. A valid invitation is also converted to its canonical form.
 pub fn rejoin(mut args: Vec<OsString>) -> Vec<OsString> {
     let is_flag = |arg: &OsString| arg.to_str().is_some_and(|arg| arg == "--join" || arg.starts_with("--join="));
     let Some(flag) = args.iter().position(is_flag) else { return args };

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, PeerArgument, PeersAddArgs, PeersCommand, PeersListArgs, PeersUpdateArgs},
-    client::{ApiRequest, exchange::is_of_this_host, given_options},
+    client::{ApiRequest, Received, exchange::is_of_this_host, given_options, list_of},
     config::{ClusterEntry, Config, PeerEntry, SharedCredential},
     errors::CliError,
     names::{Named, check_name, service_line, sort_by_name},
@@ -22,7 +22,7 @@ use crate::cli::{
     },
     session::CliSession,
 };
-use arctic_agent::api::responses::{Peer, PeerView, Response, Service, key};
+use arctic_api_types::responses::{Peer, PeerList, Service, key};
 use arctic_core::model::{Endpoint, PeerSettings, check_peer_name};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -31,32 +31,27 @@ use std::time::Duration;
 /// times, which can take 60 s (api.md §2).
 pub const ADD_TIMEOUT: Duration = Duration::from_secs(65);
 
-pub const PEER: Noun<Peer> = Noun {
-    keys: PeerView::KEYS,
-    columns: &[
-        Column::new("ID", key!(Peer.id), cell_plain),
-        Column::new("NAME", key!(Peer.name), cell_plain),
-        Column::new("ADDRESS", key!(Peer.address), cell_plain),
-        Column::new("STATUS", key!(Peer.status), cell_plain),
-        Column::new("RTT", key!(Peer.rtt_ms), cell_rtt),
-        Column::new("VERSION", key!(Peer.version), cell_plain),
-        Column::new("LAST-SEEN", key!(Peer.last_seen), cell_last_seen),
-        Column::wide("REACHED-BY", key!(Peer.reached_by), cell_plain),
-        Column::wide("LOCAL", key!(Peer.is_local), cell_plain),
-        Column::wide("ENDPOINTS", key!(Peer.endpoints), cell_plain),
-        Column::wide("SERVICES-AT", key!(Peer.services_at), cell_plain),
-        Column::wide("LICENSE", key!(Peer.license_state), cell_plain),
-        Column::wide("API-ACCESS", key!(Peer.api_access), cell_plain),
-        Column::wide("LOSS", key!(Peer.loss_percent), |peer, _, _| {
-            measured(peer.loss_percent, |loss| format!("{loss}%"))
-        }),
-        Column::wide("SENT", key!(Peer.bytes_sent), |peer, _, _| measured(peer.bytes_sent, bytes_text)),
-        Column::wide("RECEIVED", key!(Peer.bytes_received), |peer, _, _| measured(peer.bytes_received, bytes_text)),
-    ],
-};
+pub const PEER: Noun<Received<Peer>> = Noun::of_response(&[
+    Column::new("ID", key!(Peer.id), cell_plain),
+    Column::new("NAME", key!(Peer.name), cell_plain),
+    Column::new("ADDRESS", key!(Peer.address), cell_plain),
+    Column::new("STATUS", key!(Peer.status), cell_plain),
+    Column::new("RTT", key!(Peer.rtt_ms), cell_rtt),
+    Column::new("VERSION", key!(Peer.version), cell_plain),
+    Column::new("LAST-SEEN", key!(Peer.last_seen), cell_last_seen),
+    Column::wide("REACHED-BY", key!(Peer.reached_by), cell_plain),
+    Column::wide("LOCAL", key!(Peer.is_local), cell_plain),
+    Column::wide("ENDPOINTS", key!(Peer.endpoints), cell_plain),
+    Column::wide("SERVICES-AT", key!(Peer.services_at), cell_plain),
+    Column::wide("LICENSE", key!(Peer.license_state), cell_plain),
+    Column::wide("API-ACCESS", key!(Peer.api_access), cell_plain),
+    Column::wide("LOSS", key!(Peer.loss_percent), |peer, _, _| measured(peer.loss_percent, |loss| format!("{loss}%"))),
+    Column::wide("SENT", key!(Peer.bytes_sent), |peer, _, _| measured(peer.bytes_sent, bytes_text)),
+    Column::wide("RECEIVED", key!(Peer.bytes_received), |peer, _, _| measured(peer.bytes_received, bytes_text)),
+]);
 
 /// Formats the RTT to a peer, followed by the path if it is a reverse connection or via a relay.
-fn cell_rtt(peer: &Peer, _: &'static str, _: &View) -> String {
+fn cell_rtt(peer: &Received<Peer>, _: &'static str, _: &View) -> String {
     let path = peer.reached_by.as_deref().filter(|path| *path != "endpoint");
     match peer.rtt_ms {
         _ if peer.is_local => "local".to_owned(),
@@ -69,7 +64,7 @@ fn measured<T>(figure: Option<T>, text: impl Fn(T) -> String) -> String {
     figure.map_or_else(|| "unknown".to_owned(), text)
 }
 
-fn cell_last_seen(peer: &Peer, key: &'static str, view: &View) -> String {
+fn cell_last_seen(peer: &Received<Peer>, key: &'static str, view: &View) -> String {
     if peer.is_local { "now".to_owned() } else { cell_time(peer, key, view) }
 }
 
@@ -91,7 +86,7 @@ pub async fn run(globals: &Globals, command: &PeersCommand) -> Result<(), CliErr
 }
 
 async fn list(session: &CliSession, args: &PeersListArgs) -> Result<(), CliError> {
-    let mut peers = session.peers().await?;
+    let mut peers = list_of!(session.send(ApiRequest::get("/v1/peers")).await?, PeerList.peers);
     peers.retain(|p| !(args.remote && p.is_local || args.local && !p.is_local));
     if let Some(status) = &args.status {
         peers.retain(|p| p.status == status.as_str());
@@ -115,8 +110,8 @@ async fn add(globals: &Globals, args: &PeersAddArgs) -> Result<(), CliError> {
 }
 
 /// Adds another agent as a peer of the connected agent, and updates the config file to match.
-pub(super) async fn join(session: &CliSession, request: ApiRequest) -> Result<Peer, CliError> {
-    let peer: Peer = session.write(request.min_timeout(ADD_TIMEOUT)).await?;
+pub(super) async fn join(session: &CliSession, request: ApiRequest) -> Result<Received<Peer>, CliError> {
+    let peer: Received<Peer> = session.write(request.min_timeout(ADD_TIMEOUT)).await?;
     session.log.warn_all(peer.warnings.iter().flatten());
     if session.writing.dry_run {
         return Ok(peer);
@@ -204,7 +199,8 @@ async fn update(globals: &Globals, args: &PeersUpdateArgs) -> Result<(), CliErro
     }
     let session = CliSession::open(globals).await?;
     let id = session.peer_id_for_write("peer", &args.argument.peer).await?;
-    let peer: Peer = session.write(ApiRequest::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
+    let peer: Received<Peer> =
+        session.write(ApiRequest::put(format!("/v1/peers/{id}"), &json!(settings)).applied()).await?;
     if let (Some(name), false) = (&args.name, session.writing.dry_run)
         && let Err(e) = rename_in_config(&session, &id, name)
     {
@@ -235,7 +231,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     let mut warnings = policy::warnings_for_removal(&session, &id).await;
     warnings.extend(invitations::warning_for_removal(&session, &id).await);
     // Skip the prompt for the agent's own peer and for unknown peers, because the agent rejects those deletions.
-    if let Some(gone) = gone.as_ref().filter(|peer| peer.has(key!(Peer.is_local)) && !peer.is_local) {
+    if let Some(gone) = gone.as_ref().filter(|peer| !peer.is_local) {
         let ending = IssuerCredentials::with(&session, &id).await?;
         if session.peers().await.is_ok_and(|peers| is_only_relay(gone, &peers)) {
             session.log.warn(&format!(
@@ -257,7 +253,7 @@ async fn delete(globals: &Globals, peer: &str) -> Result<(), CliError> {
     }
     session.print_deleted("Peer", &id, &response)?;
     session.log.warn_all(&warnings);
-    approval::report_mode_after_delete(&session, &id, admission);
+    approval::report_mode_after_delete(&session, admission);
     Ok(())
 }
 
@@ -345,7 +341,7 @@ fn removals_of(services: &[Service], peer_id: &str) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
 
     #[test]
     fn lists_only_the_services_that_depend_on_the_removed_peer() {

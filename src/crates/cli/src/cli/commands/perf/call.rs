@@ -3,12 +3,12 @@
 use super::{PERF_TIMEOUT, explanation};
 use crate::cli::{
     args::{Globals, PerfArgs},
-    client::{ApiRequest, compat::explain_missing_endpoint},
+    client::{ApiRequest, Received},
     errors::{CliError, Exit},
     output,
     session::CliSession,
 };
-use arctic_agent::api::responses::{CallMeasurement, CallPerf};
+use arctic_api_types::responses::{CallMeasurement, CallPerf};
 use serde_json::json;
 
 /// Exits with 0 if at least one measurement succeeded, and with 4 otherwise.
@@ -17,7 +17,7 @@ pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let peer = session.peer_id("peer", &args.peer).await?;
     let body = json!({ "seconds": args.seconds, "max_mbps": args.max_mbps });
     let request = ApiRequest::post(format!("/v1/peers/{peer}/perf/call"), &body).min_timeout(PERF_TIMEOUT);
-    let response: CallPerf = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let response: Received<CallPerf> = session.send(request).await?;
     let rows = Vec::from_iter(response.calls.iter().map(row));
     let mut text = output::lines(&["PATH", "LOAD", "RATE", "DELAY", "P99 DELAY", "LOSS", "SCORE"], &rows);
     let name = |call: &CallMeasurement| format!("{} {}", call.way, call.load);

@@ -4,12 +4,12 @@ pub(super) mod call;
 
 use crate::cli::{
     args::{Globals, PerfArgs},
-    client::{ApiRequest, compat::explain_missing_endpoint},
+    client::{ApiRequest, Received},
     errors::{CliError, Exit},
     output::{self, amounts::ms, or_else},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Measurement, Perf};
+use arctic_api_types::responses::{Measurement, Perf};
 use serde_json::json;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ pub async fn run(globals: &Globals, args: &PerfArgs) -> Result<(), CliError> {
     let PerfArgs { compare, reverse, seconds, max_mbps, .. } = args;
     let body = json!({ "compare": compare, "reverse": reverse, "seconds": seconds, "max_mbps": max_mbps });
     let request = ApiRequest::post(format!("/v1/peers/{peer}/perf"), &body).min_timeout(PERF_TIMEOUT);
-    let response: Perf = session.send(request).await.map_err(|e| explain_missing_endpoint(&session, e))?;
+    let response: Received<Perf> = session.send(request).await?;
     session.print_result(&rates(&response), response.json.clone())?;
     if response.ways.iter().any(|way| way.status == "ok") {
         return Ok(());
@@ -70,7 +70,7 @@ fn explanation<'a>(failures: impl Iterator<Item = (String, &'a str)>, conclusion
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
 
     #[test]
     fn marks_the_transport_in_use_and_fits_80_columns() {

@@ -6,7 +6,7 @@ use crate::cli::{
     session::CliSession,
     values::{network, parsed},
 };
-use arctic_agent::api::responses::Service;
+use arctic_api_types::responses::Service;
 use arctic_core::model::{Ports, RouteId, parse_route_cidr, shell_word};
 use ipnet::IpNet;
 
@@ -59,7 +59,7 @@ impl<'a> RouteChoice<'a> {
         };
         let fits = |required: &Option<String>, id: &String| required.as_ref().is_none_or(|required| required == id);
         let services = session.services_with_routes().await?;
-        let all: Vec<Candidate<'_>> = services.iter().flat_map(Candidate::all_of).collect();
+        let all: Vec<Candidate<'_>> = services.iter().flat_map(|service| Candidate::all_of(service)).collect();
         let is_meant = |c: &&Candidate<'_>| {
             (c.source, c.dest, &c.ports) == (source, dest, &ports)
                 && (c.service.automatic.is_none() || service_id.is_some())

@@ -5,7 +5,7 @@ mod via;
 
 use crate::cli::{
     args::{Format, Globals, RoutesAddArgs, RoutesCommand, RoutesDeleteArgs, RoutesExplainArgs, RoutesUpdateArgs},
-    client::{ApiRequest, given_options},
+    client::{ApiRequest, Received, given_options, list_of},
     errors::CliError,
     names::Named,
     output::{
@@ -15,7 +15,7 @@ use crate::cli::{
     session::CliSession,
     values::{cleared_or, network, parsed},
 };
-use arctic_agent::api::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, RouteView, Service, key};
+use arctic_api_types::responses::{AddedRoutes, Candidate, Explanation, Route, RouteList, Service, key};
 use arctic_core::{
     model::{CollectMap, Family, OrderBy, Ports, RouteSettings, parse_route_cidr, shell_word},
     routing::{CompiledRoute, sort_routes},
@@ -32,7 +32,7 @@ const SERVICE_NAME: &str = "service_name";
 const PAUSED: &str = key!(Service.paused);
 
 /// The columns of a route table. The fifth and the sixth describe the route's service.
-const COLUMNS: [Column<Route>; 7] = [
+const COLUMNS: [Column<Received<Route>>; 7] = [
     Column::new("ID", key!(Route.id), cell_plain),
     Column::new("PRIORITY", key!(Route.priority), cell_plain),
     Column::new("SOURCE-CIDR", key!(Route.source_cidr), |route, _, _| or_else(&route.source_cidr, "any")),
@@ -49,9 +49,8 @@ const COLUMNS: [Column<Route>; 7] = [
     }),
 ];
 /// The table of routes from several services.
-const ROUTE_OF_SERVICE: Noun<Route> = Noun { keys: RouteView::KEYS, columns: &COLUMNS };
-const ROUTE: Noun<Route> =
-    Noun { keys: RouteView::KEYS, columns: &[COLUMNS[0], COLUMNS[1], COLUMNS[2], COLUMNS[3], COLUMNS[6]] };
+const ROUTE_OF_SERVICE: Noun<Received<Route>> = Noun::of_response(&COLUMNS);
+const ROUTE: Noun<Received<Route>> = Noun::of_response(&[COLUMNS[0], COLUMNS[1], COLUMNS[2], COLUMNS[3], COLUMNS[6]]);
 
 /// The request timeout that leaves the agent its 10 s for checking a new route.
 const CHECK_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(12);
@@ -74,8 +73,8 @@ pub async fn run(globals: &Globals, command: &RoutesCommand) -> Result<(), CliEr
 }
 
 /// Fetches the routes of a service, which the agent returns in evaluation order.
-async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Route>, CliError> {
-    Ok(session.send::<RouteList>(ApiRequest::get(format!("/v1/services/{service_id}/routes"))).await?.routes)
+async fn routes_of(session: &CliSession, service_id: &str) -> Result<Vec<Received<Route>>, CliError> {
+    Ok(list_of!(session.send(ApiRequest::get(format!("/v1/services/{service_id}/routes"))).await?, RouteList.routes))
 }
 
 async fn list(session: CliSession, service: &str) -> Result<(), CliError> {
@@ -87,14 +86,18 @@ async fn list(session: CliSession, service: &str) -> Result<(), CliError> {
 }
 
 /// Marks a route of a paused service, unless it is a direct route, which stays in force.
-fn note_pause(route: &mut Route, service: &Service) {
+fn note_pause(route: &mut Received<Route>, service: &Service) {
     if service.paused == Some(true) && route.direct != Some(true) {
         route.json[PAUSED] = json!(true);
     }
 }
 
 /// Prints a list of routes. A table has the column `YIELDS` if it holds a route for everything.
-fn print_routes(mut session: CliSession, noun: &Noun<Route>, routes: Vec<Route>) -> Result<(), CliError> {
+fn print_routes(
+    mut session: CliSession,
+    noun: &Noun<Received<Route>>,
+    routes: Vec<Received<Route>>,
+) -> Result<(), CliError> {
     let view = &mut session.view;
     if view.format == Format::Table && view.columns.is_empty() && routes.iter().any(|route| route.yields.is_some()) {
         let shown = noun.columns.iter().filter(|column| !column.wide || column.key == key!(Route.yields));
@@ -105,8 +108,8 @@ fn print_routes(mut session: CliSession, noun: &Noun<Route>, routes: Vec<Route>)
 
 async fn list_all(session: CliSession) -> Result<(), CliError> {
     let mut all = Vec::new();
-    for mut service in session.services_with_routes().await? {
-        for mut route in service.routes.take().unwrap_or_default() {
+    for service in session.services_with_routes().await? {
+        for mut route in service.clone().into_list(key!(Service.routes), |service| service.routes.unwrap_or_default()) {
             route.json[SERVICE_ID] = json!(service.id);
             route.json[SERVICE_NAME] = json!(service.name);
             note_pause(&mut route, &service);
@@ -132,7 +135,7 @@ fn compile(service: &Service, route: &Route) -> Option<CompiledRoute> {
 }
 
 /// Sorts routes into evaluation order. Routes that this version cannot parse come last, in their original order.
-fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Route)>) -> Vec<Route> {
+fn in_evaluation_order(mut routes: Vec<(Option<CompiledRoute>, Received<Route>)>) -> Vec<Received<Route>> {
     let mut order: Vec<CompiledRoute> = routes.iter().filter_map(|(rank, _)| rank.clone()).collect();
     sort_routes(&mut order);
     let places = order.iter().enumerate().map(|(place, r)| ((r.service, r.route), place)).collect_map();
@@ -163,7 +166,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
     let route = new_route(args)?;
     via::check(&route)?;
     let session = CliSession::open(globals).await?;
-    let ViaService { id, name, is_new, transport } = via::find_or_create(&session, peer, args.tcp_as_packets).await?;
+    let ViaService { id, name, is_new } = via::find_or_create(&session, peer, args.tcp_as_packets).await?;
     if id.is_empty() {
         let text = format!("Service {name} would be created with this route");
         return session.print_result(
@@ -189,7 +192,7 @@ async fn add_via(globals: &Globals, args: &RoutesAddArgs, peer: &str) -> Result<
         if is_new {
             let packets = if args.tcp_as_packets { " --tcp-as-packets" } else { "" };
             session.log.hint(&format!(
-                "  arctic services create --target-peer {peer} --name {name} --transport {transport}{packets}"
+                "  arctic services create --target-peer {peer} --name {name} --transport auto{packets}"
             ));
         }
         let ports = route.ports.as_ref().map(|ports| format!(" --ports {ports}")).unwrap_or_default();
@@ -214,7 +217,7 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
         let request = ApiRequest::post(format!("/v1/services/{id}/routes"), &json!({ "routes": routes })).applied();
         if has_time_to_check { request.probing() } else { request }
     };
-    let mut added = session.write::<AddedRoutes>(request(&routes)).await;
+    let mut added = session.write::<Received<AddedRoutes>>(request(&routes)).await;
     if routes.len() > 1 && added.as_ref().is_err_and(|e| e.code == "ALREADY_EXISTS") {
         let existing = routes_of(session, id).await?;
         routes.retain(|new| !existing.iter().any(|old| is_same_route(old, new)));
@@ -224,12 +227,12 @@ async fn add_to(session: &CliSession, id: &str, route: &RouteSettings, args: &Ro
         }
     }
     let failed = |e: CliError| if e.code == "NOT_FOUND" { e.with_text("service not found") } else { e };
-    let response = added.map_err(failed).map_err(crate::cli::client::compat::explain_refused_field)?;
+    let response = added.map_err(failed)?;
     session.log.warn_all(response.warnings.iter().flatten());
     if let Some(fail_open) = args.fail_open.given().filter(|_| !session.writing.dry_run) {
         let request =
             ApiRequest::put(format!("/v1/services/{id}"), &json!({ key!(Service.fail_open): fail_open })).applied();
-        let failed = |e| crate::cli::client::compat::explain_refused_field(e).with_fact("done", "the route was added");
+        let failed = |e: CliError| e.with_fact("done", "the route was added");
         session.write::<Service>(request).await.map_err(failed)?;
     }
     let route_id = Vec::from_iter(response.route_ids.iter().map(u32::to_string)).join(",");
@@ -297,7 +300,7 @@ async fn update(globals: &Globals, args: &RoutesUpdateArgs) -> Result<(), CliErr
     let session = CliSession::open(globals).await?;
     let id = session.service_id(service).await?;
     let request = ApiRequest::put(format!("/v1/services/{id}/routes/{route}"), &json!(settings)).applied();
-    let response: Route = session.write(request).await.map_err(crate::cli::client::compat::explain_refused_field)?;
+    let response: Received<Route> = session.write(request).await?;
     session.print_one(&ROUTE, response.clone())?;
     session.writing.check(&response.json)
 }
@@ -320,11 +323,11 @@ async fn explain(session: &CliSession, args: &RoutesExplainArgs) -> Result<(), C
     let proto = args.proto.parse::<u8>().map_or_else(|_| json!(args.proto.to_lowercase()), Value::from);
     let body =
         given_options(json!({ "src": src, "dst": dst, "proto": proto, "dport": args.dport, "iface": args.iface }));
-    let response: Explanation = session.send(ApiRequest::post("/v1/routes/explain", &body)).await?;
+    let response: Received<Explanation> = session.send(ApiRequest::post("/v1/routes/explain", &body)).await?;
     session.print_result(&explain_text(&response, session.view.width.is_some()), response.json)
 }
 
-fn explain_text(response: &Explanation, is_at_terminal: bool) -> String {
+fn explain_text(response: &Received<Explanation>, is_at_terminal: bool) -> String {
     let labels = [
         ("Result", key!(Explanation.result)),
         ("Reason", key!(Explanation.message)),
@@ -341,7 +344,8 @@ fn explain_text(response: &Explanation, is_at_terminal: bool) -> String {
     let decisions = response.policy_decisions.iter().map(|decision| ("Policy", decision.clone()));
     let mut out = output::labelled(given.chain(decisions));
     let row = |c: &Candidate| {
-        let cell = |key| Some(output::plain(&c.json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());
+        let json = json!(c);
+        let cell = |key| Some(output::plain(&json[key])).filter(|t| !t.is_empty()).unwrap_or("any".to_owned());
         CANDIDATE
             .map(|key| if key == key!(Candidate.dest_cidr) { with_ports(cell(key), &c.ports) } else { cell(key) })
             .to_vec()
@@ -421,7 +425,8 @@ async fn delete_one(session: &CliSession, choice: &RouteChoice<'_>, asks: bool) 
     let service = session.service_to_delete(&id).await?;
     if asks {
         let routes = routes_of(session, &id).await?;
-        let what = routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), description);
+        let what =
+            routes.iter().find(|r| r.id == route).map_or_else(|| format!("route {route}"), |route| description(route));
         confirm(&format!("Delete {what} of service {}?", service.title()), &[])?;
     }
     let response: Value =
@@ -437,7 +442,7 @@ fn description(route: &Route) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
 
     // accepts: 002-32, 002-33, 002-34
     #[test]
@@ -446,11 +451,11 @@ mod tests {
         let service = Service::read(&service).unwrap();
         let route = |id: u32, priority: u16, source: &str, dest: &str| {
             let route = json!({"id":id,"priority":priority,"source_cidr":source,"dest_cidr":dest});
-            let route = Route::read(&route).unwrap();
+            let route = Received::<Route>::read(&route).unwrap();
             (compile(&service, &route), route)
         };
         let all = vec![
-            (None, Route { id: 9, ..Route::default() }),
+            (None, Route { id: 9, ..Route::default() }.into()),
             route(3, 100, "10.0.0.0/8", "192.168.0.0/16"),
             route(2, 100, "10.0.0.0/8", "192.168.100.0/24"),
             route(1, 200, "10.1.0.0/16", "192.168.100.0/24"),

@@ -1,13 +1,13 @@
 //! `routes add NETWORK --via PEER`: finds or creates the service that carries the route.
 
 use crate::cli::{
-    client::{ApiRequest, compat},
+    client::ApiRequest,
     errors::{CliError, Exit},
     session::CliSession,
 };
-use arctic_agent::api::responses::{Response, Service, key};
-use arctic_core::model::{RouteSettings, check_route};
-use serde_json::Value;
+use arctic_api_types::responses::Service;
+use arctic_core::model::{RouteSettings, Transport, check_route};
+use serde_json::{Value, json};
 
 pub struct ViaService {
     /// The id of the service that `routes add --via` uses, or an empty string for a service that a dry run would
@@ -15,8 +15,6 @@ pub struct ViaService {
     pub id: String,
     pub name: String,
     pub is_new: bool,
-    /// The transport of the service that `routes add --via` created. It is empty for an existing service.
-    pub transport: &'static str,
 }
 
 /// Rejects a route that no agent would accept, before a service is created for it.
@@ -35,9 +33,7 @@ pub async fn withdraw(session: &CliSession, id: &str, error: CliError) -> CliErr
         if service.routes.as_ref().is_some_and(|routes| !routes.is_empty()) {
             return Ok(false);
         }
-        let request = ApiRequest::delete(&path);
-        let request = if service.has(key!(Service.version)) { request.if_match(service.version) } else { request };
-        session.send::<Value>(request).await.map(|_| true)
+        session.send::<Value>(ApiRequest::delete(&path).if_match(service.version)).await.map(|_| true)
     };
     match deleted.await {
         Ok(false) => error,
@@ -57,14 +53,17 @@ pub async fn find_or_create(session: &CliSession, peer: &str, tcp_as_packets: bo
     found.retain(|s| s.tcp_as_packets.unwrap_or(false) == tcp_as_packets);
     match found.len() {
         0 => {
-            let created = compat::create_with_best_transport(session, &target, tcp_as_packets).await;
-            let (made, transport) = created.map_err(compat::explain_refused_field)?;
+            let mut body = json!({ "target_peer_id": target, "transport_type": Transport::Auto });
+            if tcp_as_packets {
+                body["tcp_as_packets"] = json!(true);
+            }
+            let made: Service = session.write(ApiRequest::post("/v1/services", &body)).await?;
             let id = if session.writing.dry_run { String::new() } else { made.id };
-            Ok(ViaService { id, name: made.name, is_new: true, transport })
+            Ok(ViaService { id, name: made.name, is_new: true })
         }
         1 => {
             let Service { id, name, .. } = found.remove(0);
-            Ok(ViaService { id, name, is_new: false, transport: "" })
+            Ok(ViaService { id, name, is_new: false })
         }
         many => {
             let names: Vec<String> = found.iter().map(|s| s.name.clone()).collect();
@@ -90,5 +89,5 @@ pub async fn for_direct_route(session: &CliSession) -> Result<String, CliError> 
         CliError::usage("a direct route belongs to a service, and this host has none of its own")
             .with_hint("add --via PEER")
     };
-    found.into_iter().min_by_key(rank).map(|service| service.id).ok_or_else(none)
+    found.into_iter().map(|service| service.body).min_by_key(rank).map(|service| service.id).ok_or_else(none)
 }

@@ -5,20 +5,17 @@ mod peers;
 use super::{hosts, pause};
 use crate::cli::{
     args::Globals,
-    client::{ApiRequest, failover_warning},
+    client::{ApiRequest, Received, ResponseBody, failover_warning},
     errors::{CliError, Exit},
     names::Named,
     output::{self, or_empty},
     session::CliSession,
 };
-use arctic_agent::api::{
-    DATABASE_LOST, JOIN_UNFINISHED, NO_PASS_YET,
-    responses::{
-        Check, CheckList, ClusterStatus, Finding, FromJson, Host, Identity, LicenseState, Peer, Readiness,
-        ReadinessCheck, Response, Service, key,
-    },
-};
 use arctic_agent::{node::is_advisory, reconcile::PEER_UNREACHABLE};
+use arctic_api_types::responses::{
+    Check, CheckList, ClusterStatus, DATABASE_LOST, Finding, Host, Identity, JOIN_UNFINISHED, LicenseState,
+    NO_PASS_YET, Peer, Readiness, ReadinessCheck, Service, key,
+};
 use arctic_core::model;
 use serde_json::{Value, json};
 
@@ -45,9 +42,9 @@ struct Report {
     identity: Option<Identity>,
     /// The name of the agent's own peer.
     name: Option<String>,
-    readiness: Readiness,
-    license: Option<LicenseState>,
-    cluster: Option<ClusterStatus>,
+    readiness: Received<Readiness>,
+    license: Option<Received<LicenseState>>,
+    cluster: Option<Received<ClusterStatus>>,
     /// The most severe result among the checks of `arctic doctor`, or `None` if no check fails or warns.
     worst: Option<Check>,
     peers: Option<Count>,
@@ -58,7 +55,7 @@ struct Report {
     check_warnings: Vec<String>,
     /// The warnings about services, which are mostly the consequences of the others.
     service_warnings: Vec<String>,
-    hosts: Vec<Host>,
+    hosts: Vec<Received<Host>>,
     members: Vec<Peer>,
     /// Whether all routes of the host are paused.
     is_paused: bool,
@@ -80,7 +77,7 @@ impl Report {
         }
     }
 
-    /// Builds the JSON output of `arctic status`. Data from the agent is passed through unchanged.
+    /// Builds the JSON output of `arctic status`.
     fn object(&self) -> Value {
         let identity = self.identity.as_ref();
         let count = |count: Option<Count>, good: &str| count.map(|c| json!({ good: c.good, "total": c.total }));
@@ -100,14 +97,14 @@ impl Report {
             "peer": identity.map(|identity| json!({ "id": identity.peer_id, "name": self.name })),
             "cluster_id": identity.map(|identity| &identity.cluster_id),
             "version": identity.map(|identity| &identity.version),
-            "worst": self.worst.as_ref().map(Check::json),
+            "worst": self.worst,
             "license": license,
             "peers": count(self.peers, "healthy"),
             "services": count(self.services, "active"),
             "checks": self.readiness.json[key!(Readiness.checks)],
-            "findings": self.findings.iter().map(Finding::json).collect::<Vec<_>>(),
+            "findings": self.findings,
             "warnings": self.warnings.iter().chain(&self.service_warnings).collect::<Vec<_>>(),
-            "hosts": self.hosts.iter().map(Host::json).collect::<Vec<_>>(),
+            "hosts": self.hosts.iter().map(|host| &host.json).collect::<Vec<_>>(),
         });
         if let Some(cluster) = &self.cluster {
             object["converged"] = cluster.json[key!(ClusterStatus.converged)].clone();
@@ -211,7 +208,7 @@ fn is_starting(checks: &[ReadinessCheck]) -> bool {
 /// Adds the readiness checks from `/readyz` to the status report, and returns whether the agent is ready.
 async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
     let Ok(response) = session.client.send(&ApiRequest::get("/readyz").public()).await else { return false };
-    match Readiness::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {
+    match Received::<Readiness>::read(&serde_json::from_slice(&response.body).unwrap_or_default()) {
         Ok(readiness) => {
             for check in readiness.checks.iter().filter(|check| check.status == "fail") {
                 report.warn(format!("{}: {}", check.name, check.message));
@@ -225,7 +222,7 @@ async fn add_checks(session: &CliSession, report: &mut Report) -> bool {
 
 async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), CliError> {
     report.license = Some(session.client.json(ApiRequest::get("/v1/license")).await?);
-    let cluster: ClusterStatus = session.client.json(ApiRequest::get("/v1/cluster/status")).await?;
+    let cluster: Received<ClusterStatus> = session.client.json(ApiRequest::get("/v1/cluster/status")).await?;
     cluster.warnings.iter().for_each(|warning| report.warn(warning.clone()));
     report.findings.clone_from(&cluster.findings);
     report.cluster = Some(cluster);
@@ -248,7 +245,7 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
         session.services().await?.into_iter().partition(|s| s.paused == Some(true));
     report.paused_services = paused.len();
     if session.client.failover().is_none() {
-        report.is_paused = pause::get(session).await?.is_some_and(|pause| pause.paused);
+        report.is_paused = pause::get(session).await?.paused;
     }
     report.services = Some(Count {
         good: services.iter().filter(|service| carries_traffic(service) && has_live_ends(service, &peers)).count(),
@@ -256,23 +253,18 @@ async fn add_cluster(session: &CliSession, report: &mut Report) -> Result<(), Cl
     });
     report.service_warnings = services.iter().filter_map(problem_of).collect();
     report.members = peers;
-    report.hosts = match hosts::list(session).await {
-        // Agents before version 0.3.0 get no reports.
-        Err(e) if e.code == "NOT_FOUND" => vec![],
-        hosts => hosts?,
-    };
+    report.hosts = hosts::list(session).await?;
     Ok(())
 }
 
 /// Adds the failed `doctor` checks to the findings, so that the output explains why the state is not `ready`.
 fn add_failed_checks(report: &mut Report, checks: Vec<Check>) {
     for Check { id, cause, fix, .. } in checks.into_iter().filter(|check| check.status == "fail") {
-        let json = json!({ key!(Finding.id): id, key!(Finding.cause): cause, key!(Finding.fix): fix });
         let (cause, fix) = (cause.unwrap_or_default(), fix.unwrap_or_default());
         // Unresponsive target peers and failed conditions are already reported with their services.
         let is_listed = report.warnings.contains(&cause) || matches!(id.as_str(), "path.api" | "path.tunnel");
         if !is_listed && !report.findings.iter().any(|finding| finding.cause == cause) {
-            report.findings.push(Finding { json, id, cause, fix });
+            report.findings.push(Finding { id, cause, fix });
         }
     }
 }
@@ -299,7 +291,7 @@ fn has_live_ends(service: &Service, peers: &[Peer]) -> bool {
 }
 
 /// Counts the uplinks of all hosts. Those of an unreachable host do not count as working.
-fn uplinks(hosts: &[Host]) -> Option<Count> {
+fn uplinks(hosts: &[Received<Host>]) -> Option<Count> {
     let reachable = hosts.iter().filter(|host| host.reachable).flat_map(|host| &host.uplinks);
     let good = reachable.filter(|uplink| matches!(&*uplink.state, "active" | "standby")).count();
     Some(Count { good, total: hosts.iter().map(|host| host.uplinks.len()).sum() }).filter(|count| count.total > 0)
@@ -316,10 +308,7 @@ fn screen(report: &Report) -> String {
     let problem = own.and_then(|check| check.cause.clone()).or(of_others.first().cloned());
     let Identity { peer_id, version, cluster_id, .. } = report.identity.clone().unwrap_or_default();
     let peer = Peer { id: peer_id, name: or_empty(&report.name).to_owned(), ..Peer::default() };
-    let license = report.license.as_ref().map(|license| match license.has(key!(LicenseState.days_left)) {
-        true => format!("{}, {} days left", license.state, license.days_left),
-        false => license.state.clone(),
-    });
+    let license = report.license.as_ref().map(|license| format!("{}, {} days left", license.state, license.days_left));
     let of = |count: Option<Count>, good: &str| count.map(|c| format!("{} of {} {good}", c.good, c.total));
     let rows = [
         (
@@ -398,18 +387,8 @@ fn wrapped(text: &str) -> Vec<String> {
 }
 
 fn wrapped_at(text: &str, width: usize) -> Vec<String> {
-    let mut lines = vec!["  ".to_owned()];
-    for word in text.split_whitespace() {
-        let last = lines.last_mut().expect("the list starts with one line");
-        let is_new = last.trim().is_empty();
-        if is_new || last.chars().count() + 1 + word.chars().count() <= width {
-            *last += if is_new { "" } else { " " };
-            *last += word;
-        } else {
-            lines.push(format!("    {word}"));
-        }
-    }
-    lines
+    let words = Vec::from_iter(text.split_whitespace()).join(" ");
+    output::fit::wrap_after("  ", &words, 4, width).lines().map(str::to_owned).collect()
 }
 
 /// Truncates a value so that it fits on one line after its label.
@@ -425,7 +404,7 @@ fn clipped(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn read<T: FromJson>(json: Value) -> T {
+    fn read<T: ResponseBody>(json: Value) -> T {
         T::read(&json).unwrap()
     }
 
@@ -453,7 +432,7 @@ mod tests {
             identity: read(json!({"peer_id": "peer_1", "version": "v1", "cluster_id": "clu_1"})),
             name: Some("n".repeat(90)),
             readiness: read(json!({"checks": [{"name": "tproxy", "status": "ok"}]})),
-            license: read(json!({"state": "warning", "days_left": 3})),
+            license: Some(read(json!({"state": "warning", "days_left": 3}))),
             peers: Some(Count { good: 1, total: 2 }),
             services: Some(Count { good: 1, total: 1 }),
             findings: read(json!(findings)),
@@ -469,7 +448,7 @@ mod tests {
     #[test]
     fn derives_the_state_from_the_license_checks_and_counts() {
         let object = |license: &str, healthy: usize| Report {
-            license: read(json!({ "state": license })),
+            license: Some(read(json!({ "state": license }))),
             peers: Some(Count { good: healthy, total: 2 }),
             services: Some(Count { good: 0, total: 0 }),
             ..Report::default()

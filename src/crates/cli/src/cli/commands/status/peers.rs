@@ -4,7 +4,7 @@ use crate::cli::output::{
     self,
     amounts::{ms, rate_text},
 };
-use arctic_agent::api::responses::Peer;
+use arctic_api_types::responses::Peer;
 use arctic_core::model::OrderBy;
 use std::cmp::Reverse;
 
@@ -57,7 +57,7 @@ fn short(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::api::responses::FromJson;
+    use crate::cli::client::ResponseBody;
     use serde_json::json;
 
     #[test]

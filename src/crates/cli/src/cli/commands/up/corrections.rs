@@ -7,7 +7,7 @@ use crate::cli::{
     errors::CliError,
     session::{CliSession, given},
 };
-use arctic_agent::api::responses::{LicenseState, Peer};
+use arctic_api_types::responses::{LicenseState, Peer};
 use arctic_core::model::{Endpoint, UnixTime};
 use serde_json::{Value, json};
 use std::path::Path;
@@ -23,20 +23,15 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
     }
     let Some(own) = session.peers().await?.into_iter().find(|peer| peer.is_local) else { return Ok(is_changed) };
     if let Some(name) = given(&args.name).filter(|name| own.self_name.as_deref() != Some(name)) {
-        match announce(session, json!({ "name": name })).await {
-            Ok(()) => {
-                is_changed = true;
-                peers::rename_in_config(session, &own.id, name)?;
-            }
-            Err(e) if e.code == "NOT_FOUND" => session.log.warn(&format!("--name has no effect, because {}", e.text)),
-            Err(e) => return Err(e),
-        }
+        announce(session, json!({ "name": name })).await?;
+        is_changed = true;
+        peers::rename_in_config(session, &own.id, name)?;
     }
     let wanted = Vec::from_iter(args.public_address.iter().map(Endpoint::to_string));
     if !wanted.iter().all(|address| own.endpoints.contains(address)) {
         match announce(session, json!({ "endpoints": wanted })).await {
             Ok(()) => is_changed = true,
-            Err(e) if matches!(&*e.code, "CONFLICT" | "NOT_FOUND") => session.log.warn(&format!(
+            Err(e) if e.code == "CONFLICT" => session.log.warn(&format!(
                 "--public-address has no effect, because {}; set ADVERTISE_ENDPOINTS={} for the agent and reload it",
                 e.text,
                 wanted.join(",")
@@ -48,12 +43,7 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
 }
 
 async fn announce(session: &CliSession, body: Value) -> Result<(), CliError> {
-    let written = session.write::<Peer>(ApiRequest::put("/v1/peers/self", &body)).await;
-    written.map(drop).map_err(|e| match e.code == "NOT_FOUND" || e.text.contains("of a peer cannot be changed") {
-        // Releases before 0.5.0 take `self` for the id of a peer.
-        true => CliError::not_found("the agent is too old to change that"),
-        false => e,
-    })
+    session.write::<Peer>(ApiRequest::put("/v1/peers/self", &body)).await.map(drop)
 }
 
 /// Installs a license that is newer than the agent's. A script that still names the first license must not undo a renewal.

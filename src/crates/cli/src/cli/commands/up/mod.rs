@@ -18,14 +18,14 @@ use super::{
 };
 use crate::cli::{
     args::{Globals, UpArgs},
-    client::{ApiRequest, Auth, FOREIGN_SERVER, compat, this_host},
+    client::{ApiRequest, Auth, FOREIGN_SERVER, this_host},
     config::{self, Config},
     errors::{CliError, Exit},
     names,
     session::{CliSession, agent_address, given},
     values::agent_url,
 };
-use arctic_agent::api::responses::{Bootstrapped, Peer, Site};
+use arctic_api_types::responses::{Bootstrapped, Peer, Site};
 use arctic_cluster::{handshake::Reason, license::TrustRoots};
 use arctic_core::model::{Endpoint, Invitation, PeerId, check_peer_name, shell_word};
 use serde_json::{json, value::RawValue};
@@ -198,8 +198,9 @@ async fn bootstrap(new: &CliSession, globals: &Globals, args: &UpArgs) -> Result
     let description = Some(super::access::own_description());
     let endpoints = Some(args.public_address.as_slice()).filter(|given| !given.is_empty());
     let request = BootstrapRequest { license, invitation, name: given(&args.name), endpoints, description };
-    let made = bootstrap::send(&new.client, || request.to_api_request().min_timeout(BOOTSTRAP_TIMEOUT), token).await;
-    made.map_err(compat::explain_failed_join)
+    bootstrap::send(&new.client, || request.to_api_request().min_timeout(BOOTSTRAP_TIMEOUT), token)
+        .await
+        .map(|made| made.body)
 }
 
 /// Reads the license from `file`. If no file is given, an open build (one without vendor keys) uses the self-signed
@@ -306,13 +307,12 @@ async fn join(session: &CliSession, invitation: &Invitation) -> Result<Joined, C
         let handshake = async || peers::join(session, if is_member { request() } else { request().joining() }).await;
         match handshake().await {
             Err(e) if needs_invitation(&e) => {
-                present(session, invitation)
-                    .await
-                    .map_err(|refused| if refused.code == "NOT_FOUND" { with_retry_hint(e) } else { refused })?;
+                present(session, invitation).await?;
                 handshake().await
             }
             joined => joined,
         }
+        .map(|inviter| inviter.body)
         .map_err(with_retry_hint)
     };
     let inviter = match membership {
@@ -412,9 +412,6 @@ fn with_retry_hint(error: CliError) -> CliError {
         "LICENSE_MISMATCH" => error.with_hint(
             "this agent is in its own cluster with a different license; run `arctic remove-self`, start the \
                  agent again, and repeat this command",
-        ),
-        _ if error.text.contains("has been removed") => error.with_hint(
-            "agents before version 0.5.0 readmit a host only by this command on a member: arctic peers add HOST:8080",
         ),
         _ => error.with_hint("fix the problem and run the same command again; it continues where it stopped"),
     }

@@ -7,7 +7,7 @@ use crate::cli::{
     errors::CliError,
     session::CliSession,
 };
-use arctic_agent::api::responses::Site;
+use arctic_api_types::responses::Site;
 use arctic_core::{model::SiteSettings, routing::is_single_address};
 use ipnet::IpNet;
 use serde_json::json;
@@ -49,10 +49,11 @@ pub(super) async fn apply(session: &CliSession, args: &UpArgs, is_new: bool) -> 
         access::sync_cluster(session, None).await;
     }
     let own = session.own_peer().await?.id;
-    let before = sites::list(session).await?.sites.into_iter().find(|site| site.peer_id == own).unwrap_or_default();
+    let before =
+        sites::list(session).await?.body.sites.into_iter().find(|site| site.peer_id == own).unwrap_or_default();
     let settings = SiteSettings { advertise: offers(args, &before, is_new), accept_routes };
     let site = sites::update(session, &settings, &options).await?;
-    Ok(Applied { is_changed: sites::describe(&site) != sites::describe(&before), site: Some(site) })
+    Ok(Applied { is_changed: sites::describe(&site) != sites::describe(&before), site: Some(site.body) })
 }
 
 /// Refuses flags that contradict each other, before anything is changed.

@@ -9,8 +9,8 @@ pub(super) use ways::{HubWay, better_ways};
 use crate::api::{
     handlers::decisions::{Crossing, Policies},
     request::Request,
-    responses::HubView,
 };
+use arctic_api_types::responses::Hub;
 use arctic_core::model::{Destination, PeerId, Refused, ServiceRecord, shell_word};
 use arctic_host::env::FlowEnds;
 use chain::Chain;
@@ -29,7 +29,7 @@ impl<'a> Suggestions<'a> {
     }
 
     /// Returns the first of the ways that the flow can take.
-    pub fn hub_for(&self, ends: &FlowEnds, ways: &[HubWay]) -> Option<HubView> {
+    pub fn hub_for(&self, ends: &FlowEnds, ways: &[HubWay]) -> Option<(PeerId, Hub)> {
         let service = self.services.iter().find(|service| service.id == ends.service)?;
         let source = service.body.source_peer_id;
         // A hub that offers the server's address has another host of that address, unless the target offers it too.
@@ -59,7 +59,7 @@ impl<'a> Suggestions<'a> {
                      them on as its own:"
                 )
             };
-            Some(HubView { peer_id: way.hub, peer_name, text, commands })
+            Some((way.hub, Hub { peer_id: way.hub.to_string(), peer_name, text, commands }))
         })
     }
 

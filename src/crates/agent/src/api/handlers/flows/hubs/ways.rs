@@ -96,6 +96,6 @@ mod tests {
         let one = end(leg(300.0, 0), &[leg(90.0, 0), leg(70.0, 0), leg(5.0, 0)]);
         let other = end(leg(300.0, 0), &[leg(60.0, 0), leg(50.0, 0)]);
         assert_eq!(Vec::from_iter(better_ways(&one, &other).iter().map(|way| way.rtt_ms)), [120.0, 150.0]);
-        assert_eq!(better_ways(&one, &Measurements::default()), [], "a peer of an earlier release reports nothing");
+        assert_eq!(better_ways(&one, &Measurements::default()), [], "the peer has not reported");
     }
 }

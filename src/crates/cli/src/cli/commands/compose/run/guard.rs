@@ -3,13 +3,12 @@
 use super::{Job, Run};
 use crate::{
     cli::{
-        client::compat,
         commands::{compose::backup, policy},
         errors::{CliError, Exit},
     },
     compose::{Live, Step, Work, names_in},
 };
-use arctic_agent::api::responses::Policy;
+use arctic_api_types::responses::Policy;
 use arctic_core::model::{OrderBy, PeerId, same_name};
 use std::collections::BTreeMap;
 
@@ -58,7 +57,7 @@ impl Run<'_> {
     pub(super) async fn set_policy(&mut self, rules: &Option<Vec<String>>) -> Result<(), CliError> {
         let written = self.write_policy(rules).await;
         self.policy.has_failed = written.is_err() && rules.is_some();
-        let written = written.map_err(compat::explain_missing_site_limits)?;
+        let written = written?;
         self.sync().await;
         policy::warn_of_rules(self.session, &written);
         Ok(())

@@ -15,7 +15,7 @@ use super::{
 use crate::{
     cli::{
         args::{Globals, ReachArgs},
-        client::{ApiRequest, Auth, trust::is_member},
+        client::{ApiRequest, Auth, ResponseBody, trust::is_member},
         commands::{
             bootstrap::{self, BootstrapRequest, entry_of},
             peers::{ADD_TIMEOUT, fold_newcomer},
@@ -27,7 +27,7 @@ use crate::{
     },
     compose::{self, ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work},
 };
-use arctic_agent::api::responses::{self, Response};
+use arctic_api_types::responses::{self};
 use arctic_core::model::{CollectMap, PeerId, PeerSettings, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
@@ -358,13 +358,13 @@ impl<'a> Run<'a> {
         }
     }
 
-    async fn write<T: Response>(&self, request: ApiRequest) -> Result<T, CliError> {
-        let response: T = self.session.send(self.session.writing.apply_to(request.applied())).await?;
-        self.session.show_notices(response.json())?;
-        if let Err(e) = self.session.writing.check(response.json()) {
+    async fn write<T: ResponseBody>(&self, request: ApiRequest) -> Result<T, CliError> {
+        let response: Value = self.session.send(self.session.writing.apply_to(request.applied())).await?;
+        self.session.show_notices(&response)?;
+        if let Err(e) = self.session.writing.check(&response) {
             self.not_applied.borrow_mut().get_or_insert(e);
         }
-        Ok(response)
+        crate::cli::client::read("the write", &response)
     }
 
     fn peer(&self, name: &str) -> Result<&'a Peer, CliError> {
@@ -418,7 +418,7 @@ impl<'a> Run<'a> {
         }
         if first {
             self.control_peer = Some(id);
-            let control_peer = ControlPeer { peer, id, cluster_id: response.cluster_id.unwrap_or_default() };
+            let control_peer = ControlPeer { peer, id, cluster_id: response.body.cluster_id.unwrap_or_default() };
             survey::use_agent_of(self.globals, self.session, &control_peer)?;
             self.lease = Some(Lease::take(self.session, &control_peer.cluster_id, &self.job.purpose).await?);
         }

@@ -5,7 +5,7 @@ use crate::{
     cli::{client::ApiRequest, errors::CliError},
     compose::{Step, Work},
 };
-use arctic_agent::api::responses::{Confirmed, NewPendingChange};
+use arctic_api_types::responses::{Confirmed, NewPendingChange};
 use arctic_core::model::PeerId;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
@@ -67,7 +67,7 @@ impl Run<'_> {
                         revert.owners.push(owner);
                         self.disarm(&revert).await;
                     }
-                    return Err(explain_earlier_release(e));
+                    return Err(e);
                 }
             }
         }
@@ -87,13 +87,4 @@ impl Run<'_> {
             self.session.log.warn(&format!("{text} arctic compose confirm"));
         }
     }
-}
-
-fn explain_earlier_release(error: CliError) -> CliError {
-    if !error.text.starts_with("unknown field ") {
-        return error;
-    }
-    error
-        .with_text("a peer runs a release before 0.3.0, which cannot revert a change of its offers")
-        .with_hint("upgrade Arctic on that peer, or leave out --confirm-within")
 }

@@ -3,7 +3,7 @@
 use super::{NotDone, POLL_INTERVAL, Run};
 use crate::{
     cli::{
-        client::{ApiRequest, compat, given_options},
+        client::{ApiRequest, ResponseBody, given_options},
         commands::{
             compose::{id_of, survey::API_ACCESS_INTERNAL},
             sites,
@@ -12,7 +12,7 @@ use crate::{
     },
     compose::{Scope, ServiceSteps, Step, Work, stages},
 };
-use arctic_agent::api::responses::{Response, Service};
+use arctic_api_types::responses::Service;
 use arctic_core::model::{RouteId, ServiceId};
 use arctic_host::env::{Clock, SystemClock};
 use futures_util::{FutureExt, StreamExt, stream};
@@ -145,7 +145,7 @@ impl Run<'_> {
                 let mut body = json!(settings);
                 options.iter().for_each(|(key, value)| body[key] = value.clone());
                 let request = self.at(ApiRequest::put("/v1/site", &body), self.peer_id(peer)?);
-                let site = self.session.send(request).await.map_err(compat::explain_missing_site_limits);
+                let site = self.session.send(request).await;
                 site.map(|site| sites::warn_of_grant(self.session, &site))
             }
             Work::Bootstrap { .. } | Work::Join { .. } | Work::Views { .. } | Work::Policy(_) | Work::Uplink { .. } => {
@@ -178,22 +178,21 @@ impl Run<'_> {
             }
         }
         let body = json!({ "source_peer_id": self.peer_id(source)?, "delete": delete, "create": create });
-        let replaced = self.write_once_free::<Value>(|| ApiRequest::post("/v1/services/replace", &body)).await;
-        replaced.map_err(compat::explain_missing_replacement)?;
+        self.write_once_free::<Value>(|| ApiRequest::post("/v1/services/replace", &body)).await?;
         self.freed_any.set(true);
         Ok(())
     }
 
     /// Sends an API write request that may need the name or the license slot of a service that this compose run
     /// deleted or renamed. Retries for a limited time while the agent has not yet learned of that.
-    async fn write_once_free<T: Response>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
+    async fn write_once_free<T: ResponseBody>(&self, request: impl Fn() -> ApiRequest) -> Result<T, CliError> {
         let is_taken = |code: &str| matches!(code, "ALREADY_EXISTS" | "SERVICE_LIMIT_EXCEEDED");
         self.write_once_propagated(request, |code| self.freed_any.get() && is_taken(code)).await
     }
 
     /// Sends an API write request that depends on an earlier write of this compose run, which may take a moment to
     /// reach the responsible agent. Retries while `is_early` returns true for the error code.
-    async fn write_once_propagated<T: Response>(
+    async fn write_once_propagated<T: ResponseBody>(
         &self,
         request: impl Fn() -> ApiRequest,
         is_early: impl Fn(&str) -> bool,
