@@ -21,7 +21,7 @@ use super::{
     request::{Handler, Request},
 };
 use crate::node::probe::WATCH_PATH;
-use crate::node::{Notifier, Reports};
+use crate::node::{Notifier, Reports, flows::reports};
 use arctic_api_types::{queries, requests::*, responses::*};
 use arctic_cluster::license::EndpointGroup;
 use arctic_core::{
@@ -253,7 +253,7 @@ pub(super) fn rows() -> Vec<(Endpoint, Handler)> {
             POST "/v1/gossip/applied", Gossip, Access::Peer, applied::serve_peer;
                 gossipApplied "Wait until this agent's reconcilers have applied a service." [200 Json(anything)]
                 deadline: WAITING_DEADLINE, cancel_on_disconnect: true;
-            POST flows::reports::PATH, Gossip, Access::Peer, flows::reports::serve_peer;
+            POST reports::PATH, Gossip, Access::Peer, flows::serve_peer;
                 gossipFlows "Report what the calling peer's flows wait for at this agent." [200 Json(anything)]
                 cancel_on_disconnect: true;
             POST route_check::PATH, Gossip, Access::Peer, route_check::serve_peer;

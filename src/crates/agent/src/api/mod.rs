@@ -49,7 +49,7 @@ pub(crate) mod tests;
 
 pub use failover::may_fail_over;
 
-use crate::node::{Node, RecoveryToken};
+use crate::node::{Node, RecoveryToken, flows::reports::PeerReports};
 use arctic_core::model::{Mono, RequestId, Rng, lock};
 use arctic_host::env::BoxListener;
 use handlers::{credentials, metrics};
@@ -75,7 +75,7 @@ pub struct Api {
     streams: Arc<Semaphore>,
     stopping: CancellationToken,
     counts: Mutex<metrics::Counts>,
-    flow_reports: Arc<handlers::flows::reports::PeerReports>,
+    flow_reports: Arc<PeerReports>,
     started_at: Mono,
 }
 

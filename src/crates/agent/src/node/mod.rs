@@ -11,7 +11,7 @@
 //! | `apply` | The reconcilers and the engines |
 //! | `throttling` | The detection of throttled UDP, which steers `auto` |
 //! | `events` | The event log and the audit log |
-//! | `diagnostics` | `ping`, `perf`, `test`, `doctor`, and the figures of each peer |
+//! | `diagnostics` | `ping`, `perf`, `test`, `flows`, `doctor`, and the figures of each peer |
 //! | `usage` | The record of who used the links |
 //! | `reports` | The problems and uplinks that each host reports to the administrators |
 //! | `notifications` | The webhooks, and the messages that are posted to them |
@@ -57,7 +57,7 @@ pub(crate) use diagnostics::doctor::certificate::validity as certificate_validit
 pub(crate) use diagnostics::doctor::gaps::Gaps;
 pub(crate) use diagnostics::figures::{PeerFigures, PeerInterval, Transfer, bits_per_s};
 pub(crate) use diagnostics::perf::{Load, MeasuredCall};
-pub(crate) use diagnostics::probe;
+pub(crate) use diagnostics::{decisions, flows, probe};
 pub use diagnostics::{
     perf::{Measured, PathPerf, PerfOptions},
     ping::Plane,

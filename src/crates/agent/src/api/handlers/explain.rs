@@ -1,15 +1,13 @@
 //! `POST /v1/routes/explain` (api.md §6).
 
-use super::{
-    bypass::bypass_warnings,
-    decisions::{Crossing, Policies},
-};
+use super::bypass::bypass_warnings;
 use crate::{
     api::{
         answer::{ApiAnswer, ApiResult, invalid, text},
         request::Request,
     },
     explain::{Candidate, CaptureVerdict, Explanation, FirstPacket, Plane, Reason, explain},
+    node::decisions::{Crossing, Policies},
     reconcile::Status,
 };
 use arctic_api_types::{
@@ -31,7 +29,7 @@ const EXCLUDED: &str = "EXCLUDED";
 pub(in crate::api) async fn explain_route(r: Request) -> ApiResult {
     let flow = read(&r.body)?;
     let Explained { mut response, winner } = explanation(&r, &flow).await?;
-    let policies = Policies::read(&r)?;
+    let policies = Policies::read(r.node())?;
     let host = r.node().env().kernel.read_host().await.map_err(Refused::internal)?;
     let crossing = crossing(&r, &policies, &flow, winner.map(|route| route.target), &host)?;
     if crossing.is_some_and(|crossing| r.identity().is_ok_and(|own| own.peer_id != crossing.from)) {
@@ -150,7 +148,7 @@ pub(super) async fn explanation(r: &Request, flow: &FirstPacket) -> Result<Expla
         }
         None => None,
     };
-    let policies = Policies::read(r)?;
+    let policies = Policies::read(r.node())?;
     let crossing = crossing(r, &policies, flow, winner.map(|(route, _)| route.target), &host)?;
     let policy_refusal = crossing.and_then(|crossing| policies.refusal(crossing));
     let (result, message, plane, mark) = match &explanation.outcome {

@@ -7,7 +7,6 @@ pub(super) mod cluster;
 pub(super) mod confirm;
 pub(super) mod connectivity;
 pub(super) mod credentials;
-mod decisions;
 pub(super) mod events;
 pub(super) mod explain;
 pub(super) mod flows;

@@ -1,7 +1,9 @@
-//! The agent's side of `arctic ping`, `arctic perf`, `arctic test` and `arctic doctor`, and the figures of each peer.
+//! The agent's side of `arctic ping`, `arctic perf`, `arctic test`, `arctic flows` and `arctic doctor`, and the figures of each peer.
 
+pub mod decisions;
 pub mod doctor;
 pub mod figures;
+pub mod flows;
 mod liveness;
 pub mod perf;
 pub mod ping;

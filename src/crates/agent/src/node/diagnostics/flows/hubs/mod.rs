@@ -6,9 +6,9 @@ mod ways;
 
 pub(super) use ways::{HubWay, better_ways};
 
-use crate::api::{
-    handlers::decisions::{Crossing, Policies},
-    request::Request,
+use crate::node::{
+    Node,
+    diagnostics::decisions::{Crossing, Policies},
 };
 use arctic_api_types::responses::Hub;
 use arctic_core::model::{Destination, PeerId, Refused, ServiceRecord, shell_word};
@@ -24,8 +24,8 @@ pub(super) struct Suggestions<'a> {
 }
 
 impl<'a> Suggestions<'a> {
-    pub fn read(r: &Request, names: &'a BTreeMap<PeerId, String>) -> Result<Self, Refused> {
-        Ok(Self { services: r.node().store().read(|v| v.service_records())?, policies: Policies::read(r)?, names })
+    pub fn read(node: &Node, names: &'a BTreeMap<PeerId, String>) -> Result<Self, Refused> {
+        Ok(Self { services: node.store().read(|v| v.service_records())?, policies: Policies::read(node)?, names })
     }
 
     /// Returns the first of the ways that the flow can take.

@@ -1,6 +1,6 @@
 //! Finds the members through which two peers have a much better way than their direct path.
 
-use crate::api::handlers::flows::measurements::{Leg, Measurements};
+use crate::node::diagnostics::flows::measurements::{Leg, Measurements};
 use arctic_core::model::PeerId;
 
 /// A way is shorter if it has at most this share of the direct RTT, and saves at least `SAVED_MIN_MS`.

@@ -1,6 +1,6 @@
 //! Explains what the policies do with a flow, from the copies that the peers publish (sites.md §2).
 
-use crate::{api::request::Request, store::StoreError};
+use crate::{node::Node, store::StoreError};
 use arctic_cluster::membership::{offerers, published_policy};
 use arctic_core::{
     model::{Destination, PeerId, Policy, PolicyPeer, Refused},
@@ -11,7 +11,7 @@ use std::{
     net::IpAddr,
 };
 
-pub(super) struct Policies {
+pub struct Policies {
     members: BTreeMap<PeerId, PolicyPeer>,
     of_hosts: BTreeMap<PeerId, Policy>,
     of_cluster: Option<Policy>,
@@ -22,7 +22,7 @@ pub(super) struct Policies {
 
 /// A flow that the peer `from` sends to the peer `target`.
 #[derive(Clone, Copy)]
-pub(super) struct Crossing {
+pub struct Crossing {
     pub from: PeerId,
     pub target: PeerId,
     pub client: IpAddr,
@@ -30,8 +30,8 @@ pub(super) struct Crossing {
 }
 
 impl Policies {
-    pub(super) fn read(r: &Request) -> Result<Self, Refused> {
-        let read = r.node().store().read::<_, StoreError>(|v| {
+    pub fn read(node: &Node) -> Result<Self, Refused> {
+        let read = node.store().read::<_, StoreError>(|v| {
             let (members, mut of_hosts) = (v.policy_peers()?, BTreeMap::new());
             let mut addresses = BTreeSet::new();
             for host in members.keys() {
@@ -51,12 +51,12 @@ impl Policies {
     }
 
     /// Returns why a policy refuses the flow, if one does.
-    pub(super) fn refusal(&self, flow: Crossing) -> Option<String> {
+    pub fn refusal(&self, flow: Crossing) -> Option<String> {
         self.verdicts(flow).into_iter().find_map(Result::err)
     }
 
     /// Returns one sentence for each policy that applies to the flow.
-    pub(super) fn decisions(&self, flow: Crossing) -> Vec<String> {
+    pub fn decisions(&self, flow: Crossing) -> Vec<String> {
         let name = |peer| self.members.get(&peer).map_or("", |member| &member.name);
         let sentence =
             |(Ok(verdict) | Err(verdict))| format!("from {} to {}, {verdict}", name(flow.from), name(flow.target));

@@ -3,14 +3,8 @@
 //! traffic.
 
 use super::measurements::{Measurements, possible_hubs};
-use crate::{
-    api::{
-        answer::{ApiAnswer, ApiResult, invalid},
-        request::Request,
-    },
-    node::{Node, PeerRequest},
-};
-use arctic_core::model::{CollectMap, Mono, PeerId, PeerStatus, lock};
+use crate::node::{Node, PeerRequest};
+use arctic_core::model::{Code, CollectMap, Mono, PeerId, PeerStatus, Refused, lock};
 use arctic_host::env::{FlowEnds, ObservedFlow};
 use arctic_waits::{PeerTimes, WaitTimes};
 use serde::{Deserialize, Serialize};
@@ -22,7 +16,7 @@ use std::{
 };
 use tokio::{task::JoinSet, time::timeout};
 
-pub(in crate::api) const PATH: &str = "/v1/gossip/flows";
+pub const PATH: &str = "/v1/gossip/flows";
 /// The most flows in one request, whose body must fit the limit for gossip messages.
 const ASKED_MAX: usize = 400;
 /// The most reports that are kept from one listing to the next.
@@ -103,7 +97,7 @@ fn key(flow: &ObservedFlow) -> Key {
 
 /// What other peers have recently reported about this agent's flows.
 #[derive(Default)]
-pub(in crate::api) struct PeerReports(Mutex<BTreeMap<Key, Kept>>);
+pub struct PeerReports(Mutex<BTreeMap<Key, Kept>>);
 
 impl PeerReports {
     /// Returns the other peer's contribution for each of the flows, in their order.
@@ -172,14 +166,13 @@ async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Respon
     })
 }
 
-/// Handles `POST /v1/gossip/flows`. A peer learns only about the flows of which it is the other end.
-pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
-    let peer = r.peer()?;
-    let asked: Message<Asked> =
-        serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
+/// Returns the response to `POST /v1/gossip/flows`. A peer learns only about the flows of which it is the other end.
+pub fn respond(node: &Node, peer: PeerId, request: &[u8]) -> Result<Vec<u8>, Refused> {
+    let asked: Message<Asked> = serde_json::from_slice(request)
+        .map_err(|e| Refused::new(Code::InvalidRequest, format!("malformed request: {e}")))?;
     let mut found = asked.flows.iter().map(|flow| ((flow.0, flow.1), vec![])).collect_map();
     let is_asked = |ends: &FlowEnds| found.contains_key(&(ends.client, ends.destination));
-    let observed = r.node().wait_observer().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
+    let observed = node.wait_observer().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
     for flow in observed.into_iter().filter(|flow| flow.peer == peer) {
         found.entry((flow.ends.client, flow.ends.destination)).or_default().push(flow);
     }
@@ -191,6 +184,7 @@ pub(in crate::api) async fn serve_peer(r: Request) -> ApiResult {
     };
     let flows = Vec::from_iter(asked.flows.iter().map(report));
 
-    let hubs = flows.iter().any(Option::is_some).then(|| possible_hubs(r.node())).transpose()?;
-    ApiAnswer::ok(&Message { flows, paths: hubs.map(|hubs| Measurements::read(r.node(), peer, &hubs)) })
+    let hubs = flows.iter().any(Option::is_some).then(|| possible_hubs(node)).transpose()?;
+    serde_json::to_vec(&Message { flows, paths: hubs.map(|hubs| Measurements::read(node, peer, &hubs)) })
+        .map_err(Refused::internal)
 }

@@ -1,5 +1,4 @@
-//! `GET /v1/flows` and `/v1/traffic` (api.md §5): the flows that this agent carried or refused, and the traffic of each
-//! service.
+//! Describes the flows that this agent carried or refused, with what each waits for and what would help (api.md §5).
 //!
 //! To say what a flow waits for, `reports` fetches the other peer's observations, [`triage`] combines them with this
 //! agent's, and `advice` puts the verdict into words, with what `paths` knows. From the `measurements` of both agents,
@@ -10,70 +9,32 @@ mod hubs;
 mod limits;
 mod measurements;
 mod paths;
-pub(in crate::api) mod reports;
+pub mod reports;
 
 use super::decisions::{Crossing, Policies};
-use crate::{
-    api::{
-        answer::{ApiAnswer, ApiResult, text},
-        request::Request,
-    },
-    store::StoreError,
-};
+use crate::{node::Node, store::StoreError};
 use advice::Wording;
 use arctic_api_types::{
-    queries,
     requests::PROTOCOLS,
-    responses::{self, FlowList, Traffic, TrafficList, WaitShare},
+    responses::{self, FlowList, WaitShare},
 };
 use arctic_core::{
     model::{
-        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, ServiceBody, ServiceId, is_inline_service,
+        CollectMap, Destination, ExchangeId, FlowCarrier, FlowState, PeerId, Refused, ServiceBody, ServiceId,
+        is_inline_service,
     },
     wire::{ip::TCP, stream::StreamRefusal},
 };
-use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter, ServiceTraffic};
+use arctic_host::env::{Carried, Flow, FlowEnds, FlowFilter};
 use arctic_waits::{Observation, Verdict, triage};
 use hubs::{HubWay, Suggestions};
 use paths::{PathFacts, Paths};
-use reports::Missing;
+use reports::{Missing, PeerReports};
 use std::{
     collections::{BTreeMap, BTreeSet},
+    sync::Arc,
     time::Duration,
 };
-
-const SHOWN_DEFAULT: usize = 1000;
-
-pub(super) fn counters(traffic: &ServiceTraffic) -> Traffic {
-    let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = traffic.carried;
-    Traffic {
-        bytes_to_target,
-        bytes_to_source,
-        bps_to_target,
-        bps_to_source,
-        connections: traffic.active,
-        connections_total: traffic.opened,
-        refused_total: traffic.refused.values().sum(),
-        repaired_total: traffic.tunnel_repaired,
-    }
-}
-
-/// Returns the traffic counters of the services for which this agent is the source peer or a target peer.
-pub(in crate::api) async fn traffic(r: Request) -> ApiResult {
-    let (own_id, traffic) = (r.identity()?.peer_id, r.node().traffic());
-    let services = r.node().store().read(|v| v.services())?;
-    let shown: Vec<_> = services
-        .iter()
-        .filter(|service| service.body.has_end(own_id))
-        .map(|service| responses::ServiceTraffic {
-            id: service.id.to_string(),
-            name: service.body.name.clone(),
-            bandwidth_limit_mbps: service.body.bandwidth_limit_mbps,
-            traffic: traffic.get(&service.id).map(counters).unwrap_or_default(),
-        })
-        .collect();
-    ApiAnswer::ok(&TrafficList { services: shown })
-}
 
 /// The verdict on a TCP flow.
 struct Judged {
@@ -86,15 +47,20 @@ struct Judged {
 }
 
 /// Returns the verdicts on the TCP flows among `flows`, by the number of the flow.
-async fn judge(r: &Request, own_id: PeerId, flows: &[Flow]) -> Result<BTreeMap<u64, Judged>, StoreError> {
+async fn judge(
+    node: &Node,
+    own_id: PeerId,
+    peer_reports: &Arc<PeerReports>,
+    flows: &[Flow],
+) -> Result<BTreeMap<u64, Judged>, StoreError> {
     let numbers = BTreeSet::from_iter(flows.iter().map(|flow| flow.number));
     let clients = BTreeSet::from_iter(flows.iter().map(|flow| flow.ends.client));
     let is_listed = |ends: &FlowEnds| clients.contains(&ends.client);
-    let mut observed = r.node().wait_observer().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
+    let mut observed = node.wait_observer().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
     observed.retain(|flow| numbers.contains(&flow.number));
 
-    let paths = Paths::read(r.node(), own_id, &observed)?;
-    let reports = r.api.flow_reports.fetch(r.node(), &observed).await;
+    let paths = Paths::read(node, own_id, &observed)?;
+    let reports = peer_reports.fetch(node, &observed).await;
 
     let judged = observed.iter().zip(reports).filter_map(|(flow, report)| {
         let verdict = triage(&flow.record, report.times.ok(), !flow.is_open)?;
@@ -111,33 +77,31 @@ fn milliseconds(time: Duration) -> f64 {
     (time.as_secs_f64() * 100_000.0).round() / 100.0
 }
 
-pub(in crate::api) async fn list(r: Request) -> ApiResult {
-    let queries::Flows { service_id, state, busiest, limit } = r.query.read()?;
-    let filter = FlowFilter {
-        service: service_id,
-        state,
-        busiest: busiest == Some(true),
-        limit: limit.unwrap_or(SHOWN_DEFAULT),
-    };
+/// Lists the flows that pass `filter` at the agent `own_id`, each with its verdict and the advice on it.
+pub async fn list(
+    node: &Node,
+    own_id: PeerId,
+    peer_reports: &Arc<PeerReports>,
+    filter: &FlowFilter,
+) -> Result<FlowList, Refused> {
     let names =
-        r.node().store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
-    let found = r.node().flows(&filter);
+        node.store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
+    let found = node.flows(filter);
     // Load only the services that these flows use, because there may be a thousand others.
     let used: BTreeSet<ServiceId> = found.flows.iter().map(|flow| flow.ends.service).collect();
-    let services: BTreeMap<ServiceId, ServiceBody> = r.node().store().read::<_, StoreError>(|v| {
+    let services: BTreeMap<ServiceId, ServiceBody> = node.store().read::<_, StoreError>(|v| {
         let found = used.into_iter().filter_map(|id| v.service(id).transpose());
         found.map(|service| service.map(|service| (service.id, service.body))).collect()
     })?;
     let is_denied = |flow: &Flow| flow.reason.as_deref() == Some(StreamRefusal::Policy.text());
-    let policies = found.flows.iter().any(is_denied).then(|| Policies::read(&r)).transpose()?;
-    let from = r.identity()?.peer_id;
+    let policies = found.flows.iter().any(is_denied).then(|| Policies::read(node)).transpose()?;
     let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
     let targets =
         BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
-    let sessions = targets.into_iter().filter_map(|id| Some((id, r.node().session(id)?))).collect_map();
-    let verdicts = judge(&r, from, &found.flows).await?;
+    let sessions = targets.into_iter().filter_map(|id| Some((id, node.session(id)?))).collect_map();
+    let verdicts = judge(node, own_id, peer_reports, &found.flows).await?;
     let has_hub_ways = verdicts.values().any(|judged| !judged.hub_ways.is_empty());
-    let suggestions = has_hub_ways.then(|| Suggestions::read(&r, &names)).transpose()?;
+    let suggestions = has_hub_ways.then(|| Suggestions::read(node, &names)).transpose()?;
     // Backticks mark the commands in the advice, so a peer's name must not contain any.
     let plain_names = names.iter().map(|(id, name)| (*id, name.replace('`', "'"))).collect_map();
     let name_of = |peer| plain_names.get(&peer).map_or("a removed peer", String::as_str);
@@ -172,10 +136,10 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         let session = sessions.get(&flow.ends.target).filter(|_| is_tunnelled(&flow));
         let treatment = session.and_then(|session| session.treatments.get(&exchange));
         let (target, client, to) = (flow.ends.target, flow.ends.client.ip(), Destination::tcp(flow.ends.destination));
-        let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from, target, client, to }));
+        let rule = is_denied(&flow).then(|| policies.as_ref()?.refusal(Crossing { from: own_id, target, client, to }));
         let Carried { bytes_to_target, bytes_to_source, bps_to_target, bps_to_source } = flow.carried;
         responses::Flow {
-            id: format!("{}-{}", r.node().start_id(), flow.number),
+            id: format!("{}-{}", node.start_id(), flow.number),
             service_id: flow.ends.service.to_string(),
             service_name: services.get(&flow.ends.service).map(|service| service.name.clone()),
             client: flow.ends.client.to_string(),
@@ -191,7 +155,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             bps_to_source,
             rtt_ms: flow.round_trip.map(milliseconds),
             started_at: flow.started_at.to_string(),
-            ended_at: text(flow.ended_at),
+            ended_at: flow.ended_at.map(|time| time.to_string()),
             treatment: treatment.map(|treatment| treatment.text().into()),
             reason: rule.flatten().or(flow.reason.map(Into::into)),
             waits_for: waits.first().map(|main| main.cause.clone()),
@@ -199,7 +163,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
             server_response_ms: judged.and_then(|judged| judged.verdict.server_response).map(milliseconds),
             observation: observation.map(|seen| advice::describe(seen, flow.state == FlowState::Open)),
             in_flight_bytes,
-            last_sender: text(silence.map(|silence| silence.last_sender.text())),
+            last_sender: silence.map(|silence| silence.last_sender.text().to_owned()),
             silent_ms: silence.map(|silence| silence.length.as_millis() as u64),
             advice,
             caveat: judged.and_then(|judged| judged.missing).map(|(peer, why)| advice::caveat(why, name_of(peer))),
@@ -208,7 +172,7 @@ pub(in crate::api) async fn list(r: Request) -> ApiResult {
         }
     };
     let flows: Vec<responses::Flow> = found.flows.into_iter().map(show).collect();
-    ApiAnswer::ok(&FlowList { flows, open: found.open })
+    Ok(FlowList { flows, open: found.open })
 }
 
 /// Says which way a flow between inline servers has taken. For packets, the data plane lists the cause as the reason.
