@@ -116,6 +116,13 @@ impl SharedLine {
         [self.uploading(), self].into_iter().flat_map(with_classes)
     }
 
+    /// Returns the line's name, the direction, the class and the gateway's place, as in `fibre/down/normal/router`.
+    pub(crate) fn name(&self) -> String {
+        let direction = if self.is_download { "down" } else { "up" };
+        let place = if self.is_router { "router" } else { "beside" };
+        format!("{}/{direction}/{}/{place}", self.line.name, self.class)
+    }
+
     pub fn uploading(&self) -> SharedLine {
         SharedLine { is_download: false, ..self.clone() }
     }
@@ -183,10 +190,8 @@ impl SharedLine {
 
 impl fmt::Display for SharedLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let SharedLine { line, haul, class, .. } = self;
-        let direction = if self.is_download { "down" } else { "up" };
-        let place = if self.is_router { "router" } else { "beside" };
-        write!(f, "{}/{direction}/{class}/{place}: {line}; ", line.name)?;
+        let SharedLine { line, haul, .. } = self;
+        write!(f, "{}: {line}; ", self.name())?;
         write!(f, "then {} ms with {:.1} % loss", haul.rtt().as_millis(), 100.0 * haul.down.loss)
     }
 }

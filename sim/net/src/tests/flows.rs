@@ -96,20 +96,21 @@ fn tcp_download(mbps: f64, rtt_ms: u64, loss: f64, megabytes: usize) -> TcpDownl
     TcpDownload { link, bytes: megabytes * 1_000_000 }
 }
 
-/// Checks the time of each download in several sessions, as a multiple of that by plain routing without loss. One in ten may
-/// take longer, because a loss that parity cannot repair still ends slow start.
-fn assert_slowdown(download: &TcpDownload, sessions: u64, downloads: usize, most: f64) {
+/// Checks the time of each download of a session, as a multiple of that by plain routing without loss. Some sessions take
+/// longer, because a loss that parity cannot repair still ends slow start.
+fn assert_slowdown(download: &TcpDownload, downloads: usize, goal: Goal) {
     let ideal = download.ideal_time();
-    let outcomes = (1..=sessions).flat_map(|seed| download.carry(seed, downloads));
-    let slowdowns = Vec::from_iter(outcomes.map(|outcome| outcome.time.div_duration_f64(ideal)));
-    let slower = slowdowns.iter().filter(|slowdown| **slowdown > most).count();
-    assert!(slower <= slowdowns.len() / 10, "{}: {slowdowns:.2?}", download.link);
+    let runs = Runs::of(&download.link, FEWER_SEEDS, |seed| download.carry(seed, downloads));
+    for number in 0..downloads {
+        let name = format!("slowdown of download {}", number + 1);
+        runs.assert_percentile(&name, goal, |outcomes| outcomes[number].time.div_duration_f64(ideal));
+    }
 }
 
 // accepts: 118-3
 #[test]
 fn loss_does_not_end_the_slow_start_of_a_second_download() {
-    assert_slowdown(&tcp_download(20.0, 160, 0.01, 5), 2, 2, 1.5);
+    assert_slowdown(&tcp_download(20.0, 160, 0.01, 5), 2, at_most(1.5));
 }
 
 mod slow {
@@ -119,7 +120,7 @@ mod slow {
     #[test]
     fn loss_adds_less_than_half_to_the_time_of_5_mb_by_tcp() {
         for (mbps, rtt_ms, loss) in [(20.0, 160, 0.01), (10.0, 600, 0.005), (200.0, 150, 0.005)] {
-            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, 5), 7, 2, 1.5);
+            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, 5), 2, at_most(1.5));
         }
     }
 
@@ -128,7 +129,7 @@ mod slow {
     fn loss_adds_little_to_the_time_of_a_large_download_by_tcp() {
         for (mbps, rtt_ms, loss, megabytes) in [(20.0, 160, 0.01, 30), (10.0, 600, 0.005, 15), (200.0, 150, 0.005, 175)]
         {
-            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, megabytes), 3, 1, 1.15);
+            assert_slowdown(&tcp_download(mbps, rtt_ms, loss, megabytes), 1, at_most(1.15));
         }
     }
 
@@ -140,17 +141,22 @@ mod slow {
         }
     }
 
+    /// The download must get the share `least` of its rate by plain routing without loss.
+    fn assert_download_is_fast_and_call_no_worse(name: &str, least: f64) {
+        let runs = Runs::of(name, FEWER_SEEDS, |seed| case(name).compare(seed, seconds(20)));
+        runs.assert_percentile("harm", at_most(1.0), FlowComparison::harm);
+        runs.assert_percentile("share of the ideal rate", at_least(least), |run| run.arctic.mbps / run.ideal.mbps);
+    }
+
     #[test]
     fn a_download_beside_a_call_in_one_flow_is_faster_and_the_call_no_worse() {
-        let comparison = case("call-and-download/far").compare(3, seconds(20));
-        assert!(comparison.harm() <= 1.0 && comparison.arctic.mbps >= 0.5 * comparison.ideal.mbps, "{comparison}");
+        assert_download_is_fast_and_call_no_worse("call-and-download/far", 0.5);
     }
 
     #[test]
     fn a_download_beside_a_call_in_wireguard_stays_fast_and_the_call_no_worse() {
         for name in ["call-in-wireguard/bursts", "call-in-wireguard/ocean"] {
-            let comparison = case(name).compare(3, seconds(20));
-            assert!(comparison.harm() <= 1.0 && comparison.arctic.mbps >= 0.6 * comparison.ideal.mbps, "{comparison}");
+            assert_download_is_fast_and_call_no_worse(name, 0.6);
         }
     }
 

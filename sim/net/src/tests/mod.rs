@@ -5,6 +5,7 @@ mod flows;
 mod offices;
 mod ports;
 mod programs;
+mod runs;
 mod shared_lines;
 mod transfers;
 mod uplinks;
@@ -15,20 +16,8 @@ use crate::{
     *,
 };
 use arctic_core::model::UplinkRole::{self, Backup, Overflow, Primary};
-use std::{cell::Cell, time::Duration};
-
-thread_local! {
-    /// Whether the sessions of this thread's test must not try other ports.
-    pub(crate) static HOLDS_PORTS: Cell<bool> = const { Cell::new(false) };
-}
-
-/// Runs a scenario in which only congestion control is at work, as during a measurement.
-fn without_port_trials<T>(scenario: impl FnOnce() -> T) -> T {
-    HOLDS_PORTS.set(true);
-    let outcome = scenario();
-    HOLDS_PORTS.set(false);
-    outcome
-}
+use runs::{FEWER_SEEDS, Goal, Runs, SEEDS, at_least, at_most};
+use std::time::Duration;
 
 fn seconds(seconds: u64) -> Duration {
     Duration::from_secs(seconds)

@@ -85,15 +85,16 @@ fn an_ordered_flow_goes_on_after_an_outage_and_a_falling_mtu() {
 
 #[test]
 fn a_steady_flow_that_looks_like_a_download_loses_nothing() {
-    for seed in [1, 4, 8] {
-        let mut bond = Transfer::new(&link((20, 160)).with(|both| both.loss = 0.01), seed);
-        (bond.size, bond.has_echo, bond.flows) = (0, false, vec![DatagramFlow::constant(1328, 1000).answered()]);
-        bond.set_stalls(ms(4 * seed));
-        let outcome = bond.run(seconds(10));
-        assert!(
-            outcome.dropped == 0 && loss(&outcome.flows[0]) < 0.001 && outcome.flows[0].delay < ms(120),
-            "{seed}: {outcome:?}"
-        );
+    for stall_ms in [4, 16, 32] {
+        let runs = Runs::of(format!("stalls of {stall_ms} ms"), FEWER_SEEDS, |seed| {
+            let mut bond = Transfer::new(&link((20, 160)).with(|both| both.loss = 0.01), seed);
+            (bond.size, bond.has_echo, bond.flows) = (0, false, vec![DatagramFlow::constant(1328, 1000).answered()]);
+            bond.set_stalls(ms(stall_ms));
+            bond.run(seconds(10))
+        });
+        runs.assert_percentile("dropped packets", at_most(0.0), |outcome| outcome.dropped as f64);
+        runs.assert_percentile("loss in percent", at_most(0.1), |outcome| 100.0 * loss(&outcome.flows[0]));
+        runs.assert_percentile("delay in ms", at_most(120.0), |outcome| 1e3 * outcome.flows[0].delay.as_secs_f64());
     }
 }
 

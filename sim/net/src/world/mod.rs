@@ -255,10 +255,6 @@ impl<A: Application> World<A> {
         let Process { number, peers, .. } = &mut self.hosts[host].processes[process];
         let (end, peer) = (End { host, process: *number, other }, peers.get_mut(&other).expect("the peer exists"));
         let (mut sent, mut events, mut out) = (vec![], vec![], vec![]);
-        #[cfg(test)]
-        if crate::tests::HOLDS_PORTS.get() {
-            peer.hold_ports(now);
-        }
         peer.handle_timeout(now);
         while let Some(event) = peer.poll_event() {
             self.application.on_event(now, end, peer, &event);
