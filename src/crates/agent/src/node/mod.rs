@@ -132,8 +132,7 @@ struct Inner {
 
 impl Node {
     /// Opens the data directory, reads the identity, and verifies the stored license before anything else happens.
-    pub async fn start(env: Env, config: Config, trust_roots: impl Into<TrustRoots>) -> Result<Self, StartError> {
-        let trust_roots = trust_roots.into();
+    pub async fn start(env: Env, config: Config, trust_roots: TrustRoots) -> Result<Self, StartError> {
         data_dir::create(&config.data_dir)?;
         backup::complete_restore(&config.data_dir).map_err(StartError::Restore)?;
         let identity = identity::load(&config.data_dir)?;

@@ -7,7 +7,7 @@ use super::{
     model::Uplink,
     options::YIELDS,
     plan::{fields_of, new_route, one_or_all},
-    sites::{normal_rule, rule_warnings},
+    sites::rule_warnings,
     steps::new_route_body,
     yaml::parse,
 };
@@ -158,12 +158,6 @@ fn peer_of(peer: &LivePeer, names: &BTreeMap<PeerId, String>, whole: bool, warni
     }
     warnings.extend(rule_warnings(peer));
     let mut site = peer.site.clone();
-    // An agent of release 0.2.0 does not quote the names in a rule.
-    if site.policy.take_if(|rules| rules.iter().any(|rule| normal_rule(rule).is_err())).is_some() {
-        warnings.push(format!(
-            "the policy of peer {name} was not exported, because a rule cannot be read; upgrade the connected agent"
-        ));
-    }
     site.policy.iter_mut().flatten().for_each(|rule| *rule = escaped(rule));
     for (key, set) in json!(site).as_object().into_iter().flatten().filter(|(_, set)| !set.is_null()) {
         value[key] = set.clone();

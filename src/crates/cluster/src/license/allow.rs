@@ -86,7 +86,7 @@ impl Entitlement {
         }
         let (state, since) = (self.state.spoken(), self.state_since);
         let text = match group {
-            // The compatibility contract fixes these texts.
+            // The source documents fix these texts.
             EndpointGroup::HandshakeKnownPeer | EndpointGroup::HandshakeNewPeer => {
                 format!("handshake failed: license {state}")
             }

@@ -113,8 +113,7 @@ impl Entitlement {
         let state = match self.state {
             State::Valid => None,
             _ if self.document.is_self_made() => Some(format!(
-                "the end date of the self-signed license is {expires_at}; this agent keeps working after \
-                     that date, but agents of older releases do not"
+                "the end date of the self-signed license is {expires_at}; the agents keep working after that date"
             )),
             State::Warning => Some(format!("license expires at {expires_at}")),
             State::GracePeriod => Some(format!(

@@ -17,7 +17,6 @@ words! {
         LicenseProof, "arctic/license/proof/v1";
         HandshakeRefusal, "arctic/handshake/refusal/v1";
         IdentityConflict, "arctic/identity-conflict/v1";
-        HeartbeatAnswer, "arctic/heartbeat/answer/v1";
     }
 }
 

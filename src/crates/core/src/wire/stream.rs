@@ -62,7 +62,7 @@ impl StreamHeader {
     }
 
     /// Returns a stream header that asks the target peer to connect the stream to its own API instead of to a client's
-    /// destination. Target peers of earlier releases do not know this header and reject it.
+    /// destination.
     pub fn call() -> Self {
         let api = SocketAddr::from((Ipv4Addr::LOCALHOST, API_PORT));
         Self { source: api, dest: api, ..Self::echo(ServiceId::from_bytes([0; 16])) }

@@ -6,7 +6,7 @@
 use crate::model::{Call, CallQuality};
 use std::ops::Range;
 
-/// The prefix of a test packet. No IP packet, session packet or datagram of an earlier release begins with these bytes.
+/// The prefix of a test packet. No IP packet or session packet begins with these bytes.
 const MAGIC: &[u8] = b"\0ac\0call";
 /// Each reply lists up to this many of the latest requests received, so that a lost reply is not mistaken for a lost request.
 pub const ARRIVALS_MAX: usize = 16;

@@ -226,8 +226,7 @@ fn stage(backup: &HostBackup, data_dir: &Path) -> Result<(), HostBackupError> {
 }
 
 /// The file operations that finish restoring a backup once its database and key are staged. Each is idempotent, and
-/// none leaves an identity key next to the database of another host. Even an older agent that cannot finish the restore
-/// therefore never finds a mismatched key and database.
+/// none leaves an identity key next to the database of another host.
 const COMPLETION: [Step; 3] = [remove_replaced, place_database, place_key];
 type Step = fn(&Path) -> Result<(), HostBackupError>;
 

@@ -1,5 +1,5 @@
-//! Finds a working uplink over TCP while no session has a path through any, because the peers run version 0.1.0 or
-//! UDP is blocked. Only a peer that authenticates itself counts, because a captive portal accepts every connection.
+//! Finds a working uplink over TCP while no session has a path through any, because UDP is blocked.
+//! Only a peer that authenticates itself counts, because a captive portal accepts every connection.
 
 use super::{
     READ_INTERVAL, Uplinks,
