@@ -8,11 +8,11 @@ use std::{
 };
 
 /// The path prefixes of the sans-I/O code, which must do no I/O and receives time and randomness as arguments.
-const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "waits/", "cli/src/compose/"];
+const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "waits/", "compose/"];
 /// Modules whose children must not import each other in a cycle, each with the path prefix that its children use for
 /// their siblings.
 const ACYCLIC: &[(&str, &str)] =
-    &[("agent/src/api", "api::"), ("agent/src/api/handlers", "handlers::"), ("dataplane/src", "crate::")];
+    &[("api/src", "crate::"), ("api/src/handlers", "handlers::"), ("dataplane/src", "crate::")];
 const SECRET_WORDS: &[&str] = &["secret", "recovery_token", "sha256"];
 /// The most lines that a Rust file may have. A longer file is too much for one reader to keep in mind.
 const FILE_MAX_LINES: usize = 700;
@@ -143,7 +143,7 @@ fn every_finding_is_a_check_and_every_check_is_documented() {
 
 #[test]
 fn reconcilers_log_under_their_names_only() {
-    for source in product("agent/src/reconcile/") {
+    for source in product("reconcile/src/") {
         let logs = ["trace!(", "debug!(", "info!(", "warn!(", "error!("].iter().any(|m| source.product().contains(m));
         assert!(!logs, "{} logs without `reconciler`: use `Report` or `report::log!`", source.name);
     }
@@ -177,7 +177,7 @@ fn no_source_file_is_too_long() {
 
 #[test]
 fn every_migration_is_listed_once_and_reads_no_clock() {
-    let listed = product("agent/src/store/migrate.rs").remove(0).text;
+    let listed = product("store/src/migrate.rs").remove(0).text;
     let mut found = Vec::new();
     files(&root().join("migrations"), "sql", &mut found);
     for path in found {

@@ -6,9 +6,9 @@ use std::net::{Ipv6Addr, SocketAddr, TcpStream};
 use std::path::PathBuf;
 use std::time::Duration;
 
-use arctic_agent::store::{Store, StoreError};
 use arctic_core::model::UnixTime;
 use arctic_host::env::{Clock, SystemClock};
+use arctic_store::{Store, StoreError};
 use netns_tests::agent::{Agent, AgentSettings, Cli, CliOutput, http_get};
 use netns_tests::clock::Stoppable;
 use netns_tests::cluster::{Cluster, serve_through_tokyo, wait_for_route};

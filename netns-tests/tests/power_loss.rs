@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use arctic_agent::store::{Author, Store, StoreError};
 use arctic_core::model::{PeerId, Refused, Rng, SigningKey, UnixTime};
+use arctic_store::{Author, Store, StoreError};
 use netns_tests::disk::{Disk, DiskModel, Event, Failure, mark};
 use serde_json::json;
 

@@ -3,10 +3,6 @@
 //! `scripts/bench --check drift` measures how long a repair takes.
 
 use crate::support::{in_namespace, sh};
-use arctic_agent::{
-    reconcile::{Change, Desired, EngineState, Pace, Reconcile, Settings, Source, Status},
-    store::StoreError,
-};
 use arctic_core::{
     model::{DataPorts, Endpoint, PeerId, Rng, Route, Service, ServiceBody, ServiceId, SigningKey, UnixTime},
     routing::PeerPath,
@@ -16,6 +12,8 @@ use arctic_host::{
     kernel::{BoxFuture, Intercept, Kernel, MarkMask, Owned},
 };
 use arctic_linux::LinuxKernel;
+use arctic_reconcile::{Change, Desired, EngineState, Pace, Reconcile, Settings, Source, Status};
+use arctic_store::StoreError;
 use netns_tests::world::DEADLINE;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::sync::watch;

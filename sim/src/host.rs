@@ -11,7 +11,6 @@ use crate::{
     net::SimNet,
     network::Network,
 };
-use arctic_agent::node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
 use arctic_cluster::license::TrustRoots;
 use arctic_core::{
     model::{Family, Mono, Rng, lock},
@@ -22,6 +21,7 @@ use arctic_host::{
     env::Env,
     kernel::{FakeKernel, Link, UplinkFacts, Verdict},
 };
+use arctic_node::{Config, Node, RecoveryToken, handover::SimulatedHandover};
 use std::{
     net::IpAddr,
     path::Path,
@@ -163,7 +163,7 @@ impl SimHost {
             let token = RecoveryToken::renew(&self.dir.join("recovery.token"), &mut Rng::from_seed([0; 32]))
                 .map_err(|e| e.cause)?;
             let handover = Arc::new(SimulatedHandover::of(&node));
-            let mut running = pin!(node.run(Some(token), CancellationToken::new()));
+            let mut running = pin!(arctic_api::run_agent(node, Some(token), CancellationToken::new()));
             tokio::select! {
                 biased;
                 ended = &mut running => return Ok(ended?),

@@ -2,7 +2,7 @@
 //!
 //! - Harness A, in [`tickless`], runs the state machines of many nodes on one event queue. `scripts/sweep` runs it with
 //!   thousands of seeds.
-//! - Harness B, in the other modules, runs production nodes (`arctic_agent::node`) with real HTTP, SQLite,
+//! - Harness B, in the other modules, runs production nodes (`arctic_node`) with real HTTP, SQLite,
 //!   sessions and IP tunnel. The network and the time are simulated, and the kernel is an in-memory fake.
 
 pub mod chaos;

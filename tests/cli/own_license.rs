@@ -1,9 +1,9 @@
 //! Tests `arctic license create`, which creates the key and license for a build without vendor keys.
 
 use crate::fake::{CLUSTER, Ran, Workstation, mode, ran};
-use arctic_agent::store::{Store, StoreError};
 use arctic_cluster::license::{Features, LicenseDocument, OWN_RENEWAL_COMMAND, Terms, TrustRoots};
 use arctic_core::model::{CustomerId, LicenseId, SigningKey, UnixTime};
+use arctic_store::{Store, StoreError};
 use serde_json::json;
 use std::{fs, os::unix::fs::PermissionsExt, path::Path, process::Command};
 

@@ -5,9 +5,9 @@ use super::{
     memory::Memory,
 };
 use crate::{Cluster, clock::drifted_ms, network::LinkState};
-use arctic_agent::store::Store;
 use arctic_core::wire::record::Record;
 use arctic_host::kernel::{FakeKernel, Fault as KernelFault};
+use arctic_store::Store;
 use std::{
     cell::RefCell,
     collections::{BTreeMap, BTreeSet},

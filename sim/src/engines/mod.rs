@@ -6,7 +6,6 @@ pub(crate) mod lan;
 pub(crate) mod wire;
 
 use crate::{SimClock, SimHost, network::Network};
-use arctic_agent::node::handover::SimulatedHandover;
 use arctic_core::{
     model::{PeerId, Rng, UnixTime, Way, lock},
     routing::{Forwarding, PeerPath},
@@ -16,6 +15,7 @@ use arctic_host::{
     env::{BoxFuture, BoxStream, Clock, EngineSetup, Engines, RunningEngines},
     inline::Wire,
 };
+use arctic_node::handover::SimulatedHandover;
 use std::{
     future::{pending, poll_fn},
     io,

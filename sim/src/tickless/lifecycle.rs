@@ -7,7 +7,6 @@ use super::{
     world::{Event, World, derive},
 };
 use crate::{planted::Bug, sometimes};
-use arctic_agent::reconcile::Marks;
 use arctic_cluster::{
     handshake::Responder,
     license::{EffectiveClock, Entitlement, LicenseDocument, TICK_INTERVAL, check_admission},
@@ -18,6 +17,7 @@ use arctic_cluster::{
 };
 use arctic_core::model::{ApiAccess, Code, DataPorts, Endpoint, Mono, PeerId, Refused, Rng, Secret, SigningKey};
 use arctic_host::kernel::FakeKernel;
+use arctic_reconcile::Marks;
 use std::{net::IpAddr, sync::Arc, time::Duration};
 
 const API_PORT: u16 = 8080;

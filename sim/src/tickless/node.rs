@@ -6,7 +6,6 @@ use super::{
     reached::Reached,
     world::Work,
 };
-use arctic_agent::reconcile::Marks;
 use arctic_cluster::{
     handshake::{Initiator, PendingReverse, Responder, ReverseAnswer},
     license::{EffectiveClock, Entitlement, LicenseDocument},
@@ -18,6 +17,7 @@ use arctic_core::{
 };
 use arctic_host::kernel::FakeKernel;
 use arctic_host::kernel::{Intercept, MarkMask, Ruleset};
+use arctic_reconcile::Marks;
 use std::{
     collections::{BTreeMap, VecDeque},
     net::IpAddr,

@@ -1,9 +1,9 @@
 //! Applies a simulated node's stored services to its `FakeKernel`, using the production ruleset compiler and planner.
 
 use super::{node::Node, world::World};
-use arctic_agent::reconcile::{Compiled, Desired, compile, install_tables, shrunk};
 use arctic_cluster::membership::LedgerView;
 use arctic_host::kernel::{Kernel, PolicyRouting, Ruleset};
+use arctic_reconcile::{Compiled, Desired, compile, install_tables, shrunk};
 use std::{
     future::Future,
     task::{Context, Poll, Waker},

@@ -1,9 +1,7 @@
 //! The runs of compose in a history. The production planner chooses the requests and their order.
 
 use super::{APPLY, CLUSTER, Guard, History, Host, NAMES, SERVERS, VISITOR, covers, rules_in};
-use arctic_cli::compose::{
-    self, Contact, Live, LivePeer, LiveRoute, LiveService, PolicyEdit, Rules, Step, Work, reverted_policy,
-};
+use arctic_compose::{Contact, Live, LivePeer, LiveRoute, LiveService, PolicyEdit, Rules, Step, Work, reverted_policy};
 use hyper::Method;
 use serde_json::{Value, from_value, json};
 use std::collections::BTreeMap;
@@ -16,11 +14,11 @@ impl History {
     /// Applies a file that spreads the networks over services with random names and targets. The run may be interrupted.
     pub(super) async fn compose_services(&mut self, host: Host) {
         let (text, live) = (self.compose_file(host), self.live(host).await);
-        let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Full, &|_| None).unwrap();
+        let (file, _) = arctic_compose::read(&arctic_compose::parse(&text).unwrap(), Rules::Full, &|_| None).unwrap();
         let contacts = Vec::from_iter(live.peers.iter().map(|peer| Contact::Bootstrapped(peer.id)));
-        let plan = compose::plan(&file, &live, &contacts, true);
+        let plan = arctic_compose::plan(&file, &live, &contacts, true);
         // Half of the runs believe that the license has no room.
-        let steps = compose::steps(&file, &live, &plan, (self.rng.below(2) == 0).then_some(0));
+        let steps = arctic_compose::steps(&file, &live, &plan, (self.rng.below(2) == 0).then_some(0));
         let (interrupted_at, mut created) = (self.rng.below(3 * steps.len() as u64 + 1) as usize, BTreeMap::new());
         for (number, step) in steps.iter().filter(|step| !step.is_on_peers()).enumerate() {
             let (method, path, body) = self.request_of(step, &created);

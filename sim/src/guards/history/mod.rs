@@ -4,9 +4,9 @@ mod compose;
 
 use super::model::{Guard, Host, Hosts, Model, SERVERS, covers, denies};
 use crate::{Cluster, Operator, SimHost, stolen::now};
-use arctic_agent::node::backup;
-use arctic_cli::compose::PolicyEdit;
+use arctic_compose::PolicyEdit;
 use arctic_core::model::Rng;
+use arctic_node::backup;
 use hyper::Method;
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -408,7 +408,7 @@ impl History {
 
     fn save_backup(&self, host: Host) {
         // A real agent holds this lock, which tells the backup that the database is in use.
-        let _running = arctic_agent::node::lock_data_dir(self.hosts[host].data_dir()).unwrap();
+        let _running = arctic_node::lock_data_dir(self.hosts[host].data_dir()).unwrap();
         let new = self.backups.path().join("new");
         backup::save(self.hosts[host].data_dir(), now(), &new).unwrap();
         std::fs::rename(new, self.backup_of(host)).unwrap();

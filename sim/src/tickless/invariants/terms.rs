@@ -3,9 +3,9 @@
 
 use super::super::world::World;
 use crate::sometimes;
-use arctic_agent::reconcile::Compiled;
 use arctic_cluster::license::{EndpointGroup, State};
 use arctic_core::model::{Code, UnixTime};
+use arctic_reconcile::Compiled;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 

@@ -3,5 +3,4 @@
 #![forbid(unsafe_code)]
 
 pub mod cli;
-pub mod compose;
 pub mod daemon;

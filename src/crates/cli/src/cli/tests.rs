@@ -6,8 +6,7 @@ use super::{
     commands::{peers, routes, services},
     usage_error,
 };
-use crate::compose::{Rules, parse, read, text_scalar};
-use arctic_agent::api;
+use arctic_compose::{Rules, parse, read, text_scalar};
 use arctic_core::model::{PeerId, Rng, UnixTime};
 use proptest::{prelude::*, test_runner::RngSeed};
 use serde_json::{Value, json};
@@ -15,7 +14,7 @@ use serde_json::{Value, json};
 type Verdict = Result<(), String>;
 
 fn by_api(operation: &str, body: &Value) -> Verdict {
-    api::read_request(operation, body.to_string().as_bytes()).map_err(|e| e.text)
+    arctic_api::read_request(operation, body.to_string().as_bytes()).map_err(|e| e.text)
 }
 
 /// Returns a deterministic id for the peer with this name.

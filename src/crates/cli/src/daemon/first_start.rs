@@ -1,14 +1,12 @@
 //! Joins a cluster at the agent's first start, from settings, as `arctic up --join` would (operations.md §1).
 
 use super::settings_file::{SettingsFile, is_setting};
-use arctic_agent::{
-    node::{AddPeer, BootstrapRequest, ConfigError, Node, joining, lost_membership},
-    store::StoreError,
-};
 use arctic_core::{
     model::{Code, Finding, Invitation, OFFERS_MAX, Refused, check_peer_name, nearest, parse_offer, without_quotes},
     wire::record::{SiteRecord, kind},
 };
+use arctic_node::{AddPeer, BootstrapRequest, ConfigError, Node, joining, lost_membership};
+use arctic_store::StoreError;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeSet, fs, time::Duration};
 

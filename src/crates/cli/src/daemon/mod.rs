@@ -1,4 +1,4 @@
-//! `arctic agent run`: runs the agent on the real operating system. [`arctic_agent::node::handover`] describes the
+//! `arctic agent run`: runs the agent on the real operating system. [`arctic_node::handover`] describes the
 //! sequence of a reload.
 
 pub(crate) mod boot_service;
@@ -8,12 +8,7 @@ pub mod preflight;
 pub mod settings_file;
 pub(crate) mod supervisor;
 
-use arctic_agent::api::tls::{CertificateError, api_certificate};
-use arctic_agent::node::{
-    Config, ConfigError, DataDirError, LogFormat, Node, RecoveryToken, RunError, StartError, clear_kernel_state,
-    handover::{NewProcess, Other},
-    lock_data_dir, notify_stopping,
-};
+use arctic_api::tls::{CertificateError, api_certificate};
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Finding, Findings};
 use arctic_dataplane::LinuxEngines;
@@ -23,6 +18,11 @@ use arctic_host::{
     log, recent,
 };
 use arctic_linux::{HostClaim, LinuxKernel, net::TokioNet};
+use arctic_node::{
+    Config, ConfigError, DataDirError, LogFormat, Node, RecoveryToken, RunError, StartError, clear_kernel_state,
+    handover::{NewProcess, Other},
+    lock_data_dir, notify_stopping,
+};
 use settings_file::{Problem, SettingsFile};
 use std::{io::IsTerminal, os::unix::process::CommandExt, process::Command, sync::Arc, time::Duration};
 use tokio::{
@@ -120,9 +120,9 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let handover = node.start_handover(takeover);
     let joining = tokio::spawn(first_start::join(node.clone()));
     let drained = CancellationToken::new();
-    let recording = arctic_agent::node::record_usage_until(&node, drained.clone());
-    let restart = arctic_agent::node::restart_request(&node);
-    let outcome = node.run(token.ok(), stop.clone()).await;
+    let recording = arctic_node::record_usage_until(&node, drained.clone());
+    let restart = arctic_node::restart_request(&node);
+    let outcome = arctic_api::run_agent(node, token.ok(), stop.clone()).await;
     checking.abort();
     joining.abort();
     if outcome.is_ok() && restart.is_cancelled() && !stop.is_cancelled() {

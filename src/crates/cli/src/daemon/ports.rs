@@ -1,8 +1,8 @@
 //! Checks whether a new agent could bind its ports, given that a running agent hands over the ports that it holds.
 
-use arctic_agent::node::{Config, handover::agent_processes};
 use arctic_host::env::Net;
 use arctic_linux::{host_sockets::parse_end, net::TokioNet, sockets};
+use arctic_node::{Config, handover::agent_processes};
 use std::{
     collections::BTreeSet,
     fs, io,

@@ -1,15 +1,12 @@
 //! Checks that a new agent can start before the running agent drains, so that a failed reload closes no connections.
 //! Nothing here changes the host.
 
-pub use arctic_agent::node::stored_membership;
+pub use arctic_node::stored_membership;
 
 use super::ports::Port;
-use arctic_agent::node::{Config, StartError, check_data_dir, handover::State};
-use arctic_agent::{
-    api::tls::{CertificateError, supplied_certificate},
-    node::{OldMembers, check_upgrade},
-};
+use arctic_api::tls::{CertificateError, supplied_certificate};
 use arctic_cluster::license::TrustRoots;
+use arctic_node::{Config, OldMembers, StartError, check_data_dir, check_upgrade, handover::State};
 use std::{
     io,
     net::{IpAddr, SocketAddr},

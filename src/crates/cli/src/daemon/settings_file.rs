@@ -4,8 +4,8 @@
 //! finds the lines that do not have their intended effect. Such a line never stops the agent from starting.
 
 use super::first_start::{FirstStart, JOIN_SETTINGS};
-use arctic_agent::node::{Config, SETTINGS};
 use arctic_core::model::{Finding, nearest};
+use arctic_node::{Config, SETTINGS};
 use std::{io, ops::Range};
 
 pub const PATH: &str = "/etc/arctic/agent.env";

@@ -2,6 +2,7 @@
 
 mod accounts;
 mod allowance;
+mod amounts;
 mod build;
 mod call;
 mod capture;
@@ -41,6 +42,7 @@ mod way;
 
 pub use accounts::{Account, AccountPurpose, Accounts};
 pub use allowance::{Tally, period_start};
+pub use amounts::{bytes_text, rate_text};
 pub use build::{build, set_build};
 pub use call::{Call, CallQuality};
 pub use capture::{DeliveryMode, TcpCapture};

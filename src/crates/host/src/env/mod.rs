@@ -5,6 +5,8 @@
 mod clock;
 mod engines;
 mod handshakes;
+#[cfg(feature = "test-support")]
+mod idle_engines;
 mod net;
 mod usage;
 
@@ -15,6 +17,8 @@ pub use engines::{
     RunningEngines, ServiceTraffic, Throttle, Traffic, TunnelLoss, TunnelMtu, TunnelState, Upkeep,
 };
 pub use handshakes::{Handshake, HandshakeLog, Handshakes};
+#[cfg(feature = "test-support")]
+pub use idle_engines::IdleEngines;
 pub use net::{BoxFuture, BoxListener, BoxStream, EgressWatch, Listener, Net, Stream, no_uplinks};
 pub use usage::{UsageMeter, UsageSource};
 

@@ -18,7 +18,7 @@ use super::{
     output::log::Log,
     values::agent_url,
 };
-use arctic_agent::api::may_fail_over;
+use arctic_api::may_fail_over;
 use arctic_api_types::responses::Token;
 use arctic_core::model::{Endpoint, PeerId, PublicKey, Secret, VERSION};
 use arctic_host::env::{Clock, SystemClock};

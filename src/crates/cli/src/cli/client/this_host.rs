@@ -2,11 +2,11 @@
 
 use super::{Client, exchange::is_of_this_host};
 use crate::cli::{commands::agent::install::settings_in_force, errors::CliError, files};
-use arctic_agent::node::{
+use arctic_core::model::Endpoint;
+use arctic_node::{
     Config,
     handover::{Other, agent_processes},
 };
-use arctic_core::model::Endpoint;
 use std::{net::SocketAddr, path::PathBuf, time::Duration};
 use tokio::time::timeout;
 

@@ -1,21 +1,19 @@
 //! `arctic config …`: shows and edits the config file (cli.md §4).
 
 use super::fields::CONFIG;
-use crate::{
-    cli::{
-        args::{ColorWhen, ConfigCommand, Globals},
-        client::ApiRequest,
-        config::{self, ClusterEntry, Config, peer_entry},
-        errors::{CliError, Exit},
-        output::{
-            self, Column, Noun, cell_plain,
-            prompt::{confirm, must_ask},
-        },
-        session::{CliSession, agent_address, given, output_of, print_list, say},
+use crate::cli::{
+    args::{ColorWhen, ConfigCommand, Globals},
+    client::ApiRequest,
+    config::{self, ClusterEntry, Config, peer_entry},
+    errors::{CliError, Exit},
+    output::{
+        self, Column, Noun, cell_plain,
+        prompt::{confirm, must_ask},
     },
-    compose::text_scalar,
+    session::{CliSession, agent_address, given, output_of, print_list, say},
 };
 use arctic_api_types::responses::Identity;
+use arctic_compose::text_scalar;
 use arctic_core::model::{Endpoint, PeerId, looks_like_id, shell_word};
 use serde_json::json;
 

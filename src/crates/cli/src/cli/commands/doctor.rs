@@ -12,10 +12,10 @@ use crate::cli::{
     output::{self, Column, Noun, cell_plain, fit::fit, or_else, or_empty},
     session::{CliSession, print},
 };
-use arctic_agent::node::is_advisory;
 use arctic_api_types::responses::{Check, CheckList, Host, Identity, Problem, key};
 use arctic_cluster::license::RENEWAL_COMMAND;
 use arctic_core::model::{self, Finding, OrderBy};
+use arctic_node::is_advisory;
 use serde_json::json;
 
 const CHECK: Noun<Received<Check>> = Noun::of_response(&[

@@ -1,18 +1,16 @@
 //! `arctic explain FIELD`: describes a field of the API, the compose file or the config file.
 
-use crate::{
-    cli::{
-        args::Globals,
-        errors::CliError,
-        output::{Column, Noun, cell_plain},
-        session::{output_of, print_list},
-    },
-    compose::Table,
+use crate::cli::{
+    args::Globals,
+    errors::CliError,
+    output::{Column, Noun, cell_plain},
+    session::{output_of, print_list},
 };
 use arctic_api_types::{
     responses::{Flow, Peer, Route, Service, Traffic},
     schema::descriptions,
 };
+use arctic_compose::Table;
 use arctic_core::model::OrderBy;
 use serde_json::{Value, json};
 

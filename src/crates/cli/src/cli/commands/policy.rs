@@ -1,22 +1,20 @@
 //! `arctic policy …` (sites.md §2).
 
 use super::access;
-use crate::{
-    cli::{
-        args::{Globals, PolicyCommand, RuleArgs},
-        client::{ApiRequest, Received, list_of, this_host},
-        errors::CliError,
-        files,
-        output::{
-            Column, Noun, View, cell_plain,
-            prompt::{confirm, must_ask},
-        },
-        session::{CliSession, given},
-        values::agent_url,
+use crate::cli::{
+    args::{Globals, PolicyCommand, RuleArgs},
+    client::{ApiRequest, Received, list_of, this_host},
+    errors::CliError,
+    files,
+    output::{
+        Column, Noun, View, cell_plain,
+        prompt::{confirm, must_ask},
     },
-    compose::{Live, allows_nothing, rule_key},
+    session::{CliSession, given},
+    values::agent_url,
 };
 use arctic_api_types::responses::{Policy, PolicyRule, Site, SiteList, key};
+use arctic_compose::{Live, allows_nothing, rule_key};
 use arctic_core::model::is_source_network;
 use serde_json::{Value, json};
 

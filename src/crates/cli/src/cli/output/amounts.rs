@@ -1,7 +1,7 @@
 //! Formats byte counts, rates and times for display.
 
-pub use arctic_agent::amounts::{bytes_text, rate_text};
 use arctic_api_types::responses::{Flow, Traffic};
+pub use arctic_core::model::{bytes_text, rate_text};
 
 pub fn counted(number: usize, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

@@ -1,6 +1,6 @@
 //! The CLI's side of the TLS handshake with an agent.
 
-use arctic_agent::api::tls::{CLI_PROTOCOL, identity_key_in};
+use arctic_api::tls::{CLI_PROTOCOL, identity_key_in};
 use arctic_core::model::PublicKey;
 use arctic_host::raw_keys::proof_of_possession;
 use rustls::{ClientConfig, client::Resumption, crypto::aws_lc_rs::default_provider, pki_types::ServerName};

@@ -9,9 +9,9 @@ use crate::{
     },
     daemon::{self, DaemonError},
 };
-use arctic_agent::node::{Config, install_stored_guards};
 use arctic_core::model::with_causes;
 use arctic_linux::{HostClaim, LinuxKernel};
+use arctic_node::{Config, install_stored_guards};
 use serde_json::json;
 
 pub async fn guard(globals: &Globals) -> Result<(), CliError> {

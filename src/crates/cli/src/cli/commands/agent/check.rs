@@ -16,11 +16,7 @@ use crate::{
         settings_file,
     },
 };
-use arctic_agent::{
-    api::tls::supplied_certificate,
-    node::{Config, StartError, check_data_dir},
-    reconcile::{OPTIONAL_FEATURE, examine_kernel},
-};
+use arctic_api::tls::supplied_certificate;
 use arctic_cluster::license::TrustRoots;
 use arctic_core::model::{Check, Finding, UnixTime, with_causes};
 use arctic_dataplane::{examine_answers, examine_buffers};
@@ -29,6 +25,8 @@ use arctic_host::{
     kernel::KernelError,
 };
 use arctic_linux::{LinuxKernel, capability, tun, wire};
+use arctic_node::{Config, StartError, check_data_dir};
+use arctic_reconcile::{OPTIONAL_FEATURE, examine_kernel};
 use serde_json::{Value, json};
 use std::{fs, io, net::SocketAddr, time::Duration};
 
@@ -325,8 +323,8 @@ fn supervisor() -> Line {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_agent::reconcile::lacking;
     use arctic_host::kernel::Expression;
+    use arctic_reconcile::lacking;
 
     #[test]
     fn reports_each_missing_capability_with_its_fix() {

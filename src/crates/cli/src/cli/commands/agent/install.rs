@@ -21,8 +21,8 @@ use crate::{
         settings_file::{PATH as SETTINGS, PATH_SETTINGS, SettingsFile, all_settings, is_setting},
     },
 };
-use arctic_agent::node::{self, Config, ConfigError, made_in};
 use arctic_core::model::{OLDEST_SUPPORTED, VERSION, is_older, is_too_old};
+use arctic_node::{Config, ConfigError, made_in};
 use serde_json::json;
 use std::{
     collections::BTreeSet,
@@ -179,7 +179,7 @@ fn check_releases(new: &str, config: &Config) -> Result<(), CliError> {
     if is_older(new, VERSION) {
         return Ok(());
     }
-    node::check_upgrade(&config.data_dir).map_err(|old| CliError::conflict(old.to_string()))
+    arctic_node::check_upgrade(&config.data_dir).map_err(|old| CliError::conflict(old.to_string()))
 }
 
 /// Makes the boot unit in `/etc` exist exactly while the program in `/usr/local/bin` is the installed one.
@@ -343,7 +343,7 @@ pub fn settings_shown() -> Result<String, CliError> {
     let file = settings_file()?;
     // Show only the first line of a value, because an unclosed quote makes the following lines part of it.
     let line = |name| Some(format!("{name}={}\n", file.get(name)?.lines().next().unwrap_or_default()));
-    Ok(node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
+    Ok(arctic_node::SETTINGS.iter().filter_map(|(name, ..)| line(*name)).collect())
 }
 
 impl Settings {

@@ -14,12 +14,12 @@ use crate::{
     },
     daemon::{preflight, supervisor},
 };
-use arctic_agent::node::{
+use arctic_cluster::license::TrustRoots;
+use arctic_core::model::with_causes;
+use arctic_node::{
     Config,
     handover::{Other, State},
 };
-use arctic_cluster::license::TrustRoots;
-use arctic_core::model::with_causes;
 use serde_json::json;
 use std::{
     io,

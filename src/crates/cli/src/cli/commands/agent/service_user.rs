@@ -2,7 +2,7 @@
 
 use super::systemd::failed;
 use crate::{cli::errors::CliError, daemon::settings_file};
-use arctic_agent::node::{Config, made_in};
+use arctic_node::{Config, made_in};
 use std::{
     fs::{self, DirBuilder, File, Permissions},
     io,

@@ -14,13 +14,11 @@ use crate::cli::{
     },
     session::{output_of, print_result},
 };
-use arctic_agent::{
-    node::backup::{self, BackupSummary, HostBackup, HostBackupError, RestoreOutcome},
-    store::{Backup, BackupError, HostFiles},
-};
 use arctic_cluster::license::{LicenseDocument, RENEWAL_COMMAND, State, TrustRoots};
 use arctic_core::model::{UnixTime, shell_word, with_causes};
 use arctic_host::env::{Clock, SystemClock};
+use arctic_node::backup::{self, BackupSummary, HostBackup, HostBackupError, RestoreOutcome};
+use arctic_store::{Backup, BackupError, HostFiles};
 use serde_json::{Value, json};
 use std::{
     env, fs, io,

@@ -15,9 +15,10 @@ use crate::{
     },
     daemon::settings_file::PATH as SETTINGS,
 };
-use arctic_agent::{node::backup::HostBackup, store::HostFiles};
 use arctic_cluster::license::LicenseDocument;
 use arctic_core::model::{CollectMap, Endpoint, OrderBy, Rng, SigningKey, UnixTime};
+use arctic_node::backup::HostBackup;
+use arctic_store::HostFiles;
 use std::{
     fs, io,
     net::{IpAddr, Ipv4Addr},

@@ -1,10 +1,8 @@
 //! Records which routes the last `compose apply` on this machine requested. The next apply can then delete a route that
 //! an edit of the file replaced, while keeping routes that others added.
 
-use crate::{
-    cli::files,
-    compose::{ClusterFile, Live, is_retired_as},
-};
+use crate::cli::files;
+use arctic_compose::{ClusterFile, Live, is_retired_as};
 use arctic_core::model::Ports;
 use ipnet::IpNet;
 use std::{

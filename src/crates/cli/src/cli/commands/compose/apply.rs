@@ -10,18 +10,16 @@ use super::{
     show::{plan_object, plan_text},
     survey::{self, Survey, survey},
 };
-use crate::{
-    cli::{
-        args::{ApplyArgs, DiffArgs, Globals, ReachArgs},
-        client::ApiRequest,
-        errors::{CliError, Exit},
-        files,
-        output::prompt::{confirm, must_ask},
-        session::{CliSession, print},
-    },
-    compose::{self, Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps},
+use crate::cli::{
+    args::{ApplyArgs, DiffArgs, Globals, ReachArgs},
+    client::ApiRequest,
+    errors::{CliError, Exit},
+    files,
+    output::prompt::{confirm, must_ask},
+    session::{CliSession, print},
 };
 use arctic_api_types::responses::{LicenseState, PendingList};
+use arctic_compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 
@@ -31,7 +29,7 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
     load::show_findings(globals, &loaded.name, &loaded.text, &loaded.warnings);
     let survey = survey(globals, &loaded.file, &args.reach).await?;
     check_policy(&loaded, &survey)?;
-    let plan = compose::plan(&loaded.file, &survey.live, &survey.contacts, args.reach.prune);
+    let plan = arctic_compose::plan(&loaded.file, &survey.live, &survey.contacts, args.reach.prune);
     warn(&survey, &plan);
     if let Some(path) = &args.out {
         let directory = std::path::absolute(&loaded.directory).unwrap_or_else(|_| loaded.directory.clone());
@@ -61,7 +59,7 @@ pub async fn diff(globals: &Globals, args: &DiffArgs) -> Result<(), CliError> {
 }
 
 fn check_policy(Loaded { name, file, .. }: &Loaded, survey: &Survey) -> Result<(), CliError> {
-    compose::check_policy_names(file, &survey.live).map_err(|cause| {
+    arctic_compose::check_policy_names(file, &survey.live).map_err(|cause| {
         CliError::invalid_file(format!("{name} is not valid: {cause}"))
             .with_hint("nothing was changed; use a name or an id from `arctic peers list`")
     })
@@ -104,7 +102,7 @@ pub async fn apply(globals: &Globals, args: &ApplyArgs) -> Result<(), CliError> 
         refuse_stale(saved, &survey)?;
     }
     check_policy(&wanted, &survey)?;
-    let plan = compose::plan(&wanted.file, &survey.live, &survey.contacts, reach.prune);
+    let plan = arctic_compose::plan(&wanted.file, &survey.live, &survey.contacts, reach.prune);
     warn(&survey, &plan);
     let license = match needs_license(&plan) {
         true => Some(license_path(args, &wanted).and_then(|path| read_license(&path))?),

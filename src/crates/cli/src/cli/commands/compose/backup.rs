@@ -1,16 +1,14 @@
 //! `compose export`, the backup that is saved before each apply, and `compose history` (compose.md §5).
 
 use super::{offline::cannot_write, survey, uplinks};
-use crate::{
-    cli::{
-        args::Globals,
-        errors::CliError,
-        files,
-        output::{Column, Noun, cell_plain, cell_time},
-        session::{self, CliSession, print_list},
-    },
-    compose::{self, ClusterFile, Live, PolicyEdit, Rules, SCHEMA_LINE},
+use crate::cli::{
+    args::Globals,
+    errors::CliError,
+    files,
+    output::{Column, Noun, cell_plain, cell_time},
+    session::{self, CliSession, print_list},
 };
+use arctic_compose::{ClusterFile, Live, PolicyEdit, Rules, SCHEMA_LINE};
 use arctic_core::model::OrderBy;
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Value, json};
@@ -42,7 +40,7 @@ pub async fn export(globals: &Globals, file: Option<&Path>) -> Result<(), CliErr
             session.log.debug(&format!("cannot read the uplinks of {id}: {}", e.text));
         }
     }
-    let export = compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
+    let export = arctic_compose::export(&live, &[SCHEMA_LINE.to_owned()], false);
     session.log.warn_all(&export.warnings);
     match file.filter(|path| path.as_os_str() != "-") {
         Some(path) => {
@@ -75,7 +73,7 @@ pub fn save(
     let comment = format!("# State of {cluster_id} at {now}, before a change.");
     let path = dir.join(format!("{}.yaml", now.replace([':', '-'], "")));
     let change: String = change.chars().filter(|c| !c.is_control()).collect();
-    let text = compose::export(live, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true).text;
+    let text = arctic_compose::export(live, &[comment, format!("{BEFORE}{change}"), WITH_SITES.to_owned()], true).text;
     let text = format!("{text}\n{POLICY_AFTER}{UNCHANGED}\n");
     files::write_private(&path, &text).map_err(|e| {
         cannot_write(&path, &e).with_hint("the cluster was not changed, because this backup must be saved first")
@@ -141,7 +139,7 @@ fn policy_edit(text: &str) -> Option<Option<PolicyEdit>> {
         return Some(None);
     }
     let variable = |name: &str| std::env::var(name).ok();
-    let before = compose::read(&compose::parse(text).ok()?, Rules::Backup, &variable).ok()?.0.policy;
+    let before = arctic_compose::read(&arctic_compose::parse(text).ok()?, Rules::Backup, &variable).ok()?.0.policy;
     Some(match after {
         Some(after) => Some(PolicyEdit::Known { before, after: serde_json::from_str(after).ok()? }),
         None if before.is_none() && !text.lines().any(|line| line == WITH_SITES) => None,
@@ -184,7 +182,7 @@ pub fn history(globals: &Globals) -> Result<(), CliError> {
 
 fn row(number: usize, path: &Path) -> Value {
     let text = fs::read_to_string(path).unwrap_or_default();
-    let read = compose::parse(&text).ok().and_then(|d| compose::read(&d, Rules::Backup, &|_| None).ok());
+    let read = arctic_compose::parse(&text).ok().and_then(|d| arctic_compose::read(&d, Rules::Backup, &|_| None).ok());
     let count = |of: fn(&ClusterFile) -> usize| read.as_ref().map(|(file, _)| of(file));
     json!({
         "number": number,

@@ -1,17 +1,15 @@
 //! Loads a compose file: reads its text, substitutes variables, and reports every problem in it.
 
-use crate::{
-    cli::{
-        args::{EnvArg, Globals},
-        commands::bootstrap,
-        errors::{CliError, Exit},
-        files,
-        output::amounts::counted,
-        wants_error_object,
-    },
-    compose::{ClusterFile, Diagnostic, Document, Rules, parse, read},
+use crate::cli::{
+    args::{EnvArg, Globals},
+    commands::bootstrap,
+    errors::{CliError, Exit},
+    files,
+    output::amounts::counted,
+    wants_error_object,
 };
 use arctic_cluster::license::{LicenseDocument, grace_ends_at};
+use arctic_compose::{ClusterFile, Diagnostic, Document, Rules, parse, read};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{json, value::RawValue};
 use std::{

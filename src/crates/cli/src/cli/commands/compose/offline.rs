@@ -4,15 +4,13 @@ use super::{
     load::{self, load, name_of},
     survey,
 };
-use crate::{
-    cli::{
-        args::{EnvArg, Format, Globals},
-        errors::{CliError, Exit},
-        files, output,
-        session::{self, CliSession, print},
-    },
-    compose::{self, Rules, SCHEMA_LINE},
+use crate::cli::{
+    args::{EnvArg, Format, Globals},
+    errors::{CliError, Exit},
+    files, output,
+    session::{self, CliSession, print},
 };
+use arctic_compose::{Rules, SCHEMA_LINE};
 use arctic_core::model::shell_word;
 use serde_json::json;
 use std::{fs, io, path::Path};
@@ -63,7 +61,7 @@ pub async fn init(globals: &Globals, path: &Path, force: bool) -> Result<(), Cli
         Some(text) => text,
         None => {
             let text = format!("{SCHEMA_LINE}\n{STARTER}");
-            compose::parse(&text).map_or(text, |document| compose::format(&document))
+            arctic_compose::parse(&text).map_or(text, |document| arctic_compose::format(&document))
         }
     };
     if to_stdout {
@@ -85,7 +83,7 @@ async fn live_text(globals: &Globals) -> Result<Option<String>, CliError> {
                 SCHEMA_LINE.to_owned(),
                 "# This is the current state of the cluster. Applying this file unedited changes nothing.".to_owned(),
             ];
-            Ok(Some(compose::export(&live, &comments, false).text))
+            Ok(Some(arctic_compose::export(&live, &comments, false).text))
         }
         Err(e) if e.exit == Exit::Unreachable => {
             session.log.warn(&format!("{}; writing an example file instead", e.text));
@@ -102,7 +100,7 @@ pub fn cannot_write(path: &Path, e: &io::Error) -> CliError {
 pub fn fmt(globals: &Globals, path: &Path, write: bool, check: bool) -> Result<(), CliError> {
     let text = load::read_text(path)?;
     let document = load::document(globals, path, &text)?;
-    let formatted = compose::format(&document);
+    let formatted = arctic_compose::format(&document);
     if check {
         return match formatted == text {
             true if globals.json => session::print_text(globals, &formatted),
@@ -151,15 +149,15 @@ pub fn validate(globals: &Globals, path: &Path, strict: bool, env: &EnvArg) -> R
 
 /// Prints the JSON Schema of a compose file. The output is JSON regardless of `--output`.
 pub fn schema() -> Result<(), CliError> {
-    print(&output::pretty(&compose::schema()));
+    print(&output::pretty(&arctic_compose::schema()));
     Ok(())
 }
 
 pub fn graph(globals: &Globals, path: &Path, env: &EnvArg) -> Result<(), CliError> {
     let file = load(globals, path, env, Rules::Full)?.file;
     let (language, text) = match globals.output {
-        Some(Format::Dot) => ("dot", compose::dot(&file)),
-        _ => ("mermaid", compose::mermaid(&file)),
+        Some(Format::Dot) => ("dot", arctic_compose::dot(&file)),
+        _ => ("mermaid", arctic_compose::mermaid(&file)),
     };
     if matches!(globals.output, Some(Format::Dot | Format::Mermaid)) && !globals.json {
         print(&text);

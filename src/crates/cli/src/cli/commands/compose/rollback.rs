@@ -7,14 +7,12 @@ use super::{
     run::Job,
     survey::{self, Survey},
 };
-use crate::{
-    cli::{
-        args::{EnvArg, Globals, ReachArgs},
-        errors::CliError,
-        session::CliSession,
-    },
-    compose::{self, ClusterFile, Contact, Live, LivePeer, Plan, PolicyEdit, Rules, rule_key},
+use crate::cli::{
+    args::{EnvArg, Globals, ReachArgs},
+    errors::CliError,
+    session::CliSession,
 };
+use arctic_compose::{ClusterFile, Contact, Live, LivePeer, Plan, PolicyEdit, Rules, rule_key};
 use arctic_core::model::{PeerId, same_name};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -28,7 +26,7 @@ pub async fn rollback(globals: &Globals, backup: Option<&str>) -> Result<(), Cli
     let live = survey::of_session(&session).await?;
     // Disable failover, because the lock and the writes under it must go to the same agent.
     session.client.pin_agent();
-    let then = Members { ids: compose::peer_ids(&text), live: &live };
+    let then = Members { ids: arctic_compose::peer_ids(&text), live: &live };
     for name in then.leave_out_removed(&mut file) {
         session
             .log
@@ -89,7 +87,7 @@ struct Members<'a> {
 impl Members<'_> {
     /// Finds the current peer that corresponds to a peer in a backup, by id. If the backup has no id or that id is
     /// gone, matches by address and then by name, because the host may have been reinstalled.
-    fn find(&self, peer: &compose::Peer) -> Option<PeerId> {
+    fn find(&self, peer: &arctic_compose::Peer) -> Option<PeerId> {
         let known = self.ids.get(&peer.name).filter(|id| self.live.peer(**id).is_some());
         let others: Vec<&LivePeer> =
             self.live.peers.iter().filter(|l| !self.ids.values().any(|id| *id == l.id)).collect();
@@ -140,9 +138,9 @@ mod tests {
     /// Exports the cluster state `then` as a backup, and looks up each peer of that backup in the later state `now`.
     /// Returns the id found for each peer, or `None` if the peer has left.
     fn found(then: &Live, now: &Live, with_ids: bool) -> Vec<Option<PeerId>> {
-        let text = compose::export(then, &[], true).text;
-        let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();
-        let ids = if with_ids { compose::peer_ids(&text) } else { BTreeMap::new() };
+        let text = arctic_compose::export(then, &[], true).text;
+        let (file, _) = arctic_compose::read(&arctic_compose::parse(&text).unwrap(), Rules::Backup, &|_| None).unwrap();
+        let ids = if with_ids { arctic_compose::peer_ids(&text) } else { BTreeMap::new() };
         let members = Members { ids, live: now };
         file.peers.iter().map(|peer| members.find(peer)).collect()
     }
@@ -188,9 +186,10 @@ mod tests {
             then.peers[0].site.policy = Some(vec![format!("deny from {} # it has left", serde_json::json!(name))]);
             let moved = live(&[(1, "x", "h3"), (2, "y", "h4")]);
             assert_eq!(found(&then, &moved, true), [Some(id(1)), Some(id(2))], "{name}");
-            let text = compose::export(&then, &[], false).text;
-            let (file, _) = compose::read(&compose::parse(&text).unwrap(), Rules::Full, &|_| None).unwrap();
-            let plan = compose::plan(&file, &then, &[1, 2].map(|n| Contact::Bootstrapped(id(n))), false);
+            let text = arctic_compose::export(&then, &[], false).text;
+            let (file, _) =
+                arctic_compose::read(&arctic_compose::parse(&text).unwrap(), Rules::Full, &|_| None).unwrap();
+            let plan = arctic_compose::plan(&file, &then, &[1, 2].map(|n| Contact::Bootstrapped(id(n))), false);
             let on_policy = Vec::from_iter(plan.warnings.iter().filter(|warning| warning.contains("policy")));
             assert_eq!(on_policy, [&format!("rule 1 in the policy of {name}: it has left")]);
         }
@@ -199,7 +198,7 @@ mod tests {
     #[test]
     fn reads_a_backup_whose_rules_have_unquoted_names() {
         let text = "version: v1\npeers:\n  - { name: a, endpoints: [h1], policy: [deny from New York] }\n";
-        assert!(compose::read(&compose::parse(text).unwrap(), Rules::Backup, &|_| None).is_ok());
+        assert!(arctic_compose::read(&arctic_compose::parse(text).unwrap(), Rules::Backup, &|_| None).is_ok());
     }
 
     #[test]

@@ -1,29 +1,27 @@
 //! Finds the agents at the endpoints listed in a compose file and reads the cluster state (compose.md §4, step 2).
 
 use super::{applied, id_of, uplinks};
-use crate::{
-    cli::{
-        args::{Globals, ReachArgs},
-        client::{
-            ApiRequest, Auth, Client, Received, list_of,
-            tokens::TokenCache,
-            trust::{AGENT_RESTRICTED, is_member},
-        },
-        commands::{
-            access::IssuedCredential,
-            policy::{add_cluster_policy, marked_rules},
-        },
-        config::{ClusterEntry, Config},
-        errors::{CliError, Exit},
-        files,
-        session::{CliSession, agent_address, given},
-        values::parsed,
+use crate::cli::{
+    args::{Globals, ReachArgs},
+    client::{
+        ApiRequest, Auth, Client, Received, list_of,
+        tokens::TokenCache,
+        trust::{AGENT_RESTRICTED, is_member},
     },
-    compose::{
-        ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View, changed_options, options_in,
+    commands::{
+        access::IssuedCredential,
+        policy::{add_cluster_policy, marked_rules},
     },
+    config::{ClusterEntry, Config},
+    errors::{CliError, Exit},
+    files,
+    session::{CliSession, agent_address, given},
+    values::parsed,
 };
 use arctic_api_types::responses::{Identity, Peer as PeerRow, PeerList, Route, Service, SiteList};
+use arctic_compose::{
+    ClusterFile, Contact, Live, LivePeer, LiveRoute, LiveService, Peer, Site, View, changed_options, options_in,
+};
 use arctic_core::model::{ApiAccess, Endpoint, OrderBy, PeerId, TrafficClass, same_name};
 use futures_util::future::join_all;
 use std::{collections::BTreeMap, path::Path};

@@ -1,15 +1,13 @@
 //! Reads and writes the uplinks of the peers in a compose file. Each host stores its own.
 
-use crate::{
-    cli::{
-        client::ApiRequest,
-        commands::uplinks::{PATH, path_of},
-        errors::CliError,
-        session::CliSession,
-    },
-    compose::{Live, Uplink},
+use crate::cli::{
+    client::ApiRequest,
+    commands::uplinks::{PATH, path_of},
+    errors::CliError,
+    session::CliSession,
 };
 use arctic_api_types::responses::UplinkList;
+use arctic_compose::{Live, Uplink};
 use arctic_core::model::{PeerId, UplinkRole};
 use serde_json::Value;
 

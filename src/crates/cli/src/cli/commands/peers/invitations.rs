@@ -8,9 +8,9 @@ use crate::cli::{
     session::CliSession,
     values::parsed,
 };
-use arctic_agent::node::is_public_address;
 use arctic_api_types::responses::{InvitationList, Issued, NewInvitation, key};
 use arctic_core::model::{Endpoint, Invitation};
+use arctic_node::is_public_address;
 use serde_json::{Value, json};
 use std::{ffi::OsString, time::Duration};
 

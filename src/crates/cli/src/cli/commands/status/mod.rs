@@ -11,12 +11,13 @@ use crate::cli::{
     output::{self, or_empty},
     session::CliSession,
 };
-use arctic_agent::{node::is_advisory, reconcile::PEER_UNREACHABLE};
 use arctic_api_types::responses::{
     Check, CheckList, ClusterStatus, DATABASE_LOST, Finding, Host, Identity, JOIN_UNFINISHED, LicenseState,
     NO_PASS_YET, Peer, Readiness, ReadinessCheck, Service, key,
 };
 use arctic_core::model;
+use arctic_node::is_advisory;
+use arctic_reconcile::PEER_UNREACHABLE;
 use serde_json::{Value, json};
 
 /// The most lines of warnings that `arctic status` shows, so that its output fits in 24 lines.

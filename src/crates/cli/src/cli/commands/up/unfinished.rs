@@ -1,9 +1,9 @@
 //! Lets `up --join` replace an unfinished join that was for another role or cluster.
 
 use crate::cli::{client::ApiRequest, errors::CliError, session::CliSession};
-use arctic_agent::node::{JOIN_ABANDONED, JOIN_KEPT};
 use arctic_api_types::responses::CheckList;
 use arctic_core::model::Invitation;
+use arctic_node::{JOIN_ABANDONED, JOIN_KEPT};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 

@@ -1,14 +1,12 @@
 //! Puts the cluster's policy in force before anything is connected (compose.md §4).
 
 use super::{Job, Run};
-use crate::{
-    cli::{
-        commands::{compose::backup, policy},
-        errors::{CliError, Exit},
-    },
-    compose::{Live, Step, Work, names_in},
+use crate::cli::{
+    commands::{compose::backup, policy},
+    errors::{CliError, Exit},
 };
 use arctic_api_types::responses::Policy;
+use arctic_compose::{Live, Step, Work, names_in};
 use arctic_core::model::{OrderBy, PeerId, same_name};
 use std::collections::BTreeMap;
 

@@ -12,22 +12,20 @@ use super::{
     survey::{self, API_ACCESS_INTERNAL, ControlPeer, Survey, view_of},
     uplinks,
 };
-use crate::{
-    cli::{
-        args::{Globals, ReachArgs},
-        client::{ApiRequest, Auth, ResponseBody, trust::is_member},
-        commands::{
-            bootstrap::{self, BootstrapRequest, entry_of},
-            peers::{ADD_TIMEOUT, fold_newcomer},
-        },
-        config::{ClusterEntry, Config, PeerEntry, peer_entry},
-        errors::{CliError, Exit},
-        output::{self, or_empty},
-        session::CliSession,
+use crate::cli::{
+    args::{Globals, ReachArgs},
+    client::{ApiRequest, Auth, ResponseBody, trust::is_member},
+    commands::{
+        bootstrap::{self, BootstrapRequest, entry_of},
+        peers::{ADD_TIMEOUT, fold_newcomer},
     },
-    compose::{self, ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work},
+    config::{ClusterEntry, Config, PeerEntry, peer_entry},
+    errors::{CliError, Exit},
+    output::{self, or_empty},
+    session::CliSession,
 };
 use arctic_api_types::responses::{self};
+use arctic_compose::{ClusterFile, Contact, FALLBACKS, Live, Need, Peer, Plan, PolicyEdit, Scope, Step, Work};
 use arctic_core::model::{CollectMap, PeerId, PeerSettings, ServiceId, same_name, shell_word};
 use arctic_host::env::{Clock, SystemClock};
 use serde_json::{Map, Value, json, value::RawValue};
@@ -94,9 +92,9 @@ impl Job {
 
     pub fn plan(&mut self, live: &Live, contacts: &[Contact]) -> Plan {
         if self.is_rollback {
-            self.file.policy = compose::reverted_policy(live, &self.reverts);
+            self.file.policy = arctic_compose::reverted_policy(live, &self.reverts);
         }
-        let plan = compose::plan(&self.file, live, contacts, self.reach.prune);
+        let plan = arctic_compose::plan(&self.file, live, contacts, self.reach.prune);
         if self.is_rollback { without_peers(plan) } else { plan }
     }
 }
@@ -458,7 +456,7 @@ impl<'a> Run<'a> {
             self.job.file.peers.iter().filter_map(|p| self.peers.get(&p.name).map(|id| (p, *id))).collect();
         let rows = match self.rows_once_known(viewer, &wanted).await {
             Err(e) if e.code == API_ACCESS_INTERNAL => {
-                self.session.log.warn(&compose::left_alone(name));
+                self.session.log.warn(&arctic_compose::left_alone(name));
                 return Ok(());
             }
             rows => rows?,

@@ -1,11 +1,9 @@
 //! Schedules and cancels the automatic revert of `compose apply --confirm-within` (compose.md §5).
 
 use super::{super::PENDING_CONFIRM, Run};
-use crate::{
-    cli::{client::ApiRequest, errors::CliError},
-    compose::{Step, Work},
-};
+use crate::cli::{client::ApiRequest, errors::CliError};
 use arctic_api_types::responses::{Confirmed, NewPendingChange};
+use arctic_compose::{Step, Work};
 use arctic_core::model::PeerId;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;

@@ -1,18 +1,16 @@
 //! Executes the steps that change what the hosts capture (compose.md §4).
 
 use super::{NotDone, POLL_INTERVAL, Run};
-use crate::{
-    cli::{
-        client::{ApiRequest, ResponseBody, given_options},
-        commands::{
-            compose::{id_of, survey::API_ACCESS_INTERNAL},
-            sites,
-        },
-        errors::CliError,
+use crate::cli::{
+    client::{ApiRequest, ResponseBody, given_options},
+    commands::{
+        compose::{id_of, survey::API_ACCESS_INTERNAL},
+        sites,
     },
-    compose::{Scope, ServiceSteps, Step, Work, stages},
+    errors::CliError,
 };
 use arctic_api_types::responses::Service;
+use arctic_compose::{Scope, ServiceSteps, Step, Work, stages};
 use arctic_core::model::{RouteId, ServiceId};
 use arctic_host::env::{Clock, SystemClock};
 use futures_util::{FutureExt, StreamExt, stream};

@@ -1,0 +1,59 @@
+//! Checks the options of a service and its routes, and says where they have no effect.
+
+use crate::{
+    answer::{ApiAnswer, invalid},
+    request::Request,
+};
+use arctic_api_types::responses::Notices;
+use arctic_cluster::license::{IP_TUNNEL, KCP, LicenseDocument};
+use arctic_core::{
+    model::{Refused, Service, ServiceBody, ServiceRecord, Transport, shell_word},
+    routing::is_default_route,
+};
+
+pub(crate) fn check_options(record: &ServiceRecord) -> Result<(), Refused> {
+    let ServiceRecord { service: Service { body, .. }, options } = record;
+    options.contradiction(body.fail_closed, body.requires_interface).map_or(Ok(()), |reason| Err(invalid(reason)))
+}
+
+/// Checks that the license lets a service carry TCP as packets. What `old` already has is not checked again.
+pub(crate) fn check_tcp_as_packets(
+    license: &LicenseDocument,
+    old: Option<&ServiceRecord>,
+    new: &ServiceRecord,
+) -> Result<(), Refused> {
+    let old = old.filter(|old| old.options.tcp_as_packets);
+    if new.options.tcp_as_packets && new.body.targets().any(|target| old.is_none_or(|old| !old.body.has_end(target))) {
+        license.check_feature(IP_TUNNEL)?;
+    }
+    Ok(())
+}
+
+pub(super) fn idle_fail_open(body: &ServiceBody, fail_open: Option<bool>) -> Option<String> {
+    let is_idle =
+        fail_open == Some(true) && !body.routes.iter().any(|route| route.dest_cidr.is_none_or(is_default_route));
+    is_idle.then(|| format!("only a route for everything fails open, and service {} has none", body.name))
+}
+
+/// Returns a notice if TCP connections have a class but never use `kcp`.
+pub(crate) fn class_notice(r: &Request, record: &ServiceRecord) -> Result<Option<String>, Refused> {
+    let ServiceRecord { service: Service { body, .. }, options } = record;
+    let cause =
+        if options.tcp_as_packets || !options.needs_kcp(body.routes.iter().map(|route| (route.id, &route.ports))) {
+            return Ok(None);
+        } else if body.fully_transparent {
+            "a fully transparent service always uses the transport tcp".to_owned()
+        } else if !r.entitlement()?.document.features().allows(KCP) {
+            "the license does not include kcp".to_owned()
+        } else if body.transport_type == Transport::Tcp {
+            format!("its transport is tcp; run `arctic services update {} --transport auto`", shell_word(&body.name))
+        } else {
+            return Ok(None);
+        };
+    Ok(Some(format!("a class has no effect on the TCP connections of service {}, because {cause}", body.name)))
+}
+
+pub(crate) fn with_notices(answer: ApiAnswer, notices: impl IntoIterator<Item = String>) -> ApiAnswer {
+    let notices = Vec::from_iter(notices);
+    if notices.is_empty() { answer } else { answer.with_fields(serde_json::json!(Notices { notices })) }
+}

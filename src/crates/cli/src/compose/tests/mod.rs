@@ -1,7 +1,0 @@
-mod gaps;
-mod layout;
-mod plan;
-mod reading;
-mod schema;
-mod stages;
-pub(crate) mod world;

@@ -1,0 +1,80 @@
+//! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
+
+use arctic_core::model::{PeerId, TrafficClass, lock};
+use arctic_host::{
+    env::{Choice, CutOff, Dialled, Questions, RunningEngines, Traffic},
+    inline::InlineStatus,
+};
+use arctic_reconcile::Publisher;
+use std::{
+    collections::BTreeSet,
+    net::SocketAddr,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+use tokio::sync::watch;
+use tokio_util::task::TaskTracker;
+
+#[derive(Default)]
+pub struct EngineHandle {
+    /// The forwarding table that the engines read. While this process drains after a reload, it removes peers and
+    /// services from the table when the new process reports that they were deleted.
+    pub forwarding: Publisher,
+    /// The flows that this host relays for other members. After a reload they drain like those of the engines.
+    pub relayed_flows: TaskTracker,
+    /// In the old process of a reload, the peers that are known to respond to the newest one.
+    pub reached_by_successor: watch::Sender<BTreeSet<PeerId>>,
+    /// What the engines do as an inline server. It can be watched before they have started.
+    pub inline_status: watch::Sender<InlineStatus>,
+    questions: Mutex<Option<Arc<dyn Questions>>>,
+    /// The engines that are draining after a reload. They have released their ports but still carry open connections.
+    retired: Mutex<Option<Box<dyn RunningEngines>>>,
+}
+
+impl EngineHandle {
+    pub fn set_started(&self, engines: &dyn RunningEngines) {
+        *lock(&self.questions) = engines.questions();
+    }
+
+    pub fn keep_retired(&self, engines: Box<dyn RunningEngines>) {
+        *lock(&self.retired) = Some(engines);
+    }
+
+    pub fn take_retired(&self) -> Option<Box<dyn RunningEngines>> {
+        lock(&self.retired).take()
+    }
+
+    /// Returns the query interface of the engines. It is absent until the engines have started.
+    pub fn questions(&self) -> Option<Arc<dyn Questions>> {
+        lock(&self.questions).clone()
+    }
+
+    /// Returns the traffic that the engines have carried for each service since they started.
+    pub fn traffic(&self) -> Traffic {
+        self.questions().map(|engines| engines.traffic()).unwrap_or_default()
+    }
+
+    /// Returns the transport that `auto` selects for new flows to the target peer, and the reason.
+    pub fn choice_for(&self, target: PeerId) -> Option<Choice> {
+        self.questions()?.choice(target, TrafficClass::Normal)
+    }
+
+    /// Returns how long a target peer has left this agent's UDP packets without a response.
+    pub fn udp_silence(&self, target: PeerId) -> Duration {
+        match self.questions().and_then(|engines| engines.session(target)) {
+            Some(session) => session.udp_silent_for.unwrap_or_default(),
+            None => self.choice_for(target).map_or(Duration::ZERO, |choice| choice.unanswered),
+        }
+    }
+
+    pub fn cut_off(&self) -> CutOff {
+        self.questions().map(|engines| engines.cut_off()).unwrap_or_default()
+    }
+
+    /// Tests a route by opening and closing a connection to `dest` through the matching service, as if a client at the
+    /// address `client` had opened it. Returns `None` if no route matches the connection or the engines are not
+    /// running.
+    pub async fn dial_as_client(&self, client: SocketAddr, dest: SocketAddr) -> Option<Dialled> {
+        self.questions()?.dial(client, dest).await
+    }
+}
