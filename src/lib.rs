@@ -16,14 +16,19 @@
 //! | `arctic-waits` | `recorder`, `triage` | The verdict on what a TCP flow waits for. |
 //! | `arctic-host` | `kernel`, `env`, `inline`, `log`, `raw_keys` | Traits for everything outside the process, and the nftables rules as data. |
 //! | `arctic-linux` | `nft`, `routing`, `conntrack`, `sockets`, `tun`, `wire` | Netlink, sockets and the TUN device. It has the product's only `unsafe` code. |
-//! | `arctic-compat` | `kcp`, `iptun`, `traversal` | The frozen data plane of version 0.2.0 and earlier, behind the default feature `compat`. |
 //! | `arctic-dataplane` | `proxy`, `tcp`, `session`, `tunnel`, `inline` | The TCP proxy, and the tasks that drive the sessions and the TUN device. |
 //! | `arctic-api-types` | `requests`, `queries`, `responses` | The types of the HTTP API, from which its JSON and its schemas are derived. |
-//! | `arctic-agent` | `store`, `reconcile`, `explain`, `node`, `api`, `ui` | The control plane. It depends only on `arctic-core`, `arctic-cluster`, `arctic-waits`, `arctic-host` and `arctic-api-types`. |
-//! | `arctic-cli` | `cli`, `compose`, `daemon` | The commands, and the daemon that joins the agent, the data plane and Linux. |
+//! | `arctic-store` | `services`, `peers`, `guards`, `undo`, `migrate` | The database, with the signed records and this host's own state. |
+//! | `arctic-reconcile` | `desired`, `planning`, `run`, `explain` | The reconcilers, which apply the store's contents to the kernel. |
+//! | `arctic-api-types` | `requests`, `queries`, `responses` | The API's bodies, from which their JSON and their schemas are derived. |
+//! | `arctic-node` | `process`, `cluster`, `reachability`, `apply`, `diagnostics` | The drivers, which do the I/O of the protocols and run the reconcilers. |
+//! | `arctic-api` | `endpoints`, `admission`, `handlers`, `ui` | The HTTP API and the dashboard. |
+//! | `arctic-compose` | `read`, `plan`, `steps`, `export` | Compose files and their plans. It does no I/O. |
+//! | `arctic-cli` | `cli`, `daemon` | The commands, and the daemon that joins the control plane, the data plane and Linux. |
 //!
-//! `arctic-testing`, `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests. Small differences in the formats of
-//! earlier releases are handled in modules named `compat`, beside the code that reads those formats.
+//! The crates from `arctic-store` to `arctic-api` are the control plane. They do not depend on `arctic-linux` or the data
+//! plane, and reach them only through the traits of `arctic-host`, so the simulator runs them unchanged. `arctic-testing`,
+//! `arctic-links` (in `sim/net`) and `arctic-fuzz` serve only tests.
 //!
 //! # How a change reaches the traffic
 //!
@@ -49,36 +54,37 @@
 //! | Question | Answer |
 //! |---|---|
 //! | Where is a route validated? | In `check_route` of `model/service.rs`, for both the API and compose. |
-//! | Where is a route stored and ordered? | `store/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
-//! | Where does a route become an nftables rule? | `reconcile/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
-//! | Where does `routes explain` predict what the rules do? | In `explain` of `arctic-agent`, from the status that the reconcilers publish. |
+//! | Where is a route stored and ordered? | `store/src/services.rs` stores it with its service, and `routing::CompiledRoute` orders it. |
+//! | Where does a route become an nftables rule? | `reconcile/src/desired.rs` turns it into a capture, and `kernel/captures.rs` into a rule. |
+//! | Where does `routes explain` predict what the rules do? | In `explain` of `arctic-reconcile`, from the status that the reconcilers publish. |
 //! | How does the host's firewall judge captured TCP? | `kernel/ruleset/tcp_arriving.rs` forwards the SYN to the TUN device, and `proxy/synack` reinjects it. |
 //! | How does a target peer's firewall judge TCP? | `firewall` of `arctic-dataplane` writes a probe to the TUN device, and `kernel/ruleset/delivery.rs` reports it. |
-//! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/diagnostics/probe` sends the probe of `test`. |
-//! | How does `routes add` check the firewalls? | `api/handlers/route_check.rs` asks both peers, and `node/diagnostics/probe/new_route` reads and probes. |
+//! | How do `doctor` and `test` see a firewall's drops? | `kernel/observation.rs` explains it. `node/src/diagnostics/probe` sends the probe of `test`. |
+//! | How does `routes add` check the firewalls? | `api/src/handlers/route_check.rs` asks both peers, and `node/src/diagnostics/probe/new_route` reads and probes. |
 //! | How is TCP carried without the proxy? | `kernel/ruleset/tcp_packets.rs` labels the connection, and `iptun/gate/tcp.rs` keeps its segments from the proxy. |
 //! | How does an inline server take packets from the wire? | `inline` of `arctic-dataplane` decides, and `wire` of `arctic-linux` redirects them. docs/internals/inline.md explains both. |
-//! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/cluster/sites` writes the automatic service. |
+//! | How does an offer become a route? | `membership/containment.rs` and `routing/offers.rs` judge it, and `node/src/cluster/sites` writes the automatic service. |
 //! | Where is a policy enforced? | In `Forwarding::check_delivery`, which both the proxy's exit and the tunnel's gate call. |
-//! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/cluster_policy.rs` calls. |
-//! | What outlasts a lost database, and what undoes a change? | `store/guards.rs`, and `store/undo` with its driver `node/apply/confirm`. |
+//! | How are simultaneous edits of a policy combined? | In `policy/merge.rs` of `arctic-cluster`, which `store/src/cluster_policy.rs` calls. |
+//! | What outlasts a lost database, and what undoes a change? | `store/src/guards.rs`, and `store/src/undo` with its driver `node/src/apply/confirm`. |
+//! | Where is an agent of an earlier release refused? | `model/version.rs` decides, for the handshake, gossip, the API and the reconcilers. |
 //! | What happens when a gossip record arrives? | `gossip/admit.rs` validates it, and `Member::commit` in `membership/member.rs` stores it. |
-//! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/reachability/contacts.rs` tells the links and the sessions. |
-//! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/reachability` opens it. |
+//! | Which peers stay connected without traffic? | `gossip/contacts.rs` decides, and `node/src/reachability/contacts.rs` tells the links and the sessions. |
+//! | Which TCP path leads to a peer? | `link` of `arctic-cluster` chooses it, and `node/src/reachability` opens it. |
 //! | Which path or uplink does a packet take? | `session/paths` of `arctic-transport` chooses the paths, and `multiplexer/scheduler.rs` spreads streams over them. |
 //! | How does a line that is a tunnel escape a default route? | `lines` of `arctic-linux` finds its outer packets, and `kernel/ruleset/outer_packets.rs` marks them. |
 //! | How is packet loss detected? | In `packet/loss.rs` of `arctic-transport`. |
-//! | Where does a service get its interface? | `reconcile/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
+//! | Where does a service get its interface? | `reconcile/src/network.rs` plans it, and `interface.rs` of `arctic-linux` creates it. |
 //!
 //! # Instances in one process
 //!
 //! | Type | Instances |
 //! |---|---|
-//! | `node::Node`, `store::Store`, `env::Env` | One each, shared through cloned handles. |
+//! | `Node`, `Store`, `Env` | One each, shared through cloned handles. |
 //! | `membership::Member`, with its `gossip::Gossip`, `lock::Lock` and `handshake::Responder` | One each once the agent is in a cluster, behind a mutex. |
 //! | `link::Link` | One for each peer that this agent has exchanged requests with. |
 //! | `handshake::Initiator` | One for each handshake that this agent starts. |
-//! | `reconcile::Reconcile`, `dataplane::Engine` | One each once the agent is in a cluster. |
+//! | `Reconcile`, `Engine` | One each once the agent is in a cluster. |
 //! | `session::Peer` | One for each peer, behind its own lock. It has one session, plus those with draining processes. |
 //! | `routing::Forwarding`, `license::Entitlement` | One current snapshot in a watch channel. Older ones live while a flow uses them. |
 //!

@@ -8,7 +8,7 @@ use std::{
 };
 
 /// The path prefixes of the sans-I/O code, which must do no I/O and receives time and randomness as arguments.
-const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "waits/", "compose/"];
+const SANS_IO: &[&str] = &["core/", "cluster/", "transport/", "waits/", "api-types/", "compose/"];
 /// Modules whose children must not import each other in a cycle, each with the path prefix that its children use for
 /// their siblings.
 const ACYCLIC: &[(&str, &str)] =

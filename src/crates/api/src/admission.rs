@@ -344,7 +344,7 @@ impl Request {
     async fn prove_sender(&self, body: Body) -> Result<(Claim, Body), Refused> {
         let now = self.now();
         let check_clock = |claim: &Claim| {
-            self.node().note_clock(claim.sender, claim.timestamp, now);
+            self.node().cluster().health.note_clock(claim.sender, claim.timestamp, now);
             check_clock(claim.sender, claim.timestamp, now).map_err(|apart| unauthorized(apart.to_string()))
         };
         if let Some(proved) = self.channel_key {
@@ -448,7 +448,7 @@ impl Request {
         if !self.endpoint.is_blocked_by_lock() || self.target.is_some() {
             return Ok(());
         }
-        self.node().check_lock(lock_token(&self.headers)?.as_ref())
+        self.node().cluster().cluster_lock.check_lock(lock_token(&self.headers)?.as_ref())
     }
 
     /// Rejects `If-Match` on an API write request whose object has no version to compare, instead of silently ignoring

@@ -49,8 +49,11 @@ pub(super) async fn wait_until_applied(r: &Request, answer: ApiAnswer, written_s
             let node = &node;
             let ask = |wait_ms| async move {
                 let query = AppliedRequest { wait_ms, ..query };
-                let mut reply =
-                    if peer == own_id { node.applied_here(&query).await } else { node.applied_at(peer, &query).await };
+                let mut reply = if peer == own_id {
+                    node.apply().progress.applied_here(&query).await
+                } else {
+                    node.apply().progress.applied_at(peer, &query).await
+                };
                 reply.waiting_for.retain(|open| target.is_some() || open.reason != TARGET_UNREACHABLE);
                 reply
             };
@@ -83,7 +86,8 @@ async fn awaited_target(r: &Request, written: WrittenService) -> Result<Option<P
     let query = AppliedRequest { service: written.service, version: None, wait_ms: 0 };
     let is_answer = |reply: AppliedReply| reply.waiting_for.iter().all(|open| open.reason != PEER_UNREACHABLE);
     for peer in [written.target].into_iter().chain(others) {
-        if peer == own_id || (!is_down(r, peer) && is_answer(r.node().applied_at(peer, &query).await)) {
+        if peer == own_id || (!is_down(r, peer) && is_answer(r.node().apply().progress.applied_at(peer, &query).await))
+        {
             return Ok(Some(peer));
         }
     }
@@ -91,7 +95,7 @@ async fn awaited_target(r: &Request, written: WrittenService) -> Result<Option<P
 }
 
 fn is_down(r: &Request, peer: PeerId) -> bool {
-    matches!(r.node().peer_health(peer).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
+    matches!(r.node().cluster().health.peer_health(peer).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
 }
 
 /// Delays the API response until this agent has applied a change that affects no other peer, if the client asked to wait.
@@ -103,7 +107,7 @@ pub(super) async fn wait_until_applied_locally(r: &Request, answer: ApiAnswer) -
 pub(super) async fn wait_for_own_policy(r: &Request, answer: ApiAnswer, intent: Option<Intent>) -> ApiResult {
     let Some(within) = r.wait else { return Ok(answer) };
     let own_id = r.identity()?.peer_id;
-    let mut reply = r.node().applied_all_here(within).await;
+    let mut reply = r.node().apply().progress.applied_all_here(within).await;
     let policy = r.node().store().read(|v| v.policy(own_id))?;
     reply
         .waiting_for
@@ -124,7 +128,9 @@ pub(super) async fn wait_for_cluster_policy(r: &Request, answer: ApiAnswer, edit
     let mut requests = JoinSet::new();
     for member in r.node().store().read(|v| v.trusted_peers())? {
         let (node, peer, name) = (r.node().clone(), member.peer_id, member.display_name());
-        requests.spawn(async move { Vec::from_iter(shown(peer, &name, node.policy_applied(peer, query).await)) });
+        requests.spawn(async move {
+            Vec::from_iter(shown(peer, &name, node.apply().progress.policy_applied(peer, query).await))
+        });
     }
     Ok(answer.with_fields(outcome(requests.join_all().await.into_iter().flatten().collect())))
 }
@@ -148,9 +154,9 @@ fn outcome(waiting_for: Vec<responses::Unapplied>) -> Value {
 pub(super) async fn serve_peer(r: Request) -> ApiResult {
     r.peer()?;
     if let Ok(query) = serde_json::from_slice::<PolicyApplied>(&r.body) {
-        return ApiAnswer::ok(&r.node().policy_applied(r.identity()?.peer_id, query).await);
+        return ApiAnswer::ok(&r.node().apply().progress.policy_applied(r.identity()?.peer_id, query).await);
     }
     let query: AppliedRequest =
         serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))?;
-    ApiAnswer::ok(&r.node().applied_here(&query).await)
+    ApiAnswer::ok(&r.node().apply().progress.applied_here(&query).await)
 }

@@ -83,7 +83,7 @@ pub(super) fn note(api: &Api, endpoint: &Endpoint, audit_context: AuditContext, 
         }
         _ => None,
     };
-    api.node.audit(AuditEntry {
+    api.node.audit().record(AuditEntry {
         time: api.node.env().clock.unix(),
         actor: caller.to_string(),
         actor_name: name_of_caller(&api.node, caller),
@@ -104,7 +104,7 @@ fn clip_path(path: &str) -> String {
 
 pub(super) async fn list(r: Request) -> ApiResult {
     let limit = r.query.read::<queries::Audit>()?.limit.unwrap_or(SHOWN_DEFAULT);
-    let kept = r.node().audit_list().after(0);
+    let kept = r.node().audit().history().after(0);
     let entries = kept.iter().rev().take(limit).map(|kept| shown(&kept.entry)).collect();
     ApiAnswer::ok(&AuditList { entries })
 }

@@ -53,7 +53,7 @@ pub(super) async fn to_owner_of(r: &Request, owner: PeerId) -> Result<(ApiAnswer
     r.check_unrestricted()?;
     let client = r.caller.on_behalf(false)?;
     let _place = r.api.proxied.enter(client.client_id)?;
-    let answer = r.node().call_peer(owner, &peer_request(r, OWNER_TIMEOUT), Some(&client)).await?;
+    let answer = r.node().reachability().send_request(owner, &peer_request(r, OWNER_TIMEOUT), Some(&client)).await?;
     let written = answer.headers.get(HEADER_WRITTEN).and_then(|value| Written::parse(value.to_str().ok()?));
     if let Some(written) = &written
         && timeout(COPY_WAIT, wait_for_record(r.node(), owner, written)).await.is_err()
@@ -74,7 +74,7 @@ pub(super) fn name_written(r: &Request, answer: ApiAnswer, kind: &str, id: &str)
     }
     let key = RecordKey { kind: kind.into(), id: id.into(), owner: r.identity()?.peer_id };
     let Some(record) = r.node().store().read(|view| view.record(&key))? else { return Ok(answer) };
-    r.node().tell_who_waits(by, &key)?;
+    r.node().cluster().gossip.tell_who_waits(by, &key)?;
     let written = Written { kind: key.kind, id: key.id, version: record.version };
     let value = HeaderValue::try_from(written.header()).map_err(Refused::internal)?;
     Ok(answer.with(HeaderName::from_static(HEADER_WRITTEN), value))

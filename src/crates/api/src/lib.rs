@@ -17,6 +17,7 @@
 //! | `audit` | The audit log. |
 //! | `listener` | Server-sent event streams. |
 //! | `openapi` | The OpenAPI document. |
+//! | `ui` | The files of the dashboard. |
 //! | `handlers` | The handlers, with one module for each resource. |
 
 #![forbid(unsafe_code)]

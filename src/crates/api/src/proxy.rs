@@ -78,10 +78,10 @@ pub(super) async fn to_target(r: &Request, target: PeerId, deadline: Duration) -
     let request = forward::peer_request(r, response_timeout);
     let via = HeaderValue::try_from(own_id.to_string()).map_err(Refused::internal)?;
     if r.endpoint.streams {
-        let (head, chunks) = r.node().open_stream(target, &request, &client).await?;
+        let (head, chunks) = r.node().reachability().open_stream(target, &request, &client).await?;
         return Ok(ApiAnswer::relayed(head, is_end_to_end)?.streaming(chunks).with(HEADER_VIA, via));
     }
-    let pending = r.node().call_peer(target, &request, Some(&client));
+    let pending = r.node().reachability().send_request(target, &request, Some(&client));
     let answer = timeout(response_timeout, pending).await.map_err(|_| {
         let text = format!("peer {target} did not respond within {} s", response_timeout.as_secs());
         Refused::new(Code::PeerUnreachable, text).with_details(json!({ "sent": true })).with_hint(MAYBE_DONE_HINT)

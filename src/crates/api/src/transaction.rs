@@ -87,5 +87,8 @@ async fn is_remote(r: &Request, own: PeerId) -> Result<bool, Refused> {
     }
     let is_own = r.node().env().kernel.read_host().await.map_err(Refused::internal)?.addresses().any(|ip| ip == source);
     let confirming_peers = r.node().store().read(|v| confirming_peers(v, own))?;
-    Ok(!is_own && confirming_peers.into_iter().any(|peer| r.node().peer_health(peer).status == PeerStatus::Healthy))
+    Ok(!is_own
+        && confirming_peers
+            .into_iter()
+            .any(|peer| r.node().cluster().health.peer_health(peer).status == PeerStatus::Healthy))
 }

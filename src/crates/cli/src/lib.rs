@@ -1,4 +1,4 @@
-//! The `arctic` program: the operator's commands, the compose file, and the daemon that runs the agent on Linux.
+//! The `arctic` program: the operator's commands, and the daemon that runs the agent on Linux.
 
 #![forbid(unsafe_code)]
 

@@ -1,4 +1,4 @@
-//! Parses and formats the compose file (compose.md), computes what has to change, and orders the changes. This module
+//! Parses and formats the compose file (compose.md), computes what has to change, and orders the changes. This crate
 //! does no I/O.
 //!
 //! ```text
@@ -27,6 +27,7 @@ mod revert;
 mod saved;
 mod saved_settings;
 mod schema;
+mod show;
 mod sites;
 mod steps;
 mod types;
@@ -54,6 +55,7 @@ pub use revert::{PolicyEdit, reverted_policy};
 pub use saved::SavedPlan;
 pub use saved_settings::SavedSettings;
 pub use schema::schema;
+pub use show::{plan_object, plan_text};
 pub use sites::{changed_options, rule_key};
 pub use steps::{Need, Scope, ServiceSteps, Step, Work, stages, steps_on_peers};
 pub use yaml::{Document, parse};

@@ -81,6 +81,6 @@ impl Node {
         let services = self.store().read(|v| v.capturing_services())?;
         let outgoing = Traffic::of(services.iter().filter(|s| s.body.source_peer_id == own));
         let incoming = Traffic::of(services.iter().filter(|s| s.body.targets().any(|target| target == own)));
-        if self.doctor().stops_all_tcp(&outgoing, &incoming).await? { Err(Unfit::Firewall) } else { Ok(()) }
+        if self.diagnostics().doctor.stops_all_tcp(&outgoing, &incoming).await? { Err(Unfit::Firewall) } else { Ok(()) }
     }
 }

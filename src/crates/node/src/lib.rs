@@ -17,7 +17,7 @@
 //! | `notifications` | The webhooks, and the messages that are posted to them |
 //!
 //! Each job has a type whose fields list all of its dependencies. None of these types depends on [`Node`], which builds
-//! them here, runs their drivers in `run.rs`, and offers their methods to the API in `facade.rs`.
+//! them here, runs their drivers in `run.rs`, and hands them to the API in `parts.rs`.
 
 #![forbid(unsafe_code)]
 
@@ -25,9 +25,10 @@ mod apply;
 mod cluster;
 mod diagnostics;
 mod events;
-mod facade;
 mod gateway;
 mod notifications;
+mod operations;
+mod parts;
 mod process;
 mod reachability;
 mod reports;
@@ -88,6 +89,7 @@ pub use reachability::link::Need;
 pub use reachability::{links::Inbound, switched::Prefixed};
 pub use reachability::{
     peer_client::{PeerAnswer, PeerRequest, RequestError, SWITCHED_PROTOCOL},
+    relay::Purpose as RelayPurpose,
     requests::MAYBE_DONE_HINT,
     switched::Switched,
 };
@@ -172,29 +174,26 @@ impl Node {
         };
         Ok(Self { inner: Arc::new(inner) })
     }
-}
 
-/// Marks this agent as the joining side until the result is dropped. If neither side of a handshake has peers, the
-/// joining side takes the other's cluster policy.
-pub fn joining(node: &Node) -> impl Send + use<> {
-    node.inner.cluster.handshakes.joins.token()
-}
+    /// Marks this agent as the joining side until the result is dropped. If neither side of a handshake has peers, the
+    /// joining side takes the other's cluster policy.
+    pub fn joining(&self) -> impl Send + use<> {
+        self.inner.cluster.handshakes.joins.token()
+    }
 
-/// Returns a token that is cancelled if the agent must start again once it has stopped.
-pub fn restart_request(node: &Node) -> tokio_util::sync::CancellationToken {
-    node.inner.cluster.membership.restart.clone()
-}
+    /// Returns a token that is cancelled if the agent must start again once it has stopped.
+    pub fn restart_request(&self) -> tokio_util::sync::CancellationToken {
+        self.inner.cluster.membership.restart.clone()
+    }
 
-/// Returns a future that keeps recording the usage of the old process of a reload until `drained` is cancelled.
-pub fn record_usage_until(
-    node: &Node,
-    drained: tokio_util::sync::CancellationToken,
-) -> impl Future<Output = ()> + use<> {
-    node.inner.diagnostics.figures.recorder.clone().record_usage_until(drained)
-}
+    /// Returns a future that keeps recording the usage of the old process of a reload until `drained` is cancelled.
+    pub fn record_usage_until(&self, drained: tokio_util::sync::CancellationToken) -> impl Future<Output = ()> + use<> {
+        self.inner.diagnostics.figures.recorder.clone().record_usage_until(drained)
+    }
 
-/// Returns the name and the license that an agent had before it lost its database.
-pub fn lost_membership(node: &Node) -> Option<(Option<String>, serde_json::Value)> {
-    let saved = node.inner.shared.guards.read().filter(|_| node.identity().is_none())?;
-    Some((saved.name, saved.license?))
+    /// Returns the name and the license that an agent had before it lost its database.
+    pub fn lost_membership(&self) -> Option<(Option<String>, serde_json::Value)> {
+        let saved = self.inner.shared.guards.read().filter(|_| self.identity().is_none())?;
+        Some((saved.name, saved.license?))
+    }
 }

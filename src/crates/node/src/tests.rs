@@ -114,7 +114,7 @@ pub(super) async fn bootstrap(node: &Node, endpoints: Vec<Endpoint>) {
     };
     let license = LicenseDocument::issue(&SigningKey::from_seed([42; 32]), terms).unwrap().as_value().clone();
     let request = BootstrapRequest { license, name: None, description: None, endpoints, called_at: None };
-    node.bootstrap(request).await.unwrap();
+    node.cluster().membership.bootstrap(request).await.unwrap();
 }
 
 /// Returns a connection to a fake agent, which responds to the first request with `identity` after a delay.
@@ -153,9 +153,9 @@ async fn a_dry_run_skips_an_endpoint_that_leads_to_another_agent() {
         name: None,
         public_key: Some(SigningKey::from_seed([seed; 32]).public()),
     };
-    let found = node.examine_peer(&request(&["10.0.0.2", "tokyo"], 2)).await.unwrap();
+    let found = node.cluster().handshakes.examine_peer(&request(&["10.0.0.2", "tokyo"], 2)).await.unwrap();
     assert_eq!((found.endpoint.host(), json!(found.peer_id)), ("tokyo", identity(2)["peer_id"].clone()));
-    let refused = node.examine_peer(&request(&["10.0.0.2", "tokyo"], 4)).await.unwrap_err();
+    let refused = node.cluster().handshakes.examine_peer(&request(&["10.0.0.2", "tokyo"], 4)).await.unwrap_err();
     assert_eq!((refused.code, refused.text.as_str()), (Code::HandshakeFailed, "handshake failed: invalid signature"));
 }
 
@@ -172,7 +172,12 @@ async fn adding_a_trusted_peer_is_rejected_only_at_an_endpoint_that_is_already_k
     node.store().write(move |tx| tx.put_peer(&row)).await.map_err(|e: StoreError| e).unwrap();
     let dry_run = async |endpoint: &str| {
         let request = AddPeer { endpoints: vec![endpoint.parse().unwrap()], name: None, public_key: None };
-        node.examine_peer(&request).await.map(|found| found.peer_id).map_err(|refused| refused.code)
+        node.cluster()
+            .handshakes
+            .examine_peer(&request)
+            .await
+            .map(|found| found.peer_id)
+            .map_err(|refused| refused.code)
     };
     assert_eq!(dry_run("10.0.0.2").await, Err(Code::AlreadyExists));
     assert_eq!(dry_run("10.0.0.3").await, Ok(peer));

@@ -19,4 +19,4 @@ pub use ledger::Period;
 pub use queue::QueueGauge;
 pub use recorder::{Check, End, Progress, Record, Shortage, Silence, Stall, WaitRecorder};
 pub use times::{Wait, WaitTimes};
-pub use triage::{Cause, Evidence, Observation, PeerTimes, Verdict, own_waits, triage};
+pub use triage::{Cause, Evidence, Observation, Verdict, own_waits, triage};

@@ -36,14 +36,6 @@ const WINDOW_MIN_BYTES: u64 = 16 << 10;
 /// A window that has held this many times as much is not the limit now.
 const SPARE_WINDOW_FACTOR: u64 = 3;
 
-/// What the other agent has reported, for the same period as this agent's.
-#[derive(Debug, Clone, Copy)]
-pub struct PeerTimes {
-    pub times: WaitTimes,
-    /// Always true, and never read. A report carries it because version 0.7.0 distrusts a report without it.
-    pub knows_overlap: bool,
-}
-
 /// Why an end is named.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Evidence {
@@ -231,12 +223,12 @@ fn observe(record: &Record, period: &Period, sender: &Side) -> Option<Observatio
 }
 
 /// Returns the verdict on a flow, or `None` if no time has been observed yet. An ended flow is judged by the time in
-/// which it was not idle, because most connections stay open long after their work is done.
-pub fn triage(record: &Record, peer: Option<PeerTimes>, has_ended: bool) -> Option<Verdict> {
+/// which it was not idle, because most connections stay open long after their work is done. `peer` is what the other
+/// agent has reported for the same period.
+pub fn triage(record: &Record, peer: Option<WaitTimes>, has_ended: bool) -> Option<Verdict> {
     let period = if has_ended { &record.total } else { &record.recent };
     let own = Side { end: record.local, times: period.times, doubt: 0.0 };
-    let mut other =
-        Side { end: record.local.other(), times: peer.map(|peer| peer.times).unwrap_or_default(), doubt: 0.0 };
+    let mut other = Side { end: record.local.other(), times: peer.unwrap_or_default(), doubt: 0.0 };
     if !has_ended {
         // A report on an open flow may predate the end of a long silence.
         other.doubt = (other.share(&UNEXPLAINED) - own.share(&UNEXPLAINED)).max(0.0);

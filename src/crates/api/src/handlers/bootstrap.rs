@@ -25,10 +25,10 @@ pub(crate) async fn bootstrap(r: Request) -> ApiResult {
                 "a dry run is not possible with an invitation, because checking the invitation would use it up",
             ));
         }
-        request.license = r.node().license_by(&invitation).await?;
+        request.license = r.node().cluster().membership.license_by(&invitation).await?;
     }
     if r.dry_run {
-        let license = r.node().check_bootstrap(&request)?;
+        let license = r.node().cluster().membership.check_bootstrap(&request)?;
         return ApiAnswer::ok(&Bootstrapped {
             peer_id: None,
             peer_public_key: None,
@@ -41,7 +41,7 @@ pub(crate) async fn bootstrap(r: Request) -> ApiResult {
             max_services: license.max_services(),
         });
     }
-    let made = r.node().bootstrap(request).await?;
+    let made = r.node().cluster().membership.bootstrap(request).await?;
     let body = Bootstrapped {
         peer_id: Some(made.peer_id.to_string()),
         peer_public_key: Some(made.peer_public_key.to_string()),

@@ -27,10 +27,10 @@ pub(crate) async fn put(r: Request) -> ApiResult {
     }
 
     if let Some(mode) = mode {
-        r.node().doctor().check_capture(mode).await?;
+        r.node().diagnostics().doctor.check_capture(mode).await?;
     }
     if let Some(delivery) = delivery {
-        r.node().doctor().check_delivery_mode(delivery).await?;
+        r.node().diagnostics().doctor.check_delivery_mode(delivery).await?;
     }
     let answer = shown(&r, mode, delivery).await?;
     transaction::write(&r, move |tx| {
@@ -61,7 +61,7 @@ pub(super) fn delivery_warning(r: &Request, own: PeerId) -> Result<Option<String
 
 /// Describes the given modes, or the host's current ones in place of `None`.
 async fn shown(r: &Request, mode: Option<TcpCapture>, delivery: Option<DeliveryMode>) -> ApiResult {
-    let doctor = r.node().doctor();
+    let doctor = &r.node().diagnostics().doctor;
     let asks_for_forward = mode == Some(TcpCapture::Forward) || delivery == Some(DeliveryMode::Forward);
     let (mode, delivery) = (mode.unwrap_or(doctor.tcp_capture()?), delivery.unwrap_or(doctor.delivery_mode()?));
 

@@ -30,17 +30,17 @@ pub(crate) async fn identity(r: Request) -> ApiResult {
 pub(crate) async fn status(r: Request) -> ApiResult {
     let (cluster, own, entitlement) = (r.cluster()?, r.identity()?, r.entitlement()?);
     let own_id = own.peer_id;
-    let view = r.node().cluster_view();
+    let view = r.node().cluster().health.cluster_view();
     let registries = view.registries.into_iter().map(|(name, (count, digest))| (name, Registry { count, digest }));
     let peers = r.node().store().read(|v| v.peers())?;
     let mut warnings = entitlement.warnings();
-    warnings.extend(r.node().member_findings(&peers)?.into_iter().map(|finding| finding.cause));
+    warnings.extend(r.node().diagnostics().doctor.member_findings(&peers)?.into_iter().map(|finding| finding.cause));
     let (admission_mode, admission_warnings) = approval::summary(&r)?;
     warnings.extend(admission_warnings);
     warnings.extend(super::capture::delivery_warning(&r, own_id)?);
     let mut lines = Vec::with_capacity(peers.len());
     for peer in &peers {
-        let health = r.node().peer_health(peer.peer_id);
+        let health = r.node().cluster().health.peer_health(peer.peer_id);
         lines.push(PeerSummary {
             id: peer.peer_id.to_string(),
             name: peer.display_name(),
@@ -63,7 +63,7 @@ pub(crate) async fn status(r: Request) -> ApiResult {
         peers: lines,
         license_state: entitlement.state.to_string(),
         admission_mode: admission_mode.to_string(),
-        lock: r.node().lock_view()?.map(|view| lock::shown(&view, None)),
+        lock: r.node().cluster().cluster_lock.lock_view()?.map(|view| lock::shown(&view, None)),
         warnings,
         findings: findings
             .map(|Finding { id, cause, fix }| responses::Finding { id: id.to_string(), cause, fix })
@@ -75,7 +75,7 @@ pub(crate) async fn status(r: Request) -> ApiResult {
 pub(crate) async fn doctor(r: Request) -> ApiResult {
     let targets = async {
         if r.prefers("probe") {
-            r.node().probe_targets().await;
+            r.node().diagnostics().liveness.probe_targets().await;
         }
     };
     let others = async { if r.prefers("probe-others") { r.node().probe_others().await } else { Ok(vec![]) } };
@@ -97,7 +97,7 @@ pub(crate) async fn sync(r: Request) -> ApiResult {
 /// peers. Without `force`, the response only describes the cluster that the agent has had since its bootstrap.
 pub(crate) async fn init(r: Request) -> ApiResult {
     let force = requests::parse::<InitCluster>(&r.body)?.force.unwrap_or(false);
-    let init = r.node().init_cluster(force, r.dry_run).await?;
+    let init = r.node().cluster().membership.init_cluster(force, r.dry_run).await?;
     let message = match init.was_created {
         true if r.dry_run => {
             format!("A new cluster would replace {}, and all state from other peers would be dropped", init.cluster_id)

@@ -71,7 +71,7 @@ async fn ask_other_peers<T: DeserializeOwned>(
     for peer in others {
         let request = PeerRequest { method: method.clone(), ..PeerRequest::get(format!("{PATH}?local=true{more}")) };
         let (node, client) = (r.node().clone(), client.clone());
-        requests.spawn(async move { (peer, node.call_peer(peer, &request, Some(&client)).await) });
+        requests.spawn(async move { (peer, node.reachability().send_request(peer, &request, Some(&client)).await) });
     }
     let (mut answers, mut silent) = (Vec::new(), Vec::new());
     for (peer, answer) in requests.join_all().await {

@@ -16,7 +16,7 @@ pub(crate) async fn ping(r: Request) -> ApiResult {
     let peer = peers::find_other(&r)?;
     let count = r.query.read::<queries::Ping>()?.count.unwrap_or(COUNT_DEFAULT);
     let _place = r.caller.client_id().map(|client| r.api.proxied.enter(client)).transpose()?;
-    let planes = r.node().ping(peer.peer_id, count).await.map(|plane| Plane {
+    let planes = r.node().diagnostics().pinger.ping(peer.peer_id, count).await.map(|plane| Plane {
         plane: plane.plane.to_string(),
         status: plane.status.to_string(),
         asked: plane.asked,

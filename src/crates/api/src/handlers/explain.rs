@@ -194,12 +194,12 @@ fn explain_as_packets(
     host: &HostFacts,
     flow: &FirstPacket,
 ) -> Option<Explanation> {
-    if flow.protocol != TCP || !services.iter().any(|service| r.node().carries_tcp_as_packets(service.id)) {
+    if flow.protocol != TCP || !services.iter().any(|service| r.node().engines().carries_tcp_as_packets(service.id)) {
         return None;
     }
     let ruleset = status.ruleset.without_proxy();
     let mut explanation = explain(services, &Status { ruleset: ruleset.into(), ..status.clone() }, host, flow);
-    explanation.winner().filter(|route| r.node().carries_tcp_as_packets(route.service))?;
+    explanation.winner().filter(|route| r.node().engines().carries_tcp_as_packets(route.service))?;
     if let CaptureVerdict::Captured { plane, mark } = &mut explanation.outcome {
         (*plane, *mark) = (Plane::Iptun, *mark | status.ruleset.mask.tunnel_bit());
     }

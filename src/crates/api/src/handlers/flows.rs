@@ -29,7 +29,7 @@ pub(super) fn counters(traffic: &ServiceTraffic) -> Traffic {
 
 /// Returns the traffic counters of the services for which this agent is the source peer or a target peer.
 pub(crate) async fn traffic(r: Request) -> ApiResult {
-    let (own_id, traffic) = (r.identity()?.peer_id, r.node().traffic());
+    let (own_id, traffic) = (r.identity()?.peer_id, r.node().engines().traffic());
     let services = r.node().store().read(|v| v.services())?;
     let shown: Vec<_> = services
         .iter()

@@ -15,15 +15,15 @@ use arctic_core::{
         request::HEADER_TIMESTAMP,
     },
 };
-use arctic_node::Switched;
+use arctic_node::{RelayPurpose, Switched};
 use hyper::header::HeaderName;
 
 pub(crate) async fn handshake_init(r: Request) -> ApiResult {
-    ApiAnswer::ok(&r.node().handshake_init(r.source, &r.body).await?)
+    ApiAnswer::ok(&r.node().cluster().handshakes.handshake_init(r.source, &r.body).await?)
 }
 
 pub(crate) async fn handshake_finish(r: Request) -> ApiResult {
-    ApiAnswer::ok(&r.node().handshake_finish(r.source, &r.body).await?)
+    ApiAnswer::ok(&r.node().cluster().handshakes.handshake_finish(r.source, &r.body).await?)
 }
 
 pub(crate) async fn heartbeat(r: Request) -> ApiResult {
@@ -61,7 +61,7 @@ pub(crate) async fn push(r: Request) -> ApiResult {
 pub(crate) async fn handshake_reverse(mut r: Request) -> ApiResult {
     let HandshakeReverse { session } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
-    r.node().hold_call_back(session, switched)?;
+    r.node().cluster().handshakes.hold_call_back(session, switched)?;
     Ok(answer)
 }
 
@@ -69,10 +69,8 @@ pub(crate) async fn relay(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let Relay { peer_id } = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
-    match r.headers.contains_key(HEADER_FOR_CALL) {
-        true => r.node().relay_call(from, peer_id, switched).await?,
-        false => r.node().relay(from, peer_id, switched).await?,
-    }
+    let purpose = if r.headers.contains_key(HEADER_FOR_CALL) { RelayPurpose::Request } else { RelayPurpose::Flow };
+    r.node().reachability().relay(purpose, from, peer_id, switched).await?;
     Ok(answer)
 }
 
@@ -94,5 +92,5 @@ pub(super) fn malformed(e: MessageError) -> Refused {
 }
 
 async fn gossip(r: Request, op: Op) -> ApiResult {
-    Ok(ApiAnswer::encoded(r.node().gossip_message(r.peer()?, op, &r.body).await?))
+    Ok(ApiAnswer::encoded(r.node().cluster().gossip.gossip_message(r.peer()?, op, &r.body).await?))
 }

@@ -73,7 +73,7 @@ fn identity(r: &Request) -> Result<String, String> {
     }
     match (node.identity(), node.entitlement()) {
         (Some(identity), Some(_)) => Ok(identity.peer_id.to_string()),
-        _ if arctic_node::lost_membership(node).is_some() => Err(DATABASE_LOST.into()),
+        _ if node.lost_membership().is_some() => Err(DATABASE_LOST.into()),
         _ => match node.cluster().membership.join_obstacle() {
             // The endpoint is public, so other hosts do not learn the inviter's address.
             Some(obstacle) if r.source.to_canonical().is_loopback() => {

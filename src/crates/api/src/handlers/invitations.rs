@@ -42,7 +42,7 @@ async fn invite(r: Request, is_restricted: bool, terms: InvitationTerms) -> ApiR
     if r.dry_run {
         return ApiAnswer::created(&NewInvitation { invitation: None, expires_at: None, id: None });
     }
-    let (made, id) = r.node().invite_on(called_at(&r), is_restricted, terms).await?;
+    let (made, id) = r.node().invite(called_at(&r), is_restricted, terms).await?;
     let view = NewInvitation {
         invitation: Some(made.invitation.reveal().to_string()),
         expires_at: Some(made.expires_at.to_string()),
@@ -103,6 +103,6 @@ pub(crate) async fn present(r: Request) -> ApiResult {
 
 /// Redeems an invitation. The caller is not a peer yet, so the invitation itself authenticates the request.
 pub(crate) async fn redeem(r: Request) -> ApiResult {
-    let answer: Value = r.node().redeem(&r.body).await?;
+    let answer: Value = r.node().cluster().invites.redeem(&r.body).await?;
     Ok(ApiAnswer::ok(&answer)?.uncached())
 }

@@ -19,7 +19,7 @@ pub(crate) async fn get(r: Request) -> ApiResult {
 /// Replaces the license and returns the new license state. A dry run returns the state that would result.
 pub(crate) async fn put(r: Request) -> ApiResult {
     let offered = offered(&r.body)?;
-    let entitlement = r.node().update_license(&offered, r.dry_run).await?;
+    let entitlement = r.node().cluster().licensing.update_license(&offered, r.dry_run).await?;
     shown(&r, &entitlement)
 }
 

@@ -42,7 +42,7 @@ fn held(lock: ClusterLock) -> LockState {
 }
 
 pub(crate) async fn get(r: Request) -> ApiResult {
-    let lock = r.node().lock_view()?.map(|view| shown(&view, None));
+    let lock = r.node().cluster().cluster_lock.lock_view()?.map(|view| shown(&view, None));
     ApiAnswer::ok(&LockState { lock })
 }
 
@@ -61,14 +61,14 @@ pub(crate) async fn take(r: Request) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::created(&held(would_be(&r, &options)?));
     }
-    let (view, token) = r.node().take_lock(options).await?;
+    let (view, token) = r.node().cluster().cluster_lock.take_lock(options).await?;
     Ok(ApiAnswer::created(&held(shown(&view, Some(&token))))?.uncached())
 }
 
 /// Returns the description of the cluster lock that the caller would get, for a dry run of acquiring the lock. Fails if
 /// the lock is already held.
 fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLock, Refused> {
-    r.node().check_lock(None)?;
+    r.node().cluster().cluster_lock.check_lock(None)?;
     let own_id = r.identity()?.peer_id;
     let own = r.node().store().read(|v| v.peer(own_id))?;
     let now = r.now();
@@ -88,7 +88,8 @@ fn would_be(r: &Request, options: &LockOptions) -> Result<ClusterLock, Refused> 
 /// owner of the lock's record can change it.
 async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     let own_id = r.identity()?.peer_id;
-    let standing = r.node().lock_view()?.filter(|view| view.lease.token == Digest(token.digest()));
+    let standing =
+        r.node().cluster().cluster_lock.lock_view()?.filter(|view| view.lease.token == Digest(token.digest()));
     if r.dry_run
         && let Some(view) = &standing
     {
@@ -97,7 +98,7 @@ async fn renew(r: &Request, token: &Secret, ttl_s: Option<u32>) -> ApiResult {
     if let Some(holder) = standing.map(|view| view.lease.holder_peer).filter(|holder| *holder != own_id) {
         return forward::to_owner(r, holder).await;
     }
-    let view = r.node().renew_lock(token, ttl_s).await?;
+    let view = r.node().cluster().cluster_lock.renew_lock(token, ttl_s).await?;
     let answer = ApiAnswer::ok(&held(shown(&view, Some(token))))?.uncached();
     forward::name_written(r, answer, kind::LOCK, LEASE_ID)
 }
@@ -107,7 +108,9 @@ pub(crate) async fn clear(r: Request) -> ApiResult {
     if force && !r.caller.scopes().grants(Scope::Admin) {
         return Err(missing_scope(Scope::Admin));
     }
-    let Some(view) = r.node().lock_view()? else { return ApiAnswer::ok(&ClearedLock { cleared: None }) };
+    let Some(view) = r.node().cluster().cluster_lock.lock_view()? else {
+        return ApiAnswer::ok(&ClearedLock { cleared: None });
+    };
     let own_id = r.identity()?.peer_id;
     if !force {
         if !is_holder(&r, &view)? {
@@ -125,7 +128,7 @@ pub(crate) async fn clear(r: Request) -> ApiResult {
             let (caller, source) = (&r.caller, r.source);
             tracing::warn!(%caller, %source, holder = %view.lease.holder_peer, purpose = view.lease.purpose, "cluster lock cleared by force");
         }
-        r.node().clear_lock(&view).await?;
+        r.node().cluster().cluster_lock.clear_lock(&view).await?;
     }
     let answer = ApiAnswer::ok(&ClearedLock { cleared: Some(shown(&view, None)) })?;
     forward::name_written(&r, answer, kind::LOCK, LEASE_ID)
@@ -146,5 +149,5 @@ fn is_holder(r: &Request, view: &LockView) -> Result<bool, Refused> {
 
 /// Handles `POST /v1/gossip/lock`, which a peer sends before it takes the cluster lock.
 pub(crate) async fn serve_peer(r: Request) -> ApiResult {
-    ApiAnswer::ok(&r.node().lock_message(r.peer()?, &r.body)?)
+    ApiAnswer::ok(&r.node().cluster().cluster_lock.lock_message(r.peer()?, &r.body)?)
 }

@@ -57,7 +57,7 @@ pub(crate) async fn replace(r: Request) -> ApiResult {
     }
     let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
     let targets = Vec::from_iter(create.iter().flat_map(|(request, _)| request.targets()));
-    let (notices, mask) = (r.node().forwarding_notices(targets).await, r.node().config().fwmark_mask);
+    let (notices, mask) = (r.node().apply().progress.forwarding_notices(targets).await, r.node().config().fwmark_mask);
     let made = transaction::configure(&r, move |tx| {
         for &(id, version) in &delete {
             let old = tx.service(id)?.ok_or_else(|| unknown(&id.to_string()))?;

@@ -63,7 +63,7 @@ pub(super) async fn warnings(r: &Request, services: &[Service]) -> Vec<String> {
 }
 
 async fn check(r: &Request, service: &Service, warnings: &mut Vec<String>) -> Result<(), Refused> {
-    let probes = r.node().probes();
+    let probes = &r.node().diagnostics().probes;
     let mut question = Question { service: service.id, version: service.version, routes: vec![] };
     for traffic in Traffic::of([service]).iter().take(ROUTES_MAX) {
         question.routes.push(probes.describe_route(traffic).await.map_err(failed)?);
@@ -106,14 +106,17 @@ fn unread_rules(host: &str) -> String {
 }
 
 async fn ask(r: &Request, target: &PeerRow, question: &Question) -> Result<Answer, String> {
-    if matches!(r.node().peer_health(target.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable) {
+    if matches!(
+        r.node().cluster().health.peer_health(target.peer_id).status,
+        PeerStatus::Unhealthy | PeerStatus::Unreachable
+    ) {
         return Err("it does not respond".to_owned());
     }
     let request = PeerRequest {
         answer_timeout: TARGET_WITHIN,
         ..PeerRequest::post(PATH, serde_json::json!(question).to_string())
     };
-    r.node().probes().request(target.peer_id, &request).await.map_err(|why| why.to_string())
+    r.node().diagnostics().probes.request(target.peer_id, &request).await.map_err(|why| why.to_string())
 }
 
 /// Returns a warning for each of the target's `addresses` that no route of this host covers.
@@ -158,7 +161,7 @@ pub(crate) async fn serve_peer(r: Request) -> ApiResult {
         return Err(invalid(format!("send at most {ROUTES_MAX} routes, each of one address family")));
     }
 
-    let probes = r.node().probes();
+    let probes = &r.node().diagnostics().probes;
     let mut answer = Answer::default();
     let has_firewall = probes.has_firewall().await.map_err(failed)?;
     // Only the applied route shows whether a single address is this host's public one.
@@ -191,7 +194,7 @@ pub(crate) async fn serve_peer(r: Request) -> ApiResult {
 async fn wait_until_applied(r: &Request, question: &Question) {
     let request =
         AppliedRequest { service: question.service, version: Some(question.version), wait_ms: APPLIED_WITHIN_MS };
-    r.node().applied_here(&request).await;
+    r.node().apply().progress.applied_here(&request).await;
 }
 
 fn failed(error: KernelError) -> Refused {

@@ -138,8 +138,8 @@ pub(crate) async fn add(r: Request) -> ApiResult {
     new.body.routes.retain(|route| captured.contains(&route.id));
     warnings.extend(bypass_warnings(&r, &new.body, None)?);
     warnings.extend(r.node().store().read(|v| arctic_node::hiding_warnings(v, &service, &captured))?);
-    warnings.extend(r.node().doctor().kernel_warnings(&new)?);
-    warnings.extend(r.node().doctor().missing_rules_for(&new).await?);
+    warnings.extend(r.node().diagnostics().doctor.kernel_warnings(&new)?);
+    warnings.extend(r.node().diagnostics().doctor.missing_rules_for(&new).await?);
     if r.prefers("probe") && !r.dry_run {
         warnings.extend(super::route_check::warnings(&r, std::slice::from_ref(&new.service)).await);
     }

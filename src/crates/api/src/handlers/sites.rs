@@ -29,7 +29,7 @@ pub(crate) async fn list(r: Request) -> ApiResult {
         let grants = membership::grants(v)?;
         v.trusted_peers()?.iter().map(|peer| described(v, peer, &grants)).collect()
     })?;
-    let offers = r.node().offers().await?.into_iter().map(|seen| responses::Offer {
+    let offers = r.node().cluster().sites.offers().await?.into_iter().map(|seen| responses::Offer {
         network: seen.offer.network.to_string(),
         peer_id: seen.offer.peer.to_string(),
         peer_name: seen.peer_name,

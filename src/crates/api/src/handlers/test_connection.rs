@@ -124,7 +124,7 @@ pub(crate) async fn test(r: Request) -> ApiResult {
         target_peer_name: used.and_then(|route| route.target_peer_name.clone()),
         transport: used.and_then(|route| route.transport.clone()),
         took_ms: took.map(|time| (time.as_secs_f64() * 10_000.0).round() / 10.0),
-        peer_rtt_ms: used.and(target).and_then(|target| r.node().peer_health(target).rtt_ms),
+        peer_rtt_ms: used.and(target).and_then(|target| r.node().cluster().health.peer_health(target).rtt_ms),
         protocol: protocol_name.to_string(),
         firewall_host: stop.map(|stop| stop.host.clone()),
         firewall_hook: stop.map(|stop| stop.hook.clone()),
@@ -166,7 +166,7 @@ async fn own_address_towards(r: &Request, dest: SocketAddr) -> Result<IpAddr, Re
 /// Handles `POST /v1/gossip/watch`. A hub that has passed the probe on tests the rest of the way from its own address, which is
 /// what the next gateway sees of the hub's clients.
 pub(crate) async fn serve_peer(r: Request) -> ApiResult {
-    let (peer, probes) = (r.peer()?, r.node().probes());
+    let (peer, probes) = (r.peer()?, &r.node().diagnostics().probes);
     let (port, passage, hubs_left) =
         match serde_json::from_slice(&r.body).map_err(|e| invalid(format!("malformed request: {e}")))? {
             WatchRequest::Begin(of) => {
@@ -212,7 +212,7 @@ impl<'a> Test<'a> {
         let flow = FirstPacket { source, dest: dest.ip(), protocol, dest_port: Some(dest.port()), interface: None };
         let explain::Explained { response: route, winner } = explain::explanation(r, &flow).await?;
         let target = winner.as_ref().map(|route| route.target);
-        let probes = r.node().probes();
+        let probes = &r.node().diagnostics().probes;
         let client = SocketAddr::new(source, probes.next_port());
         let mut test = Self { r, protocol, client, dest, route, target, outcome: Outcome::default(), took: None };
         let captured = winner.map(|route| route.service).zip(target).filter(|_| test.route.result == "captured");
@@ -222,7 +222,7 @@ impl<'a> Test<'a> {
         };
         // If a SYN that is carried as a packet gets no SYN-ACK, a connection through the proxy finds the cause.
         let mut is_syn_unanswered = false;
-        if protocol == TCP && r.node().carries_tcp_as_packets(service) {
+        if protocol == TCP && r.node().engines().carries_tcp_as_packets(service) {
             match test.probe(service).await? {
                 Ok(Fate::Passed) => return Ok(test),
                 Ok(Fate::Translated) => test.outcome.warnings.push(TRANSLATED.to_owned()),
@@ -299,7 +299,7 @@ impl<'a> Test<'a> {
 
     /// Sends the probe through this host. Returns its fate, or the refusal if that ends the test.
     async fn probe(&mut self, service: ServiceId) -> Result<Result<Fate, Refusal>, Refused> {
-        let probes = self.r.node().probes();
+        let probes = &self.r.node().diagnostics().probes;
         Ok(match probes.send(service, self.protocol, self.client, self.dest).await {
             Ok(Fate::Dropped(blockage)) => {
                 Err(Refusal::at("firewall", probes.stop_at(&own_name(self.r)?, self.protocol, &blockage).await))
@@ -320,7 +320,7 @@ impl<'a> Test<'a> {
                     "no probe has tested {}'s firewall, so only its nftables rules were read: {e}",
                     own_name(self.r)?
                 ));
-                let predicted = self.r.node().doctor().predict_drop(self.client.ip(), self.dest).await;
+                let predicted = self.r.node().diagnostics().doctor.predict_drop(self.client.ip(), self.dest).await;
                 match predicted {
                     Some(finding) => Err(Refusal::new("firewall", Some(BY_FIREWALL), finding.cause)),
                     None => Ok(Fate::Passed),
@@ -330,7 +330,7 @@ impl<'a> Test<'a> {
     }
 
     async fn shake_hands(&mut self, service: ServiceId) -> Result<Option<Refusal>, Refused> {
-        if let Some(finding) = self.r.node().doctor().capture_obstacle(self.client.ip(), self.dest).await {
+        if let Some(finding) = self.r.node().diagnostics().doctor.capture_obstacle(self.client.ip(), self.dest).await {
             return Ok(Some(Refusal::new("firewall", Some(BY_FIREWALL), finding.cause)));
         }
         let fate = self.probe(service).await?;
@@ -341,7 +341,8 @@ impl<'a> Test<'a> {
     }
 
     async fn dial(&mut self) -> Option<Refusal> {
-        let Some(dialled) = self.r.node().dial_as_client((self.client.ip(), 0).into(), self.dest).await else {
+        let Some(dialled) = self.r.node().engines().dial_as_client((self.client.ip(), 0).into(), self.dest).await
+        else {
             return Some(Refusal::new("route", None, self.route.message.clone()));
         };
         self.took = Some(dialled.took);

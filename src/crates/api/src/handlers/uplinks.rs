@@ -14,15 +14,17 @@ use arctic_core::model::{Finding, NamedUplink, Refused, UPLINKS_MAX, UplinkRole}
 use arctic_node::{Interfaces, UplinkStatus};
 
 pub(crate) async fn list(r: Request) -> ApiResult {
-    ApiAnswer::ok(&UplinkList { uplinks: r.node().uplinks().iter().map(|status| view(status, None)).collect() })
+    ApiAnswer::ok(&UplinkList {
+        uplinks: r.node().uplinks().statuses().iter().map(|status| view(status, None)).collect(),
+    })
 }
 
 /// Adds an uplink, or changes the settings that the body names.
 pub(crate) async fn put(r: Request) -> ApiResult {
     let PutUplink { role, metered, allowance, renewal_day: day } = requests::parse(&r.body)?;
-    let interfaces = r.node().read_interfaces().await.map_err(Refused::internal)?;
+    let interfaces = r.node().uplinks().read_interfaces().await.map_err(Refused::internal)?;
     let name = r.param("name").to_owned();
-    let known = r.node().uplinks();
+    let known = r.node().uplinks().statuses();
     let mut status = known.iter().find(|uplink| uplink.named.name == name).cloned();
     let is_new = status.is_none();
     let status = status.get_or_insert_with(|| UplinkStatus::new(NamedUplink::new(&name, 0)));
@@ -48,7 +50,7 @@ pub(crate) async fn put(r: Request) -> ApiResult {
         && status.state.is_usable()
         && allowance.flatten().is_some_and(|bytes| status.tally.bytes >= bytes);
     if is_postponed {
-        r.node().postpone_uplinks();
+        r.node().uplinks().postpone();
     }
     let named = transaction::configure(&r, move |tx| {
         let mut all = tx.uplinks()?;
@@ -69,9 +71,9 @@ pub(crate) async fn put(r: Request) -> ApiResult {
     status.named = named.await?;
     status.read_facts((r.node().env().clock.mono(), r.now()), &interfaces);
     if !is_postponed {
-        r.node().reload_uplinks().await;
+        r.node().uplinks().reload().await;
     }
-    let applied = r.node().uplinks().into_iter().find(|uplink| uplink.named == status.named);
+    let applied = r.node().uplinks().statuses().into_iter().find(|uplink| uplink.named == status.named);
     let status = applied.as_ref().unwrap_or(status);
     let warn = |finding: Finding| format!("{}. {}", finding.cause, Finding::labelled(&finding.fix));
     let warnings = [status.problem(), status.filter_problem()].into_iter().flatten().map(warn).chain(notice).collect();
@@ -121,7 +123,7 @@ pub(crate) async fn delete(r: Request) -> ApiResult {
         Ok(tx.set_uplinks(&all)?)
     });
     deleted.await?;
-    r.node().reload_uplinks().await;
+    r.node().uplinks().reload().await;
     ApiAnswer::ok(&Deleted { deleted: true })
 }
 

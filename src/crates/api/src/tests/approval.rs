@@ -29,7 +29,7 @@ async fn decide(member: &LiveAgent, host: &LiveAgent, verb: &str) -> Reply {
 
 /// Returns the join entries of the audit log as `verb name`, oldest first.
 fn joins(agent: &LiveAgent) -> Vec<String> {
-    let entries = agent.node.audit_list().after(0);
+    let entries = agent.node.audit().history().after(0);
     let joins = entries.iter().map(|kept| &kept.entry).filter(|entry| entry.verb.starts_with("join"));
     joins.map(|entry| format!("{} {}", entry.verb, entry.object_name.as_deref().unwrap())).collect()
 }

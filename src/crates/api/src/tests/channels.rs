@@ -66,7 +66,7 @@ async fn a_server_that_refuses_tls_at_a_peers_address_gets_no_plain_http() {
     let refused = tokio::select! {
         biased;
         () = refusing => unreachable!(),
-        refused = a.node.call_peer(peer, &request, None) => refused.unwrap_err(),
+        refused = a.node.reachability().send_request(peer, &request, None) => refused.unwrap_err(),
     };
     assert_eq!(refused.details, Some(json!({ "sent": false })), "{refused:?}");
     assert!(!first_bytes.is_empty() && first_bytes.iter().all(|byte| *byte == 22), "{first_bytes:?}");

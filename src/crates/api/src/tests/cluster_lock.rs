@@ -172,7 +172,7 @@ async fn clearing_the_lock_ends_a_waiting_claim_immediately() {
     a.add_dead_peer(2, 1).await;
     let caller = a.caller.clone();
     let claim = tokio::spawn(async move { caller.post(PATH, json!({"purpose": "compose apply"})).await });
-    until(|| a.node.lock_view().unwrap().is_some()).await;
+    until(|| a.node.cluster().cluster_lock.lock_view().unwrap().is_some()).await;
     a.caller.delete(PATH).await.expect(200);
     assert_eq!(claim.await.unwrap().refusal(), (409, "CONFLICT"));
     assert_eq!(a.caller.get(PATH).await.expect(200), json!({"lock": null}));
@@ -240,15 +240,23 @@ async fn the_lock_applies_on_every_peer_and_its_token_is_forwarded_with_writes()
     assert_eq!(made["source_peer_id"], json!(b.id()), "forwarded to its owner, which checked the token too");
 
     // A renewal or release on another agent is forwarded to the holder's agent.
-    until(|| b.node.lock_view().unwrap().is_some()).await;
+    until(|| b.node.cluster().cluster_lock.lock_view().unwrap().is_some()).await;
     let elsewhere = Caller { addr: b.caller.addr, token: a.caller.token.clone() };
     elsewhere.post(PATH, json!({ "token": token })).await.expect(200);
     elsewhere.delete(PATH).await.expect(200);
-    until(|| a.node.lock_view().unwrap().is_none() && b.node.lock_view().unwrap().is_none()).await;
+    until(|| {
+        a.node.cluster().cluster_lock.lock_view().unwrap().is_none()
+            && b.node.cluster().cluster_lock.lock_view().unwrap().is_none()
+    })
+    .await;
 
     // A forced clear releases the lock on every peer.
     take(&a.caller).await;
     b.caller.delete(&format!("{PATH}?force=true")).await.expect(200);
-    until(|| a.node.lock_view().unwrap().is_none() && b.node.lock_view().unwrap().is_none()).await;
+    until(|| {
+        a.node.cluster().cluster_lock.lock_view().unwrap().is_none()
+            && b.node.cluster().cluster_lock.lock_view().unwrap().is_none()
+    })
+    .await;
     take(&b.caller).await;
 }

@@ -193,7 +193,8 @@ async fn a_credential_is_revoked_and_rotated_from_any_agent() {
     }
 
     let shared = a.caller.get("/v1/cluster/credentials").await.expect(200);
-    until(|| b.node.cluster_view().converged && a.node.cluster_view().converged).await;
+    until(|| b.node.cluster().health.cluster_view().converged && a.node.cluster().health.cluster_view().converged)
+        .await;
     assert_eq!(
         b.caller.get("/v1/cluster/credentials").await.expect(200),
         shared,

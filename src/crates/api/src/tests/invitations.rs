@@ -52,7 +52,8 @@ async fn an_expired_or_unusable_invitation_leaves_the_agent_unchanged() {
     assert_eq!(newcomer.caller.get("/v1/cluster/identity").await.expect(200)["peer_id"], "");
 
     // Create the invitation directly, because the API token has expired by now.
-    let invitation = member.node.invite(None).await.unwrap().invitation.reveal().to_string();
+    let invitation =
+        member.node.invite(None, false, Default::default()).await.unwrap().0.invitation.reveal().to_string();
     member.stop().await;
     let unreached = bootstrap(&newcomer, &invitation).await;
     assert_eq!(unreached.refusal(), (422, "PEER_UNREACHABLE"), "{}", unreached.text);

@@ -313,7 +313,7 @@ async fn a_record_that_the_store_rejected_is_committed_later() {
     let target = a.node.identity().unwrap().peer_id;
     let made = b.caller.post("/v1/services", json!({ "target_peer_id": target })).await.expect(201);
     let id: arctic_core::model::ServiceId = made["id"].as_str().unwrap().parse().unwrap();
-    let services = || a.node.cluster_view().registries["services"].0;
+    let services = || a.node.cluster().health.cluster_view().registries["services"].0;
     until(|| services() == 1).await;
     assert!(a.node.store().read(|v| v.service(id)).unwrap().is_none());
     disk.execute_batch("DROP TRIGGER full").unwrap();

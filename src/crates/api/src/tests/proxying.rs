@@ -183,7 +183,8 @@ async fn an_internal_agent_serves_peers_but_rejects_direct_and_proxied_operators
     let copied = id.parse().unwrap();
     until(|| a.node.store().read(|v| v.service(copied)).unwrap().is_some()).await;
     assert_eq!(a.caller.delete(&format!("/v1/services/{id}")).await.status, 204);
-    until(|| a.node.cluster_view().converged && b.node.cluster_view().converged).await;
+    until(|| a.node.cluster().health.cluster_view().converged && b.node.cluster().health.cluster_view().converged)
+        .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

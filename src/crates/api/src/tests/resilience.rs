@@ -53,7 +53,10 @@ async fn a_duplicate_agent_withdraws_its_lost_lease_only_after_the_conflict_ends
         tx.set_contested(true)
     });
     write.await.map_err(|e: StoreError| e).unwrap();
-    until(|| agent.node.lock_view().unwrap().is_some_and(|view| view.lease.holder_peer == other)).await;
+    until(|| {
+        agent.node.cluster().cluster_lock.lock_view().unwrap().is_some_and(|view| view.lease.holder_peer == other)
+    })
+    .await;
     agent.caller.get("/livez").await.expect(200);
     let write = agent.node.store().write(|tx| tx.set_contested(false));
     write.await.map_err(|e: StoreError| e).unwrap();
@@ -110,7 +113,7 @@ async fn a_peer_rejected_for_clock_skew_is_shown_with_both_clocks() {
     peer.key = SigningKey::from_seed([66; 32]);
     let headers = peer.headers((path, body), agent.id(), forged, None);
     assert_eq!(post(&agent.caller, path, &headers, body).await.refusal(), (401, "UNAUTHORIZED"));
-    until(|| agent.node.peer_health(peer.id).status == PeerStatus::Unhealthy).await;
+    until(|| agent.node.cluster().health.peer_health(peer.id).status == PeerStatus::Unhealthy).await;
     let status = agent.caller.get("/v1/cluster/status").await.expect(200);
     let shown = status["peers"].as_array().unwrap().iter().find(|shown| shown["id"] == json!(peer.id)).unwrap();
     let reason = shown["reason"].as_str().unwrap();
@@ -138,7 +141,7 @@ async fn doctor_reports_version_skew_but_not_a_peer_that_is_catching_up() {
     let mut peer = Peer::trusted_at(&agent.node, SystemClock::new().unix()).await;
     // The agent starts to gossip with the peer after a restart.
     let agent = agent.restarted().await;
-    until(|| !agent.node.cluster_view().registries.is_empty()).await;
+    until(|| !agent.node.cluster().health.cluster_view().registries.is_empty()).await;
     let path = "/v1/gossip/heartbeat";
     let nothing = format!("{}=", "A".repeat(43));
     let registries = ["peers", "services", "credentials", "revocations", "cluster"];
@@ -320,7 +323,7 @@ async fn an_unreachable_peer_is_retried_at_a_new_endpoint_from_gossip() {
     write.await.map_err(|e: StoreError| e).unwrap();
     let clock = Arc::new(Stoppable::default());
     let agent = agent.restarted_with(clock.clone()).await;
-    let status = || agent.node.peer_health(away).status;
+    let status = || agent.node.cluster().health.peer_health(away).status;
     until(|| status() == PeerStatus::Unreachable).await;
     // With the clock stopped no retry becomes due, so only the new endpoint can cause a connection.
     clock.stop();

@@ -244,7 +244,7 @@ mod tests {
         let ((dir, certificate, key), (_, issuer, _)) = (created(), created());
         let windows = |text: &str| format!("\u{feff}{}", text.replace('\n', "\r\n"));
         assert_eq!(supplied(&windows(&certificate), &windows(&key)).unwrap(), own(dir.path()));
-        let all = [&certificate, &issuer, &key].map(|text| windows(text)).concat();
+        let all = [&certificate, &issuer, &key].map(String::as_str).map(windows).concat();
         assert_eq!(supplied(&all, &all).unwrap().len(), 2);
     }
 

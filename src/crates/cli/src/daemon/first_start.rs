@@ -5,7 +5,7 @@ use arctic_core::{
     model::{Code, Finding, Invitation, OFFERS_MAX, Refused, check_peer_name, nearest, parse_offer, without_quotes},
     wire::record::{SiteRecord, kind},
 };
-use arctic_node::{AddPeer, BootstrapRequest, ConfigError, Node, joining, lost_membership};
+use arctic_node::{AddPeer, BootstrapRequest, ConfigError, Node};
 use arctic_store::StoreError;
 use sha2::{Digest, Sha256};
 use std::{collections::BTreeSet, fs, time::Duration};
@@ -75,7 +75,7 @@ impl FirstStart {
         };
         let is_alone = || node.store().read(|v| v.trusted_peers()).map(|members| members.len() == 1);
         let (mut known, returning) = (fs::read(&used).unwrap_or_default(), [&digest[..], RETURNING].concat());
-        if let Some((name, license)) = lost_membership(node).filter(|_| known.starts_with(&digest)) {
+        if let Some((name, license)) = node.lost_membership().filter(|_| known.starts_with(&digest)) {
             // A member needs no invitation, which may have expired. Its peers refuse it if it was removed.
             note(&returning)?;
             known.clone_from(&returning);
@@ -90,7 +90,7 @@ impl FirstStart {
             }
         } else if node.identity().is_none() {
             self.check()?;
-            bootstrap(node, self.name.clone(), node.license_by(&self.invitation).await?).await?;
+            bootstrap(node, self.name.clone(), node.cluster().membership.license_by(&self.invitation).await?).await?;
             self.meet_inviter(node).await?;
         } else if is_alone()? {
             self.check()?;
@@ -116,7 +116,7 @@ impl FirstStart {
         });
         written.await?;
         let Invitation { endpoints, public_key, .. } = &self.invitation;
-        let _joining = joining(node);
+        let _joining = node.joining();
         node.add_peer(AddPeer { endpoints: endpoints.clone(), name: None, public_key: Some(*public_key) }).await?;
         tracing::info!("joined the cluster with the invitation in the setting JOIN");
         Ok(())
@@ -125,7 +125,11 @@ impl FirstStart {
 
 async fn bootstrap(node: &Node, name: Option<String>, license: serde_json::Value) -> Result<(), Refused> {
     let description = Some("created at the first start; nobody has its secret".to_owned());
-    node.bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None }).await.map(drop)
+    node.cluster()
+        .membership
+        .bootstrap(BootstrapRequest { license, name, description, endpoints: vec![], called_at: None })
+        .await
+        .map(drop)
 }
 
 /// Looks for a setting that has not reached the agent as it was meant.

@@ -120,8 +120,8 @@ async fn serve(replaces: Option<u32>, trust_roots: TrustRoots) -> Result<(), Dae
     let handover = node.start_handover(takeover);
     let joining = tokio::spawn(first_start::join(node.clone()));
     let drained = CancellationToken::new();
-    let recording = arctic_node::record_usage_until(&node, drained.clone());
-    let restart = arctic_node::restart_request(&node);
+    let recording = node.record_usage_until(drained.clone());
+    let restart = node.restart_request();
     let outcome = arctic_api::run_agent(node, token.ok(), stop.clone()).await;
     checking.abort();
     joining.abort();

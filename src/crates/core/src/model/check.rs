@@ -124,12 +124,10 @@ pub const OF_AGENT: &[(&str, Verdict, &str)] = &[
 pub const OF_HOST: &[(&str, Verdict, &str)] = &[
     ("agent.answers", Fail, "an agent responds"),
     ("agent.member", Fail, "the agent belongs to a cluster"),
-    ("agent.version", Warn, "the agent is new enough to run its own checks"),
     ("caps", Fail, "this user may change the host's network configuration"),
     ("kernel.tun", Fail, "the kernel provides a TUN device for the IP tunnel"),
     ("port.api", Fail, "the API port is free"),
     ("port.tproxy", Fail, "the port for the tcp transport is free"),
-    ("port.kcp", Fail, "the port for the kcp transport is free"),
     ("port.iptun", Fail, "the port for the IP tunnel is free"),
     ("data.writable", Fail, "the data directory is writable"),
     ("clock.host", Fail, "this host's clock is not earlier than the date of the arctic binary"),

@@ -103,8 +103,8 @@ impl RunningEngines for Engine {
         Box::pin(Engine::retire(self))
     }
 
-    fn finished(&self, reached: bool) -> BoxFuture<'_, ()> {
-        Box::pin(Engine::finished(self, reached))
+    fn finished(&self) -> BoxFuture<'_, ()> {
+        Box::pin(Engine::finished(self, true))
     }
 
     fn finish_deliveries(&self) -> BoxFuture<'_, ()> {

@@ -466,9 +466,8 @@ pub trait RunningEngines: Send + Sync + 'static {
     /// continue if they can.
     fn retire(&self) -> BoxFuture<'_, ()>;
     /// Waits until the old data plane has drained all of its flows after a reload. Call this once the new agent process
-    /// is serving. `reached` says whether the new process has connected to the old one. If not, `kcp` flows are ended,
-    /// because their datagrams now arrive at the new process, which cannot pass them on.
-    fn finished(&self, reached: bool) -> BoxFuture<'_, ()>;
+    /// is serving.
+    fn finished(&self) -> BoxFuture<'_, ()>;
     /// Returns the interface for querying the data plane, or `None` if it has none.
     fn questions(&self) -> Option<Arc<dyn Questions>> {
         None

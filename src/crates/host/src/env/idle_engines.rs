@@ -24,7 +24,7 @@ impl RunningEngines for IdleEngines {
     fn retire(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
-    fn finished(&self, _reached: bool) -> BoxFuture<'_, ()> {
+    fn finished(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {})
     }
     fn shutdown(self: Box<Self>) -> BoxFuture<'static, ()> {

@@ -1,13 +1,13 @@
 //! Access to the data plane. After a reload the engines outlive the `Node`, so nothing here refers to the `Node`.
 
-use arctic_core::model::{PeerId, TrafficClass, lock};
+use arctic_core::model::{PeerId, ServiceId, SessionReport, TrafficClass, Transport, lock};
 use arctic_host::{
-    env::{Choice, CutOff, Dialled, Questions, RunningEngines, Traffic},
+    env::{Choice, CutOff, Dialled, FlowFilter, Flows, Questions, RunningEngines, Traffic},
     inline::InlineStatus,
 };
 use arctic_reconcile::Publisher;
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     net::SocketAddr,
     sync::{Arc, Mutex},
     time::Duration,
@@ -47,6 +47,33 @@ impl EngineHandle {
     /// Returns the query interface of the engines. It is absent until the engines have started.
     pub fn questions(&self) -> Option<Arc<dyn Questions>> {
         lock(&self.questions).clone()
+    }
+
+    /// Returns the flows through this agent, including those that were rejected.
+    pub fn flows(&self, filter: &FlowFilter) -> Flows {
+        self.questions().map(|engines| engines.flows(filter)).unwrap_or_default()
+    }
+
+    /// Returns, for each transport that has reached `peer`, the peer's address and port at which it did so.
+    pub fn arrivals_of(&self, peer: PeerId) -> Vec<(Transport, SocketAddr)> {
+        self.questions().map(|engines| engines.arrivals(peer)).unwrap_or_default()
+    }
+
+    /// Returns whether this host carries the TCP of a service as packets.
+    pub fn carries_tcp_as_packets(&self, service: ServiceId) -> bool {
+        self.forwarding.borrow().tcp_as_packets.contains(&service)
+    }
+
+    pub fn choice_for_class(&self, target: PeerId, class: TrafficClass) -> Option<Choice> {
+        self.questions()?.choice(target, class)
+    }
+
+    pub fn policy_refusals(&self) -> BTreeMap<String, u64> {
+        self.questions().map(|engines| engines.policy_refusals()).unwrap_or_default()
+    }
+
+    pub fn session(&self, peer: PeerId) -> Option<SessionReport> {
+        self.questions()?.session(peer)
     }
 
     /// Returns the traffic that the engines have carried for each service since they started.

@@ -1,6 +1,6 @@
 //! Replays the timing of two programs through both agents' recorders, in steps of one virtual millisecond.
 
-use crate::{Check, End, PeerTimes, Progress, QueueGauge, Stall, Verdict, WaitRecorder, triage};
+use crate::{Check, End, Progress, QueueGauge, Stall, Verdict, WaitRecorder, triage};
 use arctic_core::model::Mono;
 use std::{collections::VecDeque, time::Duration};
 
@@ -107,7 +107,7 @@ impl Line {
         });
         let [at_source, at_target] = [(source, target), (target, source)].map(|(own, other)| {
             let times = if has_ended { other.total.times } else { other.recent.times };
-            triage(&own, Some(PeerTimes { times, knows_overlap: true }), has_ended).unwrap()
+            triage(&own, Some(times), has_ended).unwrap()
         });
         assert_eq!(at_source.shares[0].0, at_target.shares[0].0, "the agents disagree");
         at_source

@@ -1,5 +1,5 @@
 use crate::{
-    Cause, End, Evidence, PeerTimes, Period, Record, Verdict,
+    Cause, End, Evidence, Period, Record, Verdict,
     Wait::{self, *},
     WaitTimes,
 };
@@ -12,7 +12,7 @@ fn record(times: WaitTimes) -> Record {
 }
 
 fn triage(source: Option<&WaitTimes>, target: Option<&WaitTimes>, has_ended: bool) -> Option<Verdict> {
-    crate::triage(&record(*source?), target.map(|&times| PeerTimes { times, knows_overlap: true }), has_ended)
+    crate::triage(&record(*source?), target.copied(), has_ended)
 }
 
 fn times(waits: &[(Wait, u64)]) -> WaitTimes {

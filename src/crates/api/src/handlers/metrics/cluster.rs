@@ -62,11 +62,11 @@ pub(super) async fn fetch(r: &Request, peer: PeerId) -> ApiResult {
         Refused::new(Code::PeerUnreachable, format!("cannot get the metrics of {name}: {why}"))
             .with_hint("arctic doctor --all")
     };
-    if r.node().peer_health(peer).status != PeerStatus::Healthy {
+    if r.node().cluster().health.peer_health(peer).status != PeerStatus::Healthy {
         return Err(failed("it is not healthy"));
     }
     let request = PeerRequest { answer_timeout: FETCH_TIMEOUT, ..PeerRequest::get("/metrics") };
-    let answer = timeout(FETCH_TIMEOUT, r.node().call_peer(peer, &request, None))
+    let answer = timeout(FETCH_TIMEOUT, r.node().reachability().send_request(peer, &request, None))
         .await
         .map_err(|_| failed("it does not respond"))??;
     if answer.status != 200 {
@@ -96,7 +96,7 @@ pub(super) fn for_peer(r: &Request) -> ApiResult {
     let page = if r.node().reachability().is_on_reserve() {
         let mut page = Page::default();
         host::add(&mut page, r.node())?;
-        uplinks::add(&mut page, &r.node().uplinks());
+        uplinks::add(&mut page, &r.node().uplinks().statuses());
         page.0
     } else {
         own_page(r)?

@@ -95,10 +95,10 @@ fn own_page(r: &Request) -> Result<String, Refused> {
     peers(&mut page, r)?;
     host::add(&mut page, r.node())?;
     services(&mut page, r)?;
-    let refusals = r.node().policy_refusals();
+    let refusals = r.node().engines().policy_refusals();
     let by_rule = refusals.iter().map(|(rule, count)| (vec![("rule", rule.as_str())], *count as f64));
     page.add("policy_refusals_total", "counter", "Flows that the policy of this host refused, by rule.", by_rule);
-    uplinks::add(&mut page, &r.node().uplinks());
+    uplinks::add(&mut page, &r.node().uplinks().statuses());
     reconcilers(&mut page, r.node());
     license(&mut page, r.node());
     let mut counts = lock(&r.api.counts);
@@ -128,8 +128,9 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let (node, own) = (r.node(), r.node().peer_id());
     let peers = node.store().read(|v| v.trusted_peers())?;
     let others = peers.iter().filter(|p| Some(p.peer_id) != own);
-    let rows: Vec<(String, String, PeerId, PeerHealth)> =
-        others.map(|p| (p.peer_id.to_string(), p.display_name(), p.peer_id, node.peer_health(p.peer_id))).collect();
+    let rows: Vec<(String, String, PeerId, PeerHealth)> = others
+        .map(|p| (p.peer_id.to_string(), p.display_name(), p.peer_id, node.cluster().health.peer_health(p.peer_id)))
+        .collect();
     // Builds one sample for each peer that has a value.
     let samples = |value: fn(&Node, PeerId, &PeerHealth) -> Option<f64>| {
         rows.iter().filter_map(move |(id, name, peer, health)| {
@@ -146,7 +147,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let offsets = samples(|node, peer, _| node.cluster().health.clock_offset(peer));
     let help = "How far a peer's clock is ahead of this host's, in seconds.";
     page.add("peer_clock_offset_seconds", "gauge", help, offsets);
-    let delays = samples(|node, peer, _| Some(node.session(peer)?.queue_delay()?.as_secs_f64()));
+    let delays = samples(|node, peer, _| Some(node.engines().session(peer)?.queue_delay()?.as_secs_f64()));
     let help = "Delay under load: how far the RTT of the session with a peer is above its minimum, in seconds.";
     page.add("peer_queue_delay_seconds", "gauge", help, delays);
     let measured = Vec::from_iter(rows.iter().filter_map(|(id, name, peer, _)| {
@@ -166,7 +167,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let help = "Current rate on the wire to and from a peer, in bits per second.";
     page.add("peer_wire_bps", "gauge", help, directed(|f| [f.bps_sent, f.bps_received]));
     if own.is_some() {
-        let converged = f64::from(u8::from(r.node().cluster_view().converged));
+        let converged = f64::from(u8::from(r.node().cluster().health.cluster_view().converged));
         page.gauge(
             "gossip_converged",
             "Whether this agent is in sync with every healthy peer (1) or not (0).",
@@ -178,7 +179,7 @@ fn peers(page: &mut Page, r: &Request) -> Result<(), Refused> {
 
 /// Adds what the flows of each service wait for, once the service has had a TCP flow.
 fn waits(page: &mut Page, node: &Node, own: PeerId, services: &[Service], rows: &[Row]) {
-    let observed = node.wait_observer().map(|observer| observer.waits_by_service()).unwrap_or_default();
+    let observed = node.engines().questions().map(|observer| observer.waits_by_service()).unwrap_or_default();
     let mut sums = rows.iter().map(|((id, _), ..)| (id.clone(), WaitTimes::default())).collect_map();
     for (service, times) in services.iter().filter_map(|service| Some((service, observed.get(&service.id)?))) {
         // A service without a row of its own counts in the row of its source peer.
@@ -198,7 +199,7 @@ fn waits(page: &mut Page, node: &Node, own: PeerId, services: &[Service], rows: 
 fn services(page: &mut Page, r: &Request) -> Result<(), Refused> {
     let Some(own) = r.node().identity().map(|i| i.peer_id) else { return Ok(()) };
     let (services, peers) = r.node().store().read::<_, Refused>(|v| Ok((v.services()?, v.peers()?)))?;
-    let rows = rows::rows(own, &services, r.node().traffic());
+    let rows = rows::rows(own, &services, r.node().engines().traffic());
     // Builds one sample per service.
     let one =
         |value: &dyn Fn(&Row) -> f64| -> Vec<Sample<'_>> { rows.iter().map(|row| (labels(row), value(row))).collect() };

@@ -100,7 +100,13 @@ fn shown(r: &Request, state: State) -> Result<Admission, Refused> {
 }
 
 fn count_waiting(r: &Request) -> Result<usize, Refused> {
-    Ok(r.node().waiting_hosts()?.iter().filter(|(host, is_approved)| !host.is_rejected && !is_approved).count())
+    Ok(r.node()
+        .cluster()
+        .handshakes
+        .waiting_hosts()?
+        .iter()
+        .filter(|(host, is_approved)| !host.is_rejected && !is_approved)
+        .count())
 }
 
 pub(crate) async fn list(r: Request) -> ApiResult {
@@ -109,7 +115,7 @@ pub(crate) async fn list(r: Request) -> ApiResult {
         (false, true) => host_view(&r, host, "rejected"),
         (false, false) => host_view(&r, host, "waiting"),
     };
-    let hosts = r.node().waiting_hosts()?.into_iter().map(shown).collect();
+    let hosts = r.node().cluster().handshakes.waiting_hosts()?.into_iter().map(shown).collect();
     ApiAnswer::ok(&WaitingHostList { hosts })
 }
 
@@ -118,7 +124,7 @@ pub(crate) async fn approve(r: Request) -> ApiResult {
     if r.dry_run {
         return ApiAnswer::ok(&host_view(&r, host, "approved"));
     }
-    let view = match r.node().approve_host(&host).await? {
+    let view = match r.node().cluster().handshakes.approve_host(&host).await? {
         Ok(()) => host_view(&r, host, "joined"),
         Err(refused) => {
             let warning = format!(
@@ -135,14 +141,14 @@ pub(crate) async fn approve(r: Request) -> ApiResult {
 pub(crate) async fn reject(r: Request) -> ApiResult {
     let host = find(&r)?;
     if !r.dry_run {
-        r.node().reject_host(&host).await?;
+        r.node().cluster().handshakes.reject_host(&host).await?;
     }
     ApiAnswer::ok(&host_view(&r, host, "rejected"))
 }
 
 fn find(r: &Request) -> Result<WaitingHost, Refused> {
     let id = r.param("id").parse::<PeerId>().ok();
-    let mut hosts = r.node().waiting_hosts()?.into_iter().map(|(host, _)| host);
+    let mut hosts = r.node().cluster().handshakes.waiting_hosts()?.into_iter().map(|(host, _)| host);
     hosts.find(|host| Some(host.peer_id) == id).ok_or_else(|| {
         not_found(format!("no host `{}` is waiting for approval at this agent", clip(r.param("id")))).with_hint(
             "a join request is listed only on the peer that received it; run `arctic peers pending --peer \

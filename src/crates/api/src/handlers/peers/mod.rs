@@ -25,7 +25,7 @@ pub(crate) async fn list(r: Request) -> ApiResult {
     let rows = r.node().store().read(|v| v.peers())?;
     let wanted = |p: &&PeerRow| {
         is_local.is_none_or(|local| local == (p.peer_id == own_id))
-            && status.is_none_or(|s| s == r.node().peer_health(p.peer_id).status)
+            && status.is_none_or(|s| s == r.node().cluster().health.peer_health(p.peer_id).status)
     };
 
     let mut peers = Vec::new();
@@ -44,7 +44,7 @@ pub(crate) async fn get(r: Request) -> ApiResult {
 
 /// Fills in the fields that describe the session with the peer.
 fn with_session(r: &Request, peer: PeerId, view: Peer) -> Peer {
-    let session = r.node().session(peer).unwrap_or_default();
+    let session = r.node().engines().session(peer).unwrap_or_default();
     let queue_delay_ms = session.queue_delay().map(|delay| (delay.as_secs_f64() * 1e4).round() / 10.0);
     let (best, congestion) = (session.preferred(), session.preferred().and(session.congestion));
     let session_path = best.map(|best| match best.path {
@@ -56,8 +56,12 @@ fn with_session(r: &Request, peer: PeerId, view: Peer) -> Peer {
         let Path::Relayed { relay } = best.path else { return None };
         Some(r.node().store().read(|v| v.peer(relay)).ok()??.display_name())
     });
-    let uplink =
-        r.node().uplinks().into_iter().find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
+    let uplink = r
+        .node()
+        .uplinks()
+        .statuses()
+        .into_iter()
+        .find(|uplink| best.is_some_and(|best| best.slot == Some(uplink.named.slot)));
 
     Peer {
         queue_delay_ms,
@@ -99,12 +103,15 @@ fn intervals(history: Vec<PeerInterval>) -> ApiResult {
 pub(crate) async fn add(r: Request) -> ApiResult {
     let wanted = read_new(&r.body)?;
     if r.dry_run {
-        return ApiAnswer::created(&would_be(r.node().examine_peer(&wanted).await?, wanted, r.now()));
+        return ApiAnswer::created(&would_be(
+            r.node().cluster().handshakes.examine_peer(&wanted).await?,
+            wanted,
+            r.now(),
+        ));
     }
     // If neither host has peers, the handshake cannot tell which one joins the other and adopts its cluster policy. The caller
     // sends `Prefer: join` to say that this agent does.
-    let _joining =
-        (r.prefers("join") && r.caller.scopes().grants(Scope::Admin)).then(|| arctic_node::joining(r.node()));
+    let _joining = (r.prefers("join") && r.caller.scopes().grants(Scope::Admin)).then(|| r.node().joining());
     let Added { peer, warnings } = r.node().add_peer(wanted).await?;
     let row = r.node().store().read(|v| v.peer(peer))?;
     let row = row.ok_or_else(|| not_found(format!("peer {peer} was removed while it was being added")))?;
@@ -189,7 +196,7 @@ pub(crate) async fn delete(r: Request) -> ApiResult {
     }
     let row = find(&r)?;
     if !r.dry_run {
-        r.node().remove_peer(row.peer_id).await?;
+        r.node().cluster().decisions.remove_peer(row.peer_id).await?;
     }
     Ok(ApiAnswer::no_content())
 }
@@ -206,7 +213,7 @@ pub(crate) async fn remove_self(r: Request) -> ApiResult {
             ..Departure::default()
         });
     }
-    ApiAnswer::ok(&r.node().leave_cluster().await?)
+    ApiAnswer::ok(&r.node().cluster().membership.leave_cluster().await?)
 }
 
 fn find(r: &Request) -> Result<PeerRow, Refused> {
@@ -238,10 +245,10 @@ pub(crate) fn read_new(body: &[u8]) -> Result<AddPeer, Refused> {
 
 fn view(r: &Request, peer: &PeerRow) -> Result<Peer, Refused> {
     let own_id = r.identity()?.peer_id;
-    let health = r.node().peer_health(peer.peer_id);
+    let health = r.node().cluster().health.peer_health(peer.peer_id);
     let body = peer.body.as_ref();
     let endpoints = peer.all_endpoints();
-    let arrivals = r.node().arrivals_of(peer.peer_id);
+    let arrivals = r.node().engines().arrivals_of(peer.peer_id);
     let figures = r.node().diagnostics().figures.of(peer.peer_id);
     Ok(Peer {
         self_name: body.map(|b| b.name.clone()),

@@ -28,7 +28,7 @@ pub(crate) async fn measure(r: Request) -> ApiResult {
     let MeasurePeer { compare, reverse, seconds, max_mbps } = requests::parse(&r.body)?;
     let options =
         PerfOptions { compare: compare == Some(true), reverse: reverse == Some(true), ..limited_to(seconds, max_mbps) };
-    let path = r.node().perf(peer.peer_id, options).await?;
+    let path = r.node().diagnostics().perf.perf(peer.peer_id, options).await?;
     let transports_in_use = r.node().diagnostics().perf.transports_in_use(peer.peer_id);
     let (verdict, message) =
         options.compare.then(|| verdict::judge(&path.ways, &transports_in_use, options.max_mbps)).unzip();
@@ -78,6 +78,6 @@ pub(crate) async fn serve_peer(mut r: Request) -> ApiResult {
     let from = r.peer()?;
     let request: Perf = decode(&r.body).map_err(malformed)?;
     let (switched, answer) = switch(&mut r)?;
-    r.node().serve_perf(from, request, switched).await?;
+    r.node().diagnostics().perf.serve_perf(from, request, switched).await?;
     Ok(answer)
 }

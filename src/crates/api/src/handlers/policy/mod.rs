@@ -85,7 +85,10 @@ pub(crate) async fn put_of_cluster(r: Request) -> ApiResult {
     r.node().cluster().sites.save_guards();
     let late = enforce(&r).await;
     absent.retain(|peer| {
-        matches!(r.node().peer_health(peer.peer_id).status, PeerStatus::Unhealthy | PeerStatus::Unreachable)
+        matches!(
+            r.node().cluster().health.peer_health(peer.peer_id).status,
+            PeerStatus::Unhealthy | PeerStatus::Unreachable
+        )
     });
     let notice = (!absent.is_empty()).then(|| {
         format!(
@@ -99,8 +102,9 @@ pub(crate) async fn put_of_cluster(r: Request) -> ApiResult {
 /// Waits until this host enforces the change, so that a connection after the response meets the new rules.
 /// Returns a notice if that takes too long.
 async fn enforce(r: &Request) -> Option<String> {
-    let is_late =
-        !r.dry_run && r.wait.is_none() && !r.node().applied_all_here(ENFORCE_TIMEOUT).await.waiting_for.is_empty();
+    let is_late = !r.dry_run
+        && r.wait.is_none()
+        && !r.node().apply().progress.applied_all_here(ENFORCE_TIMEOUT).await.waiting_for.is_empty();
     is_late.then(|| "the policy is saved, but this host has not applied it yet; check `arctic status`".to_owned())
 }
 
@@ -118,7 +122,8 @@ fn not_stored(error: StoreError) -> Refused {
 /// Shows the policy of `host`, or that of the cluster if it is `None`. The counts of refused flows are always this agent's own.
 fn shown(r: &Request, host: Option<PeerId>, policy: Option<Policy>) -> ApiResult {
     let version = version_of(policy.as_ref());
-    let (enabled, policy, refusals) = (policy.is_some(), policy.unwrap_or_default(), r.node().policy_refusals());
+    let (enabled, policy, refusals) =
+        (policy.is_some(), policy.unwrap_or_default(), r.node().engines().policy_refusals());
     let rule_of = if host.is_some() { Policy::rule_of } else { Policy::cluster_rule_of };
     let refused = |denial| refusals.get(&rule_of(&policy, denial)).copied().unwrap_or(0);
     let members = r.node().store().read(RuleContext::read)?;

@@ -84,7 +84,7 @@ pub(crate) async fn create(r: Request) -> ApiResult {
         }
     }
     let (entitlement, now, mut rng) = (r.entitlement()?, r.now(), r.api.fork_rng());
-    let notices = r.node().forwarding_notices(Vec::from_iter(request.targets())).await;
+    let notices = r.node().apply().progress.forwarding_notices(Vec::from_iter(request.targets())).await;
     let mask = r.node().config().fwmark_mask;
     let made = transaction::configure(&r, move |tx| {
         let new = draft(tx, &request, author.peer_id, now, &mut rng)?;
@@ -277,7 +277,7 @@ async fn delete_of_departed(r: &Request, wanted: Option<u64>, service: Service) 
         tombstone.ok_or_else(|| unknown(&service.id.to_string()))
     });
     let tombstone = tombstone.await?;
-    if r.dry_run { Ok(()) } else { r.node().tell_of_tombstone(&tombstone) }
+    if r.dry_run { Ok(()) } else { r.node().cluster().decisions.tell_of_tombstone(&tombstone) }
 }
 
 /// Parses the plain or quoted version in `If-Match`. Returns `None` if the header is absent or `*`.

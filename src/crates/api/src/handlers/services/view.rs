@@ -48,7 +48,7 @@ impl ViewContext<'_> {
         let node = r.node();
         let peers = node.store().read(|v| v.trusted_peers())?;
         let names = peers.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
-        let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.traffic());
+        let (entitlement, own_id, traffic) = (r.entitlement()?, r.identity()?.peer_id, node.engines().traffic());
         let pause = node.store().read(|v| v.pause())?;
         node.find_in_reconcile_status(|status| {
             f(&ViewContext { names, entitlement, status, node, own_id, traffic, pause })
@@ -95,7 +95,7 @@ impl ViewContext<'_> {
             return by_tcp("the license does not include kcp");
         }
         let target = self.status.targets.get(id).copied().unwrap_or(body.target_peer_id);
-        self.node.choice_for_class(target, class.unwrap_or_default())
+        self.node.engines().choice_for_class(target, class.unwrap_or_default())
     }
 
     fn show(&self, service: &ServiceRecord) -> responses::Service {

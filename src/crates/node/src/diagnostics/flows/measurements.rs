@@ -53,8 +53,8 @@ pub(super) struct Measurements {
 impl Measurements {
     /// Returns this agent's measurements for its flows with `peer`.
     pub fn read(node: &Node, peer: PeerId, hubs: &[(PeerId, Leg)]) -> Self {
-        let session = node.session(peer).unwrap_or_default();
-        let throttle = node.choice_for(peer).and_then(|choice| choice.throttle);
+        let session = node.engines().session(peer).unwrap_or_default();
+        let throttle = node.engines().choice_for(peer).and_then(|choice| choice.throttle);
         Self {
             direct: direct_path(&session).map(|path| Leg::read(node, peer, path.min_round_trip)),
             transfer: node.diagnostics().figures.transfer_to(peer),
@@ -78,11 +78,11 @@ pub(super) fn possible_hubs(node: &Node) -> Result<Vec<(PeerId, Leg)>, StoreErro
 /// Returns the RTT of a sound direct path to a member. Most members that share no service have no session either, so the RTT
 /// of their channel stands in.
 fn round_trip_to_hub(node: &Node, peer: PeerId) -> Option<Duration> {
-    if let Some(path) = node.session(peer).as_ref().and_then(direct_path) {
+    if let Some(path) = node.engines().session(peer).as_ref().and_then(direct_path) {
         return (path.health == PathHealth::Up && !path.is_metered).then_some(path.round_trip);
     }
 
-    let health = node.peer_health(peer);
+    let health = node.cluster().health.peer_health(peer);
     let is_direct = health.status == PeerStatus::Healthy && !matches!(health.detour, Some(Detour::Relay(_)));
     health.rtt_ms.filter(|_| is_direct).map(|rtt_ms| Duration::from_secs_f64(rtt_ms / 1e3))
 }

@@ -57,7 +57,8 @@ async fn judge(
     let numbers = BTreeSet::from_iter(flows.iter().map(|flow| flow.number));
     let clients = BTreeSet::from_iter(flows.iter().map(|flow| flow.ends.client));
     let is_listed = |ends: &FlowEnds| clients.contains(&ends.client);
-    let mut observed = node.wait_observer().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
+    let mut observed =
+        node.engines().questions().map(|observer| observer.observed_flows(&is_listed)).unwrap_or_default();
     observed.retain(|flow| numbers.contains(&flow.number));
 
     let paths = Paths::read(node, own_id, &observed)?;
@@ -87,7 +88,7 @@ pub async fn list(
 ) -> Result<FlowList, Refused> {
     let names =
         node.store().read(|v| v.trusted_peers())?.into_iter().map(|p| (p.peer_id, p.display_name())).collect_map();
-    let found = node.flows(filter);
+    let found = node.engines().flows(filter);
     // Load only the services that these flows use, because there may be a thousand others.
     let used: BTreeSet<ServiceId> = found.flows.iter().map(|flow| flow.ends.service).collect();
     let services: BTreeMap<ServiceId, ServiceBody> = node.store().read::<_, StoreError>(|v| {
@@ -99,7 +100,7 @@ pub async fn list(
     let is_tunnelled = |flow: &Flow| (flow.state, flow.ends.carrier) == (FlowState::Open, FlowCarrier::Tunnel);
     let targets =
         BTreeSet::from_iter(found.flows.iter().filter(|flow| is_tunnelled(flow)).map(|flow| flow.ends.target));
-    let sessions = targets.into_iter().filter_map(|id| Some((id, node.session(id)?))).collect_map();
+    let sessions = targets.into_iter().filter_map(|id| Some((id, node.engines().session(id)?))).collect_map();
     let verdicts = judge(node, own_id, peer_reports, &found.flows).await?;
     let has_hub_ways = verdicts.values().any(|judged| !judged.hub_ways.is_empty());
     let suggestions = has_hub_ways.then(|| Suggestions::read(node, &names)).transpose()?;

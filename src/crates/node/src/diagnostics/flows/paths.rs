@@ -47,12 +47,12 @@ struct PeerPath {
 
 impl PeerPath {
     fn read(node: &Node, peer: PeerId, hubs: &[(PeerId, Leg)]) -> Self {
-        let session = node.session(peer).unwrap_or_default();
+        let session = node.engines().session(peer).unwrap_or_default();
         let session_relay = match session.preferred().map(|report| report.path) {
             Some(Path::Relayed { relay }) => Some(relay),
             _ => None,
         };
-        let tcp_relay = match node.peer_health(peer).detour {
+        let tcp_relay = match node.cluster().health.peer_health(peer).detour {
             Some(Detour::Relay(relay)) => Some(relay),
             _ => None,
         };
@@ -72,7 +72,8 @@ impl Paths {
         let hubs = if peers.is_empty() { vec![] } else { possible_hubs(node)? };
         let mut paths = peers.into_iter().map(|peer| (peer, PeerPath::read(node, peer, &hubs))).collect_map();
 
-        let busiest = node.flows(&FlowFilter { service: None, state: None, busiest: true, limit: BUSIEST_MAX }).flows;
+        let busiest =
+            node.engines().flows(&FlowFilter { service: None, state: None, busiest: true, limit: BUSIEST_MAX }).flows;
         let mut sources = BTreeMap::new();
         for id in BTreeSet::from_iter(busiest.iter().map(|flow| flow.ends.service)) {
             sources.extend(node.store().read(|v| v.service(id))?.map(|service| (id, service.body.source_peer_id)));

@@ -6,7 +6,7 @@ use super::measurements::{Measurements, possible_hubs};
 use crate::{Node, PeerRequest};
 use arctic_core::model::{Code, CollectMap, Mono, PeerId, PeerStatus, Refused, lock};
 use arctic_host::env::{FlowEnds, ObservedFlow};
-use arctic_waits::{PeerTimes, WaitTimes};
+use arctic_waits::WaitTimes;
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeMap,
@@ -45,7 +45,7 @@ struct Message<T> {
 
 /// What the other peer has contributed to the verdict on one flow.
 pub(super) struct Contribution {
-    pub times: Result<PeerTimes, Missing>,
+    pub times: Result<WaitTimes, Missing>,
     /// These are empty if the peer has not reported any.
     pub paths: Arc<Measurements>,
 }
@@ -61,7 +61,7 @@ struct Report {
     /// The recent times if the agent that asks has the flow open, and otherwise the total times.
     times: WaitTimes,
     is_open: bool,
-    /// See [`PeerTimes::knows_overlap`].
+    /// Always true, and never read. Release 0.7.0 distrusts a report without it.
     #[serde(default)]
     knows_overlap: bool,
 }
@@ -104,7 +104,7 @@ impl PeerReports {
     pub(super) async fn fetch(self: &Arc<Self>, node: &Node, flows: &[ObservedFlow]) -> Vec<Contribution> {
         let mut requests = JoinSet::new();
         for (peer, flows) in self.outdated(flows, node.env().clock.mono()) {
-            if node.peer_health(peer).status == PeerStatus::Healthy {
+            if node.cluster().health.peer_health(peer).status == PeerStatus::Healthy {
                 for flows in flows.chunks(ASKED_MAX) {
                     requests.spawn(self.clone().refresh(node.clone(), peer, flows.to_vec()));
                 }
@@ -117,7 +117,7 @@ impl PeerReports {
             let kept = all.get(&key(flow)).filter(|kept| kept.was_open == flow.is_open);
             let report = kept.map_or(Err(Missing::NoResponse), |kept| kept.report);
             Contribution {
-                times: report.map(|Report { times, knows_overlap, .. }| PeerTimes { times, knows_overlap }),
+                times: report.map(|report| report.times),
                 paths: kept.map(|kept| kept.paths.clone()).unwrap_or_default(),
             }
         };
@@ -158,7 +158,7 @@ async fn ask(node: &Node, peer: PeerId, flows: &[ObservedFlow]) -> Option<Respon
         |flow: &ObservedFlow| Asked(flow.ends.client, flow.ends.destination, flow.age.as_millis() as u64, flow.is_open);
     let body = serde_json::to_vec(&Message { flows: flows.iter().map(asked).collect(), paths: None }).ok()?;
     let request = PeerRequest { answer_timeout: USABLE_FOR, ..PeerRequest::post(PATH, body) };
-    let response = timeout(USABLE_FOR, node.call_peer(peer, &request, None)).await.ok()?.ok()?;
+    let response = timeout(USABLE_FOR, node.reachability().send_request(peer, &request, None)).await.ok()?.ok()?;
     let message: Message<Option<Report>> = serde_json::from_slice(&response.body).ok()?;
     Some(Response {
         reports: message.flows.into_iter().map(|report| report.ok_or(Missing::Forgotten)).collect(),
@@ -172,7 +172,7 @@ pub fn respond(node: &Node, peer: PeerId, request: &[u8]) -> Result<Vec<u8>, Ref
         .map_err(|e| Refused::new(Code::InvalidRequest, format!("malformed request: {e}")))?;
     let mut found = asked.flows.iter().map(|flow| ((flow.0, flow.1), vec![])).collect_map();
     let is_asked = |ends: &FlowEnds| found.contains_key(&(ends.client, ends.destination));
-    let observed = node.wait_observer().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
+    let observed = node.engines().questions().map(|observer| observer.observed_flows(&is_asked)).unwrap_or_default();
     for flow in observed.into_iter().filter(|flow| flow.peer == peer) {
         found.entry((flow.ends.client, flow.ends.destination)).or_default().push(flow);
     }

@@ -156,7 +156,7 @@ impl OldProcess {
                 () = self.abandoned() => return Err(Abandoned),
             };
             if let Some(engines) = &engines {
-                engines.finished(true).await;
+                engines.finished().await;
             }
             Ok(())
         };

@@ -81,8 +81,8 @@ impl RunningEngines for RecordingEngines {
             self.record("retire").await;
         })
     }
-    fn finished(&self, reached: bool) -> BoxFuture<'_, ()> {
-        self.record(if reached { "drain with UDP" } else { "drain without UDP" })
+    fn finished(&self) -> BoxFuture<'_, ()> {
+        self.record("drain")
     }
     fn finish_deliveries(&self) -> BoxFuture<'_, ()> {
         self.record("deliver")
@@ -172,7 +172,7 @@ async fn the_old_engines_drain_once_the_new_process_serves() {
             assert_eq!((agent.process.phase(), agent.calls()), (Phase::AwaitingSuccessor, vec!["retire"]));
             assert_eq!(successor.call("serves").await, Value::Null);
         });
-        assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", "drain with UDP", "shut down"]));
+        assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", "drain", "shut down"]));
     }
 }
 
@@ -189,7 +189,7 @@ async fn both_processes_wait_for_engines_that_are_slow_to_retire() {
         successor.retire().await.unwrap();
         Caller(successor.0).call("serves").await;
     });
-    assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", "drain with UDP", "shut down"]));
+    assert_eq!((outcome, agent.calls()), (Ok(()), vec!["retire", "drain", "shut down"]));
 }
 
 #[tokio::test(start_paused = true)]

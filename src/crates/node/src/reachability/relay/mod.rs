@@ -127,7 +127,7 @@ impl Reachability {
         async move {
             if purpose == Purpose::Request {
                 // Close the channel soon after a reload. Its ends then redial it, and replace their idle connections too.
-                lifecycle.wait_for(|phase| matches!(phase, Phase::Draining { .. })).await;
+                lifecycle.wait_for(|phase| matches!(phase, Phase::Draining)).await;
                 sleep(CHANNELS_KEPT_FOR).await;
                 return "a reload has replaced this process";
             }

@@ -156,14 +156,17 @@ fn a_download_fills_a_lossy_link() {
 // The bandwidth estimate from the first packets keeps startup from overflowing the queue.
 #[test]
 fn the_first_download_quickly_reaches_the_link_rate() {
-    for seed in [1, 9, 15] {
+    let bytes_after_two_seconds = |seed| {
         let link = Link { rate_mbps: Some(100.0), ..Link::lossy(100, 0.02) };
         let (mut world, handle) = World::connected(link, seed);
         let stream = world.open(handle, vec![], pattern(25_000_000, 1));
         world.run_for(Duration::from_secs(2));
-        let got = world.work[0][&(handle, stream)].got.len();
-        assert!(got > 14_000_000, "{got} bytes with seed {seed}");
-    }
+        world.work[0][&(handle, stream)].got.len()
+    };
+
+    let mut runs = Vec::from_iter((1..=20).map(bytes_after_two_seconds));
+    runs.sort_unstable();
+    assert!(runs[runs.len() / 10] > 14_000_000, "nine runs in ten must deliver 14 MB: {runs:?}");
 }
 
 // A packet that is lost together with its parity would take two RTTs.

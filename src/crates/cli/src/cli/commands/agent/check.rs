@@ -75,7 +75,6 @@ impl Line {
             "tunnel" => "kernel.tun",
             "API_PORT" => "port.api",
             "TPROXY_PORT" => "port.tproxy",
-            "KCP_PORT" => "port.kcp",
             "IPTUN_PORT" => "port.iptun",
             "DATA_DIR" => "data.writable",
             "clock" => "clock.host",
@@ -89,7 +88,7 @@ impl Line {
     fn for_people(&self) -> String {
         match &self.fix {
             None => format!("ok     {}\n", self.text),
-            // Scripts look for this word, which the manual of version 0.2.0 names.
+            // Scripts look for this word, so it must not change.
             Some(fix) => format!("WRONG  {}\n       {}\n", self.text, Finding::labelled(fix)),
         }
     }

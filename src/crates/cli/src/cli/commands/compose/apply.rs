@@ -7,7 +7,6 @@ use super::{
     load::{self, Loaded, load, load_text, read_license, read_text},
     offline::cannot_write,
     run::{Job, Run, RunSummary},
-    show::{plan_object, plan_text},
     survey::{self, Survey, survey},
 };
 use crate::cli::{
@@ -19,7 +18,7 @@ use crate::cli::{
     session::{CliSession, print},
 };
 use arctic_api_types::responses::{LicenseState, PendingList};
-use arctic_compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, steps};
+use arctic_compose::{Plan, Rules, SavedPlan, Symbol, Work, lasting_differences, plan_object, plan_text, steps};
 use serde_json::{Value, json};
 use std::path::{Path, PathBuf};
 

@@ -21,7 +21,6 @@ mod load;
 mod offline;
 mod rollback;
 mod run;
-mod show;
 mod survey;
 mod uplinks;
 

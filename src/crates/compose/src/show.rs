@@ -1,6 +1,6 @@
 //! Renders a compose plan, which is the list of changes that `compose apply` would make, as text or as JSON.
 
-use arctic_compose::{Change, Plan, RouteChange, Symbol};
+use crate::{Change, Plan, RouteChange, Symbol};
 use serde_json::{Value, json};
 use std::fmt::Write;
 
@@ -77,7 +77,7 @@ pub fn plan_object(plan: &Plan) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use arctic_compose::{Live, export, plan, tests::world};
+    use crate::{Live, export, plan, tests::world};
 
     const SERVICES: &str = "services:
   - name: video
@@ -96,8 +96,7 @@ mod tests {
         let file = world::file_of(&format!("{}{SERVICES}", export(&live, &[], false).text));
         let plan_of = |live: &Live| plan_text(&plan(&file, live, &world::contacts(&file, live), true));
         let first = plan_of(&live);
-        for step in arctic_compose::steps(&file, &live, &plan(&file, &live, &world::contacts(&file, &live), true), None)
-        {
+        for step in crate::steps(&file, &live, &plan(&file, &live, &world::contacts(&file, &live), true), None) {
             world::carry_out(&mut live, &file, &step);
         }
         live.services[0].bandwidth_limit_mbps = 50;
